@@ -1,1 +1,1 @@
-"""Tests of raftd."""
+"""Tests for raftd."""

@@ -1,1 +1,1 @@
-"""Tests of raftd.app."""
+"""Tests for raftd.app."""

@@ -23,7 +23,7 @@ PORTS = 3
 
 
 class Machines:
-    """Three machines that start for the first time."""
+    """Three machines on their first start."""
 
     def __init__(self, path: Path) -> None:
         self.addresses = [f"127.0.0.1:{port}" for port in free_ports(PORTS)]
@@ -52,7 +52,7 @@ class Machines:
         stores: tuple[int, ...] = (1, 2, 3),
         removed: tuple[int, ...] = (),
     ) -> StartupServer:
-        """Return a member that knows these starts, and that names these stores as members."""
+        """Return a member with this start history, membership and set of removed stores."""
         members = [RemoteNode(f"n{store}", store, self.addresses[store % PORTS - 1]) for store in stores]
         starts = knows or {}
         address = self.addresses[number - 1]

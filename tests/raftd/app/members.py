@@ -21,7 +21,7 @@ SEGMENT_BYTES = 256 * 1024
 
 
 class Failed(Exception):
-    """The node reported that it cannot continue."""
+    """The node reported a fatal error."""
 
 
 def fatal(error: BaseException) -> None:
@@ -29,7 +29,7 @@ def fatal(error: BaseException) -> None:
 
 
 def founded(path: Path, founders: int, **changes: Any) -> NodeConfig:
-    """Return the settings of n1 in a new cluster of this many nodes. The other nodes are never started."""
+    """Bootstrap n1 in a cluster of ``founders`` members and return its config. The others never start."""
     ports = free_ports(founders)
     members = [f"n{number}={number}@127.0.0.1:{port}" for number, port in enumerate(ports, 1)]
     create_bootstrap_dir(path / "data", "n1", "c1", members, SEGMENT_BYTES)

@@ -1,4 +1,4 @@
-"""The first start of a member from its join file: when it may create its store, and when it must not."""
+"""Tests for the check that decides whether a member may create its store on first start."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ Raftd = Callable[..., tuple[int, str, str]]
 
 @pytest.fixture
 def raftd(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Raftd]:
-    """Run a command line in this process; return its exit code, stdout and stderr."""
+    """Run a command line in-process and return its exit code, stdout and stderr."""
 
     def run(*arguments: str) -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["raftd", *arguments])
@@ -55,7 +55,7 @@ def raftd(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[DataDirectory | WorkerDirectory]:
-    """The directories that nodes have opened. With this fixture, a node ends as soon as it has opened its directory."""
+    """Make nodes exit right after opening their data directory, and collect those directories."""
     found: list[DataDirectory | WorkerDirectory] = []
 
     async def serve(_: NodeConfig, directory: DataDirectory | WorkerDirectory, *__: object) -> None:
@@ -75,7 +75,7 @@ def node(
 
 
 def founded(path: Path) -> DataDirectory:
-    """Create and open the data directory of ``node(path)``."""
+    """Create and open the data directory of ``node_args(path)``."""
     bootstrap.create_bootstrap_dir(path / "data", "n1", f"{CLUSTER:x}", [MEMBER], 65536)
     return DataDirectory.open(str(path / "data"), segment_bytes=65536)
 

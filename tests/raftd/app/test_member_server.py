@@ -1,4 +1,4 @@
-"""A whole node in this process: it starts, serves clients, and stops, even during calls."""
+"""Tests for an in-process member: startup, serving clients, and shutdown with RPCs in flight."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ async def test_the_started_parts_are_stopped_if_another_part_fails_to_start(
 
 
 def joined(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -> NodeConfig:
-    """Return the settings of a new node that can join the cluster that `founded` creates. `number` is its store id."""
+    """Return the config of a node with store id `number` that can join the `bootstrap_config` cluster."""
     name, listen = f"n{number}", f"127.0.0.1:{free_ports(1)[0]}"
     create_joining_dir(path / name, Identity(cluster_id, number, name), SEGMENT_BYTES)
     file = write_join_file(path / f"{name}.join", cluster_id, name, ["n1=1@127.0.0.1:1"], address=listen)

@@ -1,4 +1,4 @@
-"""A member whose data directory was copied: it starts only if the other members know no later start of its store."""
+"""A member with a copied data directory starts only if no peer has seen a later start of its store."""
 
 from __future__ import annotations
 

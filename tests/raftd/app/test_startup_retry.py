@@ -1,4 +1,4 @@
-"""A node that starts before the network of its machine works."""
+"""Tests for a node that starts before the network is up."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""What a worker without options chooses: its name, directory, ports and time limit."""
+"""Tests for a worker's default name, directory, ports and time limit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.ports import free_port
 
 @pytest.fixture(autouse=True)
 def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The directory for temporary files. The tests run as if they were not in an allocation."""
+    """Provide a private temp directory, and hide any batch allocation that the tests run in."""
     (tmp_path / "t m p").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "t m p"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

@@ -1,4 +1,4 @@
-"""A whole worker and a member in this process: the worker finds the member, runs tasks, and answers clients."""
+"""Tests for an in-process worker and member: discovery, task execution and client RPCs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ CLUSTER = 0xC1
 
 
 def worker_config(path: Path, join: str, name: str = "w1", **changes: Any) -> NodeConfig:
-    """Return the settings of a new worker for the member with the address ``join``."""
+    """Return the config of a new worker that joins through the address ``join``."""
     create_worker_dir(path / name, name, CLUSTER)
     file = write_join_file(path / f"{name}.join", CLUSTER, "workers", [f"n1=1@{join}"], role=WORKER)
     changes.setdefault("slots", 1)
@@ -50,7 +50,7 @@ def worker_config(path: Path, join: str, name: str = "w1", **changes: Any) -> No
 
 
 async def invited(config: NodeConfig) -> JoinFile:
-    """Return the join file of a worker. The first time, put the token of a new invitation into it."""
+    """Return a worker's join file, adding a new invitation token on first use."""
     content = read(config.join_file)
     if content.token == TOKEN:
         async with channel_to(content.addresses[0][1]) as channel:
@@ -73,7 +73,7 @@ async def working(config: NodeConfig, on_fatal: Any = fatal) -> AsyncIterator[Wo
 
 
 async def ask(member: MemberServer, config: NodeConfig, method: str, request: Message) -> bytes:
-    """Let the member call a worker. Clients cannot do this, because they send their tokens only to members."""
+    """Send an RPC to a worker as the member. Clients cannot, because they send their tokens only to members."""
     store_id = read_identity(RealFileSystem(), str(config.data_dir)).store_id
     remote = RemoteNode(config.data_dir.name, store_id, config.listen)
     return await member.member.peer_client.unary(
@@ -91,7 +91,7 @@ async def until(condition: Callable[[], Awaitable[bool]], what: str) -> None:
 
 
 async def done(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
-    """Run a task of this kind to its end, and return it."""
+    """Run a task of this kind to completion and return it."""
     submission = pb.Submission(kind=kind, args=args)
     answer = await stub.Submit(pb.SubmitRequest(submissions=[submission]), timeout=20)
     task_id = answer.replies[0].accepted.task_id

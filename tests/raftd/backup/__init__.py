@@ -1,1 +1,1 @@
-"""Tests of raftd.backup."""
+"""Tests for raftd.backup."""

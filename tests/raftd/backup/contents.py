@@ -15,7 +15,7 @@ from raftd.scheduler.state.tables import SharedSpecTask, unpack
 
 @dataclass(frozen=True, slots=True)
 class BackupContents:
-    """The task records of a backup in file order, and the digests of the blobs whose bytes are intact."""
+    """A backup's task records in file order, and the digests of its intact blobs."""
 
     tasks: list[Task]
     blobs: set[str]

@@ -31,7 +31,7 @@ SUBMITTED = 8
 
 
 class KilledCluster:
-    """The data directories of three members that were killed. All have the same log, with ``SUBMITTED`` tasks."""
+    """The data directories of three killed members, whose identical logs contain ``SUBMITTED`` tasks."""
 
     def __init__(self, path: Path, cluster_id: str = "c1", members: tuple[str, ...] = MEMBERS) -> None:
         self.path = path
@@ -68,7 +68,7 @@ class KilledCluster:
         return path
 
     def recover(self, *numbers: int, accept_loss: bool = False) -> Recovery:
-        """Recover from these directories, and check that nothing in them has changed."""
+        """Recover from these directories and assert that they are left unchanged."""
         before = self.content()
         found = recover(
             [self.stores[number - 1] for number in numbers], self.path / "a.backup", accept_loss=accept_loss
@@ -81,7 +81,7 @@ class KilledCluster:
         return {path: hashlib.sha256(path.read_bytes()).digest() for path in files}
 
     def destroy(self, number: int, task: int) -> None:
-        """Overwrite a sector of the log with the record of a task."""
+        """Overwrite the log sector that holds a task's record."""
         for path in (self.stores[number - 1] / "log").iterdir():
             raw = path.read_bytes()
             if (found := raw.find(b"<%d>" % task)) >= 0:
@@ -92,7 +92,7 @@ class KilledCluster:
 
     @contextmanager
     def running(self, number: int) -> Iterator[DataDirectory]:
-        """Open a directory, and stop its node normally at the end."""
+        """Open a data directory, and mark it as cleanly stopped on exit."""
         directory = DataDirectory.open(str(self.stores[number - 1]), segment_bytes=SEGMENT_BYTES)
         yield directory
         directory.log.close()
@@ -100,22 +100,22 @@ class KilledCluster:
         directory.close()
 
     def change_members(self, number: int, change: MembershipChange, *, committed: bool) -> None:
-        """Append a change of the members to a log."""
+        """Append a membership change to a member's log."""
         entry = Entry(1, self.entries[-1].index + 1, EntryType.CONF_CHANGE, encode_conf_change([change]))
         with self.running(number) as directory:
             directory.log.append(HardState(1, 0, entry.index - (not committed)), [entry], sync=True)
 
     def move(self, number: int) -> Path:
-        """Stop a node normally, and return a copy of its directory."""
+        """Stop a node cleanly and return a copy of its directory."""
         with self.running(number):
             pass
         return shutil.copytree(self.stores[number - 1], self.path / f"moved-{number}")
 
     def take_snapshot(self, number: int, index: int, missing: int = 0) -> Path:
-        """Replace the log up to this entry by a snapshot. Return the path of the snapshot.
+        """Replace the log up to ``index`` with a snapshot, and return the snapshot's path.
 
         Args:
-            missing: a task that the snapshot does not contain, although it should; 0 for none.
+            missing: a task to omit from the snapshot, or 0.
         """
         directory = DataDirectory.open(str(self.stores[number - 1]), segment_bytes=SEGMENT_BYTES)
         machine = StateMachine()

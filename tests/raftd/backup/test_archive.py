@@ -1,4 +1,4 @@
-"""The file format of backups: any damage is found, and nothing incomplete is accepted."""
+"""Tests for the backup file format: corrupt and truncated archives are rejected."""
 
 from __future__ import annotations
 

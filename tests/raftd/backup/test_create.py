@@ -1,4 +1,4 @@
-"""What is in a backup, and when making one fails."""
+"""Tests for backup contents and backup failures."""
 
 from __future__ import annotations
 

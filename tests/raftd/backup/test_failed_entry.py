@@ -1,4 +1,4 @@
-"""The way out of an entry that raises an exception when it is applied."""
+"""Tests for recovery from a log entry that raises when applied."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def submitting(*owners: str, number: int = FORMAT) -> tuple[EntryType, bytes]:
 
 @pytest.fixture(autouse=True)
 def _bugs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let submissions of sam and max raise after they have created their tasks, and each change of the members."""
+    """Make membership changes raise, and submissions by sam and max raise after creating their tasks."""
     submit = state_machine._RULES[Submit]
 
     def raising(ctx: ApplyContext, command: Submit) -> Reply:
@@ -49,7 +49,7 @@ def _bugs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def cluster_with(path: Path, failing: tuple[EntryType, bytes], *, committed: bool = True) -> KilledCluster:
-    """Return three members whose logs end with this entry, and a submission of bert."""
+    """Return three members whose logs end with this entry and a submission by bert."""
     cluster = KilledCluster(path)
     entries = [Entry(1, FAILING, *failing), Entry(1, FAILING + 1, *submitting("bert"))]
     for number in (1, 2, 3):

@@ -1,4 +1,4 @@
-"""A node, ``recover`` and ``--from`` refuse the data of an older format, and change nothing."""
+"""A node, ``recover`` and ``--from`` reject data in an older format without modifying it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A backup from what is left of the data directories of three members."""
+"""Tests for recovering a backup from the surviving data directories of three members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members of a new cluster that begin with a backup."""
+"""Tests for bootstrapping a cluster from a backup."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def backup(tmp_path: Path) -> Path:
 
 
 def found(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") -> Path:
-    """Create the store of a member from a backup, and return its directory."""
+    """Create a member's store from a backup and return its directory."""
     data = backup.parent / "new" / name / "data"
     source = RestoreSource(epoch, checksum or read_checksum(backup), backup)
     bootstrap.create_bootstrap_dir(data, name, "c2", MEMBERS, SEGMENT_BYTES, source)
@@ -50,7 +50,7 @@ def found(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") ->
 
 
 def start(data: Path) -> InitialState:
-    """Return what a node starts from."""
+    """Load a node's initial state."""
     directory = DataDirectory.open(str(data), segment_bytes=SEGMENT_BYTES)
     try:
         return load_initial_state(directory)
@@ -60,7 +60,7 @@ def start(data: Path) -> InitialState:
 
 
 def blobs_in(data: Path, begun: InitialState) -> list[bytes]:
-    """Return the content of all blobs that the cluster knows, as this member has them."""
+    """Read every recorded blob from this member's store."""
 
     async def read() -> list[bytes]:
         blobs = local_blobs(data / BLOBS_DIRECTORY)

@@ -1,4 +1,4 @@
-"""What is left of damaged logs, and how several of them are put together."""
+"""Tests for salvaging and merging corrupt logs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Node:
         return self.log[-1].term, self.log[-1].index
 
     def write(self, *entries: Entry) -> None:
-        """Append entries, and replace those with the same index."""
+        """Append entries, replacing any at the same indexes."""
         if entries:
             self.log = [*self.log[: entries[0].index - 1], *entries]
         self.wal.append(HardState(self.term, 0, self.commit), entries, sync=True)
@@ -66,7 +66,7 @@ class Node:
         self.disk.flip_bit(path, chance.randrange(8 * len(self.disk.read(path))))
 
     def destroy(self, index: int) -> bool:
-        """Overwrite a sector with data of an entry. Return False if that has happened already."""
+        """Overwrite a sector of an entry's data. Return False if it is already corrupt."""
         data = b"".join(self.log[index - 1].data.partition(b">")[:2])
         places = [(path, self.disk.read(path).find(data)) for path in self.segments()]
         path, offset = max(places, key=lambda place: place[1])
@@ -75,14 +75,14 @@ class Node:
         return offset > 0
 
     def lose_last_sector(self, instead: bytes = b"\0") -> None:
-        """Fill the last sector of the log with this byte. With zeros, it looks as if it had never been written."""
+        """Fill the log's last sector with this byte. Zeros make it look unwritten."""
         path = self.segments()[-1]
         end = len(self.disk.read(path).rstrip(b"\0"))
         self.disk.overwrite(path, instead * SECTOR_BYTES, (end - 1) // SECTOR_BYTES * SECTOR_BYTES)
 
 
 def whole(log: Sequence[Entry], base: EntryId = START) -> MergedLog:
-    """Return the result if nothing is lost."""
+    """Return the expected result of a lossless merge."""
     return MergedLog(base, tuple(log), 0, log[-1].index)
 
 
@@ -115,7 +115,7 @@ def test_a_leader_that_was_cut_off_does_not_win_although_its_log_is_longer() -> 
 
 
 def figure_8(commit_index: int) -> tuple[Node, Node]:
-    """Return a node with 22 entries of term 1, and one whose entry 3 of term 2 was never copied."""
+    """Return a node with 22 entries of term 1, and one whose entry 3 of term 2 was never replicated."""
     follower, loser = Node(0), Node(1)
     for node in (follower, loser):
         node.write(big(2, 1))
@@ -287,7 +287,7 @@ def test_a_flipped_bit_anywhere_in_the_only_log_loses_nothing(pair: tuple[Node, 
 
 
 class History:
-    """Five nodes that elect leaders and copy logs by the rules of Raft, while most messages are lost.
+    """Five nodes that elect leaders and replicate logs by Raft's rules, under heavy message loss.
 
     Attributes:
         committed: the log up to the highest entry that a leader has committed.
@@ -316,7 +316,7 @@ class History:
             self.leaders.append((term, candidate))
 
     def lead(self) -> None:
-        """Let a node that believes to be the leader append an entry, or copy its log to another node."""
+        """Have a possibly stale leader append an entry or replicate its log to another node."""
         leaders = [node for term, node in self.leaders if node.term == term]
         if not leaders:
             return

@@ -1,1 +1,1 @@
-"""Tests of raftd.base."""
+"""Tests for raftd.base."""

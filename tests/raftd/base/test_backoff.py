@@ -1,4 +1,4 @@
-"""The pause before the next try."""
+"""Tests for retry backoff."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a process finds of its machine: cores, memory and GPUs."""
+"""Tests for detecting a machine's cores, memory and GPUs."""
 
 import os
 from pathlib import Path

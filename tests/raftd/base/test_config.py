@@ -1,4 +1,4 @@
-"""Settings: their sources, their limits, and the errors about invalid values."""
+"""Tests for configuration sources, limits and validation errors."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ DATA = {"data_dir": "/data"}
 
 
 def load(flags: dict[str, Any], environment: dict[str, str], file: Path | None) -> NodeConfig:
-    """Return the settings of a node whose join file gives it only its name."""
+    """Load the config of a node whose join file sets only its name."""
     return config.load(flags, environment, file, {"name": "n1"}, Path("/nodes"))
 
 
 def refused(
     flags: dict[str, Any] | None = None, environment: dict[str, str] | None = None, file: Path | None = None
 ) -> str:
-    """Return the error about these settings, which must be refused."""
+    """Assert that these settings are rejected, and return the error."""
     with pytest.raises(ConfigError) as caught:
         load({**DATA, **(flags or {})}, environment or {}, file)
     return caught.value.message

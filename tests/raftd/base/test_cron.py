@@ -1,4 +1,4 @@
-"""The dates of cron expressions, and the time zone of this process."""
+"""Tests for cron expressions and local time zone detection."""
 
 from itertools import takewhile
 from pathlib import Path

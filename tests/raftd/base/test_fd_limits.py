@@ -1,4 +1,4 @@
-"""A node that has no free file descriptor waits for one. Connections cannot use up all descriptors."""
+"""Tests for file descriptor exhaustion: a node waits for a free one, and connections cannot take them all."""
 
 from __future__ import annotations
 

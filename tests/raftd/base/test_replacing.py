@@ -1,4 +1,4 @@
-"""A file is replaced completely or not at all."""
+"""Tests for atomic file replacement."""
 
 from __future__ import annotations
 

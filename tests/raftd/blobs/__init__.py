@@ -1,1 +1,1 @@
-"""Tests of raftd.blobs."""
+"""Tests for raftd.blobs."""

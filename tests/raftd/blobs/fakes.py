@@ -1,4 +1,4 @@
-"""Nodes with real blob stores and a simulated network, which can disconnect, hang, and send wrong bytes."""
+"""Real blob stores on a fake network that can disconnect, hang and corrupt data."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def stream(frames: Iterable[bytes]) -> AsyncIterator[bytes]:
 
 
 class FakeFiles(RealFileSystem):
-    """The file system of a node whose disk can be full or unreadable. The arguments return whether it is."""
+    """A file system that is full or unreadable whenever the corresponding predicate is true."""
 
     def __init__(
         self, is_full: Callable[[], bool] = lambda: False, is_unreadable: Callable[[], bool] = lambda: False
@@ -71,7 +71,7 @@ def local_blobs(
     is_unreadable: Callable[[], bool] = lambda: False,
     **options: Any,
 ) -> LocalBlobs:
-    """Return a blob store in this directory. The options are those of ``DiskBlobs``."""
+    """Return a blob store in this directory. ``options`` go to ``DiskBlobs``."""
     disk = DiskBlobs(path, open_file=partial(FlakyFile, is_unreadable), **options)
     return LocalBlobs(disk, PackStore(FakeFiles(is_full, is_unreadable), f"{path}/packs"))
 
@@ -84,33 +84,33 @@ async def hold(local: LocalBlobs, data: bytes) -> BlobRef:
 
 
 class FakeNetwork:
-    """The blob stores of all nodes, and the faults between them."""
+    """Every node's blob store, with fault injection."""
 
     def __init__(self, path: Path, names: Iterable[str], *, clock_ms: Callable[[], int] = lambda: 0) -> None:
         self._path = path
         self.full: set[str] = set()
         """Nodes whose disk is full."""
         self.unreadable: set[str] = set()
-        """Nodes on which reading a file fails."""
+        """Nodes whose file reads fail."""
         self._clock_ms = clock_ms
         self.nodes: dict[str, LocalBlobs] = {}
         for name in names:
             self.start(name)
         self.cut: set[str] = set()
-        """Nodes that cannot be reached; calls to them fail at once."""
+        """Partitioned nodes; RPCs to them fail immediately."""
         self.paused: set[str] = set()
-        """Nodes that neither answer nor close a connection."""
+        """Nodes that hang without closing their connections."""
         self.lying: set[str] = set()
-        """Nodes that send wrong bytes."""
+        """Nodes that send corrupt data."""
         self.before_piece: Callable[[str], Awaitable[object]] = lambda _: asyncio.sleep(0)
-        """Is awaited before each piece that is pushed to the node with this name, or pulled from it."""
+        """Awaited with a node's name before each chunk is pushed to it or pulled from it."""
         self.pushes: list[str] = []
         self.pulls: list[str] = []
         self.pull_gate = asyncio.Event()
         self.pull_gate.set()
 
     def start(self, name: str) -> None:
-        """Open the blob store of a node, as a new process would."""
+        """Open a node's blob store, as after a restart."""
         self.nodes[name] = local_blobs(
             self._path / name,
             partial(self._is_full, name),
@@ -139,18 +139,18 @@ class FakeNetwork:
         )
 
     def damage(self, name: str, data: bytes) -> None:
-        """Flip a bit in one node's copy of a blob."""
+        """Flip a bit in a node's replica."""
         for path in filter(Path.is_file, (self._path / name).rglob("*")):
             path.write_bytes(path.read_bytes().replace(data, bytes([data[0] ^ 1]) + data[1:]))
 
     def holders(self, data: bytes) -> set[str]:
-        """Return the nodes that really have a replica, which the cache does not delete."""
+        """Return the nodes that actually store a pinned replica."""
         digest = compute_ref(data).digest
         return {name for name, node in self.nodes.items() if (stat := node.stat(digest)) and stat.pinned}
 
 
 class FakePeers:
-    """The ``PeerBlobs`` of any node."""
+    """A ``PeerBlobs`` backed by a ``FakeNetwork``."""
 
     def __init__(self, network: FakeNetwork, directory: FakeDirectory) -> None:
         self._network = network
@@ -193,11 +193,11 @@ class FakePeers:
 
 
 class FakeDirectory:
-    """A ``BlobDirectory`` on a real state, whose voters the test sets.
+    """A ``BlobDirectory`` backed by a real state, with configurable voters.
 
     Attributes:
-        older: by digest, the outdated record that a follower still has, or None if it has no record yet.
-        entry_count: how many entries the nodes have added to the log.
+        stale_records: a lagging follower's records by digest; None if it has no record yet.
+        entry_count: the number of log entries proposed.
     """
 
     def __init__(self, voters: Sequence[str], world: SchedulerWorld | None = None) -> None:
@@ -218,7 +218,7 @@ class FakeDirectory:
         await self.propose([DropCopies(name, tuple(digests))])
 
     def note(self, ref: BlobRef, *holders: str) -> None:
-        """Record that exactly these nodes have a blob."""
+        """Record exactly these nodes as a blob's holders."""
         state = self.world.state
         state.put_blob(BlobRecord(ref, holders, state.cluster_time_ms))
 
@@ -239,7 +239,7 @@ class FakeDirectory:
         return [member.name for member in self.world.state.members]
 
     def elect(self, *voters: str, **successors: str) -> None:
-        """Set the voters, and the learners that will replace some: ``n4="n1"``. The store id of n4 is 4."""
+        """Set the voters, and the learners that will replace them, as in ``n4="n1"``. n4 has store id 4."""
         self.world.state.members = (
             *(MemberRecord(name, int(name[1:]), name, Standing.VOTER) for name in voters),
             *(
@@ -253,10 +253,10 @@ class FakeDirectory:
 
 
 class FakeMember:
-    """The parts of a ``MemberContext`` that the duties for blobs use. It is also its own ``node``.
+    """The subset of ``MemberContext`` that blob background tasks use. It doubles as its own ``node``.
 
     Attributes:
-        state: what this member has applied. A test can replace it, to let the member lag.
+        state: the applied state. Replace it to simulate lag.
     """
 
     def __init__(self, name: str, network: FakeNetwork, directory: FakeDirectory, *, is_leader: bool) -> None:
@@ -276,7 +276,7 @@ class FakeMember:
 
 
 class FakeSmallBlobs(ClusterBlobs):
-    """Stores and reads blobs in memory, which all nodes of a test share."""
+    """An in-memory blob store shared by all nodes in a test."""
 
     def __init__(self) -> None:
         self.blobs: dict[str, bytes] = {}

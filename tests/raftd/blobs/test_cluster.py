@@ -1,4 +1,4 @@
-"""Storing blobs in the cluster: no minority of the nodes can lose one, and small ones share a call and an fsync."""
+"""Tests for blob replication: a blob survives any minority failure, and small blobs share an RPC and an fsync."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ any_size = pytest.mark.parametrize(
 
 
 class Scene:
-    """Five voters and the worker w1. The options are those of ``Blobs``."""
+    """Five voters and the worker w1."""
 
     def __init__(self, path: Path, **options: float) -> None:
         self.network = FakeNetwork(path, (*NAMES, "w1"))

@@ -1,4 +1,4 @@
-"""Blobs on disk: each write and read is verified, pinned blobs survive a restart, and the cache has a limited size."""
+"""Tests for on-disk blobs: verified reads and writes, pinning across restarts, and the cache size limit."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ BIG = os.urandom(2 * FRAME_BYTES + 100)
 
 
 class Clock:
-    """A clock in milliseconds that the test advances."""
+    """A manually advanced millisecond clock."""
 
     def __init__(self) -> None:
         self.now_ms = 10**9

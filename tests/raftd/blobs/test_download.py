@@ -1,4 +1,4 @@
-"""Fetching a blob from another node: one transfer for all requests, verified, with other nodes as alternatives."""
+"""Tests for blob downloads: request coalescing, verification and failover."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DATA = bytes(range(256)) * (FRAME_BYTES // 100)
 async def held_by_others(
     path: Path, *, stall_s: float = 60
 ) -> tuple[FakeNetwork, FakeDirectory, ClusterBlobs, BlobRef]:
-    """Give the blob to n2, n3 and n4. Return the network, the directory, the blobs of n1, and the blob's reference."""
+    """Store the blob on n2, n3 and n4. Return the network, the directory, n1's store and the blob ref."""
     network, directory = FakeNetwork(path, NAMES), FakeDirectory(NAMES)
     for name in ("n2", "n3", "n4"):
         await hold(network.nodes[name], DATA)

@@ -1,4 +1,4 @@
-"""The asynchronous interface of the blob store: cancelled callers leave no files and no open uploads."""
+"""Tests for the async blob store: cancellation leaks neither files nor open uploads."""
 
 from __future__ import annotations
 

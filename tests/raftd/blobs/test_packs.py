@@ -1,4 +1,4 @@
-"""Small blobs in packs: crashes and damage lose no other acknowledged blob, and deleted blobs free their space."""
+"""Tests for pack files: crashes and corruption lose no other acknowledged blob, and deletion reclaims space."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ GROUPS = tuple(
     tuple(random.Random(f"{group}.{number}").randbytes(size) for number, size in enumerate(sizes))
     for group, sizes in enumerate([(300, 0, 90), (700,), (20,), (400, 900), (5, 6, 7), (1300,), (60,)])
 )
-"""What the workload stores, in this order. It fills several packs."""
+"""The workload's blobs in write order, enough to fill several packs."""
 
 
 def opened(disk: SimulatedDisk) -> PackStore:
@@ -64,7 +64,7 @@ def used_bytes(disk: SimulatedDisk) -> int:
 
 
 def run_workload(packs: PackStore, acknowledged: list[bytes]) -> None:
-    """Store all groups. In between, delete some blobs and remove packs; note what must survive a crash."""
+    """Store all groups, interleaved with blob and pack deletions, and record what must survive a crash."""
     for number, group in enumerate(GROUPS):
         put(packs, *group)
         acknowledged += group
@@ -77,9 +77,9 @@ def run_workload(packs: PackStore, acknowledged: list[bytes]) -> None:
 
 
 def crashed_disk(step: int | None) -> tuple[SimulatedDisk, list[bytes], int]:
-    """Run the workload until the disk crashes before its operation number ``step``.
+    """Run the workload and crash before disk operation ``step``.
 
-    Return the disk, the acknowledged blobs, and the number of the disk's first operation in the workload.
+    Return the disk, the acknowledged blobs and the number of the workload's first disk operation.
     """
     disk = SimulatedDisk()
     packs = opened(disk)
@@ -93,7 +93,7 @@ def crashed_disk(step: int | None) -> tuple[SimulatedDisk, list[bytes], int]:
 
 
 def choices(pending: int, seed: int) -> Iterator[Choose]:
-    """Yield choices of the unsynced sectors that survive a crash."""
+    """Yield subsets of the unsynced sectors that survive a crash."""
     yield lambda _: False
     yield lambda _: True
     for sector in range(pending):

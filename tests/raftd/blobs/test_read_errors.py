@@ -24,7 +24,7 @@ any_size = pytest.mark.parametrize("data", [b"tile", LARGE], ids=["small", "larg
 
 
 class Cluster:
-    """Three voters, of which n1 is the leader, and one blob to which no task or name refers."""
+    """Three voters led by n1, and one unreferenced blob."""
 
     def __init__(self, path: Path, data: bytes) -> None:
         self.data = data

@@ -1,4 +1,4 @@
-"""Checks of digests, names and sizes."""
+"""Tests for validating blob digests, names and sizes."""
 
 from __future__ import annotations
 

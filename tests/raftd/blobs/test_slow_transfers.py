@@ -1,4 +1,4 @@
-"""Slow is not dead: transfers with the real limits over very slow connections, in simulated time."""
+"""Very slow transfers must not time out. These tests use the production timeouts in simulated time."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tests of the conversion between records and bytes."""
+"""Tests for the conversion between records and bytes."""

@@ -1,4 +1,4 @@
-"""Describes the records of this version, and makes up an older format for tests of rolling upgrades."""
+"""Describes the current record schema, and fakes an older format for rolling upgrade tests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftd.scheduler.state.members import Genesis
 from raftd.scheduler.state.model import RequestRecord, Task
 
 ROOTS = (Batch, Genesis, MembershipChange, Slice, Task, RequestRecord, Entry)
-"""Everything that nodes store as records. What they send to each other is in ``protos/``."""
+"""The root types of all stored records. Wire messages are defined in ``protos/``."""
 
 
 def describe() -> dict[str, list[str]]:
@@ -36,7 +36,7 @@ def describe() -> dict[str, list[str]]:
             if one.tag is not None:
                 found[f"tag of {one.cls.__name__}"] = [str(one.tag)]
             for field in one.fields:
-                # The defaults in the header are the format and the version themselves.
+                # The header's defaults are the current format and version.
                 has_default = field.default is not NODEFAULT and one.cls.__name__ != "Header"
                 default = f" = {field.default!r}" if has_default else ""
                 found[one.cls.__name__].append(f"{field.name} {name_of(field.type)}{default}")

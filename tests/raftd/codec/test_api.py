@@ -1,4 +1,4 @@
-"""Tests of the messages for clients."""
+"""Tests for the client API codec."""
 
 import pytest
 

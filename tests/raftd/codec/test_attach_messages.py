@@ -1,4 +1,4 @@
-"""Tests of the messages between executors and the leader."""
+"""Tests for the Attach stream codec."""
 
 import pytest
 from msgspec.structs import replace

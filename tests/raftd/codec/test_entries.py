@@ -1,4 +1,4 @@
-"""Tests of the encoding of log entries, with golden files of older builds."""
+"""Tests for log entry encoding, including golden files from older builds."""
 
 from typing import get_args
 
@@ -219,7 +219,7 @@ def test_every_command_has_a_sample() -> None:
 
 
 def later(*commands: object) -> bytes:
-    """Return an entry of a later version."""
+    """Encode an entry as a future version would."""
     return encode(((5, 6, FORMAT + 1, release_number("12.3.4")), commands))
 
 

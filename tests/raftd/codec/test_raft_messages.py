@@ -1,4 +1,4 @@
-"""Tests of the messages between members."""
+"""Tests for the Raft message codec."""
 
 from typing import get_args
 

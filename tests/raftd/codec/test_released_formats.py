@@ -1,4 +1,4 @@
-"""Released formats: later versions still read them, and use nothing newer until all nodes know it."""
+"""Released formats stay readable, and a newer format is used only once every node supports it."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length
 
 
 def changes(before: dict[str, list[str]], now: dict[str, list[str]]) -> list[str]:
-    """Return what a later version must not change: everything but new records, and new fields and values at the end."""
+    """Return the breaking changes: anything but new records and appended fields or enum values."""
     return [
         f"{name}: {text}"
         for name, parts in before.items()
@@ -86,7 +86,7 @@ def changes(before: dict[str, list[str]], now: dict[str, list[str]]) -> list[str
 
 
 def is_compatible(before: str, now: str) -> bool:
-    """Return whether a field has the same name and default, and at least the same types, such as commands."""
+    """Return whether a field keeps its name and default, and still accepts all its types."""
     (kind, _, default), (kind_now, _, default_now) = before.partition(" = "), now.partition(" = ")
     has_types = set(re.findall(r"\w+", kind)) <= set(re.findall(r"\w+", kind_now))
     return kind.split()[0] == kind_now.split()[0] and default == default_now and has_types

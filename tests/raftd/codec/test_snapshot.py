@@ -1,4 +1,4 @@
-"""Tests of encoded snapshots: equal states after decoding, parts of limited size, and detection of damage."""
+"""Tests for snapshot encoding: round trips, bounded chunks and corruption detection."""
 
 import msgspec
 import pytest

@@ -1,1 +1,1 @@
-"""Tests of raftd.executor."""
+"""Tests for raftd.executor."""

@@ -1,7 +1,7 @@
-"""A process that takes the place of raftd, for tests that kill it: `driver.py DIRECTORY LEASE_MS ARGV...`.
+"""A killable stand-in for raftd: `driver.py DIRECTORY LEASE_MS ARGV...`.
 
-It starts an executor, which runs ARGV as a `shell` attempt. It writes what happens as JSON lines to stdout: `ready`
-with the supervisor's process id, and `ended` with the outcome of the attempt. A line on stdin makes it shut down.
+It starts an executor that runs ARGV as a `shell` attempt, and prints events as JSON lines: `ready` with the
+supervisor's pid, and `ended` with the attempt's outcome. A line on stdin shuts it down.
 """
 
 import asyncio

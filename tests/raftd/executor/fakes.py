@@ -1,4 +1,4 @@
-"""Fakes of what an executor needs: a leader, a network, a blob store and a clock, all in memory."""
+"""In-memory fakes for an executor's dependencies: leader, network, blob store and clock."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ WAIT_S = 30.0
 
 
 class FakeClock:
-    """A clock that changes only when the test sets it."""
+    """A manually set clock."""
 
     def __init__(self) -> None:
         self.now_ms = 1_000_000
@@ -50,7 +50,7 @@ class FakeClock:
 
 
 class FakeLeaders:
-    """A LeaderWatcher with the leader that the test sets."""
+    """A ``LeaderWatcher`` whose leader is set by the test."""
 
     def __init__(self, leader: tuple[str, str] | None = None) -> None:
         self._leader = leader
@@ -78,7 +78,7 @@ class FakeLeaders:
 
 
 class FakeStream:
-    """Both ends of a fake Attach stream, the connection of an executor to the leader."""
+    """Both ends of a fake Attach stream between an executor and the leader."""
 
     def __init__(self, leader: FakeLeader) -> None:
         self._leader = leader
@@ -104,11 +104,10 @@ class FakeStream:
 
 
 class FakeLeader:
-    """A fake leader, to which an executor attaches.
+    """A fake leader for executors to attach to.
 
-    It answers a Hello with the attempts in `desired`. While `renewing` is True, it renews the lease after each
-    heartbeat, and gives attempts the leases in `own_leases`. While `recording` is True, it confirms that it has
-    recorded the end of an attempt.
+    It replies to a Hello with the attempts in `desired`. While `renewing` is set, each heartbeat renews the node's
+    lease and grants `attempt_leases`. While `recording` is set, it acknowledges finished attempts.
     """
 
     def __init__(self, name: str = "n1", lease_ms: int = 6_000, heartbeat_ms: int = 200) -> None:
@@ -168,7 +167,7 @@ class FakeLeader:
         self.say(AttachDown(stop=(Stop(token, reason),)))
 
     async def end_of(self, token: FencingToken) -> AttemptEnded:
-        """Wait until the end of an attempt is reported, and return it."""
+        """Wait for an attempt's end report and return it."""
 
         def told() -> AttemptEnded | None:
             return next((end for end in self.ended if end.token == token), None)
@@ -196,7 +195,7 @@ class FakeNetwork:
 
 
 class FakeStore:
-    """A blob store in memory; each call first raises the next error of `refusals`, if there is one."""
+    """An in-memory blob store. Each operation first raises the next of `pending_errors`, if any."""
 
     def __init__(self, directory: Path | None = None) -> None:
         self._directory = directory
@@ -211,7 +210,7 @@ class FakeStore:
         return BlobRef(self.add(data), len(data))
 
     def add(self, data: bytes) -> str:
-        """Keep a blob that a client has stored, and return its digest."""
+        """Add a blob as a client would, and return its digest."""
         digest = digest_of(data)
         self.kept[digest] = data
         return digest
@@ -233,7 +232,7 @@ class FakeStore:
 
 
 class Incarnations:
-    """Counts incarnations; raises `refusal` if it is set."""
+    """An incarnation counter that raises `rejection` if set."""
 
     def __init__(self) -> None:
         self.value = 1
@@ -249,7 +248,7 @@ class Incarnations:
 
 
 class FakeAttempts(SlotCore):
-    """A core without slots; `asked` has all calls in order. Discarded attempts live on while `are_dying` is set."""
+    """A slotless core that records its `calls`. Discarded attempts linger while `are_dying` is set."""
 
     def __init__(self) -> None:
         self.present: dict[FencingToken, Assignment] = {}
@@ -320,7 +319,7 @@ KINDS = ("noop", "sleep", "shell", "render-tile")
 
 
 class Rig(AbstractAsyncContextManager["Rig"]):
-    """An executor with real processes and a fake leader; all processes end with the `async with` block."""
+    """An executor with real processes and a fake leader. Leaving the `async with` block terminates the processes."""
 
     def __init__(
         self, directory: Path, *, lease_ms: int = 20_000, limits: ResourceLimits = NO_LIMITS, **settings: Any
@@ -340,7 +339,7 @@ class Rig(AbstractAsyncContextManager["Rig"]):
             "store_id": int.from_bytes(hashlib.sha256(str(directory).encode()).digest()[:8], "big"),
             "name": "n1",
             "kinds": KINDS,
-            "reported_result_bytes": 4_096,  # so that a result of some kilobytes needs the result store
+            "reported_result_bytes": 4_096,  # so that a result of a few kilobytes becomes a blob
         }
         self.config = ExecutorConfig(**(values | settings))
         self.executor = Executor(
@@ -354,12 +353,12 @@ class Rig(AbstractAsyncContextManager["Rig"]):
         )
 
     async def slots_ready(self) -> None:
-        """Wait until the processes of all slots are ready."""
+        """Wait until every slot process is ready."""
         slots = self.executor.slots
         await eventually(lambda: slots.slots_ready == self.config.node.slots, 60, "the slots to be ready")
 
     def find_running(self, token: FencingToken) -> RunningAttempt | None:
-        """Return the attempt with this token, or None if it has ended or has not arrived."""
+        """Return the attempt with this token, or None if it has finished or not yet arrived."""
         return next((one for one in self.executor.slots.running() if one.token == token), None)
 
     async def __aenter__(self) -> Self:
@@ -373,12 +372,12 @@ class Rig(AbstractAsyncContextManager["Rig"]):
         await self.executor.stop(20_000)
 
     async def run(self, assignment: Assignment) -> AttemptEnded:
-        """Start an attempt, wait until it has ended, and return the executor's report."""
+        """Run an attempt to completion and return the executor's report."""
         self.leader.start(assignment)
         return await self.leader.end_of(assignment.token)
 
     def output(self, counter: int, stream: str = "stdout") -> bytes:
-        """Return what an attempt has written so far."""
+        """Return an attempt's output so far."""
         logs = self.executor.logs.open(counter, 1)
         kept, offset = b"", 0
         while (piece := logs.read(stream, offset)) != (offset, b""):

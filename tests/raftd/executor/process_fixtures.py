@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 
 
 class Family:
-    """The processes that ``tree.py`` has started."""
+    """The processes started by ``tree.py``."""
 
     def __init__(self, directory: Path) -> None:
         self.file = directory / "pids"
@@ -51,7 +51,7 @@ def processes_of(directory: Path) -> set[int]:
 
 @pytest.fixture(autouse=True)
 def _no_process_is_left(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fail a test that has a directory if it leaves a process whose command line contains this directory."""
+    """Fail a test that leaks a process with its ``tmp_path`` on the command line."""
     directory: Path | None = (
         request.getfixturevalue("tmp_path") if "tmp_path" in request.fixturenames else None
     )

@@ -36,17 +36,17 @@ def slot_pid(rig: Rig, index: int = 0) -> int:
 
 
 def interpreters(rig: Rig, index: int = 0) -> set[int]:
-    """Return the process ids of the interpreters that a slot has, idle ones included."""
+    """Return the pids of a slot's interpreters, including idle ones."""
     return children(slot_pid(rig, index), process_table())
 
 
 def keeps_first_interpreter(rig: Rig) -> bool:
-    """Return whether the first interpreter that a slot has started still exists."""
+    """Return whether a slot's first interpreter still exists."""
     return any((rig.config.node.data_dir / "work").glob("*/python-1"))
 
 
 async def running_on_slot(rig: Rig, counter: int) -> None:
-    """Wait until a slot's process has begun an attempt."""
+    """Wait until a slot process has started an attempt."""
 
     def there() -> bool:
         attempt = rig.find_running(token(counter))
@@ -59,6 +59,6 @@ async def running_on_slot(rig: Rig, counter: int) -> None:
 
 
 def with_test_kinds() -> dict[str, str]:
-    """Return environment variables with which slots find the task kinds in ``plugin``, as if they were installed."""
+    """Return an environment in which the task kinds in ``plugin`` appear to be installed."""
     plugin = str(Path(__file__).parent / "plugin")
     return {**os.environ, "PYTHONPATH": os.pathsep.join((plugin, str(Path(__file__).parents[3])))}

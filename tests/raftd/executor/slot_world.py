@@ -1,4 +1,4 @@
-"""The slots of a node in memory: a ``SlotCore``, and slot processes that do only what a test tells them.
+"""An in-memory model of a node's slots: a real ``SlotCore`` with scripted slot processes.
 
 Tests of the core use ``SlotWorld``. The simulator (``tests.verification.sim``) uses ``FakeProcess`` and
 ``check_agreement`` with the real pool.
@@ -24,14 +24,14 @@ START_MS = 1_000_000
 
 
 class FakeProcess:
-    """The process of a slot, and everything that runs below it.
+    """A slot process and its descendants.
 
     Attributes:
-        queue: the requests that it has not taken. raftd can take them back.
-        running: the request that it has taken and whose attempt has not ended.
-        is_dead: whether everything has ended. raftd can still read the frames, and take back the queue.
-        is_blocked: whether it waits for ``Continue`` before it takes the next request.
-        frames: what it has sent and raftd has not handled.
+        queue: requests not yet dequeued, which raftd can still retract.
+        running: the request in progress.
+        is_dead: whether all processes have exited. raftd can still read the frames and drain the queue.
+        is_blocked: whether it awaits ``Continue`` before dequeuing the next request.
+        frames: sent frames that raftd has not handled yet.
     """
 
     def __init__(self) -> None:
@@ -40,10 +40,10 @@ class FakeProcess:
         self.is_dead = False
         self.is_blocked = False
         self.frames: list[Frame] = []
-        self._crashed: RunRequest | None = None  # its attempt has crashed, and raftd has not handled that
+        self._crashed: RunRequest | None = None  # a crashed attempt that raftd has not handled yet
 
     def take(self, now_ms: int) -> RunRequest | None:
-        """Begin the next attempt, if the process is free and there is one; return its request."""
+        """Start the next queued attempt if the process is idle, and return its request."""
         while self.queue and self.running is None and not self.is_blocked and not self.is_dead:
             request = self.queue.popleft()
             if now_ms < request.deadline_ms:
@@ -53,26 +53,26 @@ class FakeProcess:
         return None
 
     def end(self, report: EndReport) -> None:
-        """End the running attempt with this report."""
+        """Finish the running attempt with this report."""
         self.running = None
         self.is_blocked = report.has_output
         self.frames.append(report)
 
     def crash(self, status: int | None = 9) -> None:
-        """End the process that takes the attempts, and the attempt that it runs. The slot's own process lives."""
+        """Crash the process that runs attempts, along with its current attempt. The slot process survives."""
         self._crashed, self.running = self.running, None
         self.is_blocked = True
         self.frames.append(ProcessExited(status))
 
     def die(self) -> None:
-        """End everything."""
+        """Kill the slot process and its descendants."""
         self._crashed, self.running = self._crashed or self.running, None
         self.is_dead = True
 
     def drain_queue(self, meanwhile: Callable[[], object]) -> frozenset[str]:
-        """Remove all requests from the queue, and return their tokens. After each of them, call ``meanwhile``.
+        """Drain the queue and return its tokens, calling ``on_retract`` after each request.
 
-        The process can take a request while raftd takes back the others.
+        The callback models the process dequeuing a request while raftd retracts the others.
         """
         tokens = set()
         while self.queue:
@@ -86,16 +86,16 @@ class FakeProcess:
         self.is_blocked = False
 
     def tokens(self) -> list[str]:
-        """Return the attempts whose end raftd has not handled, in the order in which they begin."""
+        """Return the attempts whose end raftd has not handled yet, in start order."""
         ended = [frame.token for frame in self.frames if isinstance(frame, EndReport)]
         begun = self._crashed or self.running
         return [*ended, *([] if begun is None else [begun.token]), *(request.token for request in self.queue)]
 
 
 def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms: int) -> None:
-    """Check that no attempt is forgotten, and that raftd and the slots agree on where each attempt is.
+    """Assert that no attempt is lost, and that raftd and the slots agree on where each one is.
 
-    Call this only between two events.
+    Only valid between events.
     """
     placed: list[AttemptState] = []
     for slot in core._slots:
@@ -127,19 +127,19 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
 
 
 class SlotWorld:
-    """The slots of a node. Attempts are named by the counters of their tokens.
+    """A node's slots. Attempts are identified by their fencing token's counter.
 
     Args:
         slots: the number of slots.
-        queue_size: how many requests fit into the queue of a slot.
+        queue_size: the capacity of each slot's request queue.
 
     Attributes:
-        processes: the process of each slot that has one.
-        ended: the reported ends.
-        could_wait: the attempts whose report can wait for a moment.
-        storing: the attempts whose results are being stored.
-        asked: what raftd has asked of the supervisor and the slots, in order.
-        meanwhile: is called with a slot's index after each request that raftd takes back.
+        processes: the slot processes by index.
+        ended: the end reports.
+        deferrable: attempts whose report may be delayed briefly.
+        storing: attempts whose result is being stored.
+        calls: raftd's requests to the supervisor and the slots, in order.
+        on_retract: called with the slot index after each request that raftd retracts.
     """
 
     def __init__(self, slots: int = 1, queue_size: int = 1_000) -> None:
@@ -158,13 +158,13 @@ class SlotWorld:
         self.renew()
 
     def outcomes(self) -> dict[int, AttemptOutcome]:
-        """Return the outcome of each attempt whose end was reported, in the order of the reports."""
+        """Return each finished attempt's outcome, in report order."""
         return {counter: end.outcome for counter, end in self.ended.items()}
 
     # --- the leader -------------------------------------------------------------------------------------------------
 
     def renew(self, lease_ms: int = LEASE_MS, **attempts_ms: int) -> None:
-        """Renew the lease, and give attempts leases of their own: ``t3=20_000``."""
+        """Renew the node's lease, and grant per-attempt leases such as ``t3=20_000``."""
         leases = {token(int(name[1:])): self.now_ms + own_ms for name, own_ms in attempts_ms.items()}
         self.core.set_deadline(self.now_ms + lease_ms, leases)
         self.check()
@@ -192,12 +192,12 @@ class SlotWorld:
     # --- the slots --------------------------------------------------------------------------------------------------
 
     def begin(self, slot: int = 0) -> int:
-        """Let a slot begin its next attempt, and return the attempt; 0 if there is none."""
+        """Start a slot's next attempt and return its counter, or 0 if there is none."""
         request = self.processes[slot].take(self.now_ms)
         return 0 if request is None else request.task_id
 
     def end(self, slot: int = 0, **report: object) -> None:
-        """End the running attempt of a slot with this report, which raftd does not read yet."""
+        """Finish a slot's running attempt. raftd does not read the report yet."""
         running = self.processes[slot].running
         assert running is not None
         values: dict[str, object] = {
@@ -208,7 +208,7 @@ class SlotWorld:
         self.processes[slot].end(EndReport(running.token, **(values | report)))  # type: ignore[arg-type]  # the test chooses them
 
     def read(self, slot: int = 0) -> None:
-        """Let raftd handle what a slot has sent."""
+        """Deliver a slot's pending frames to raftd."""
         process = self.processes[slot]
         while process.frames:
             frame = process.frames.pop(0)
@@ -219,7 +219,7 @@ class SlotWorld:
             self.check()
 
     def run_one(self, slot: int = 0) -> bool:
-        """Let a slot run one attempt to its end, and let raftd read the report; return whether there was one."""
+        """Run one attempt to completion and deliver its report. Return False if there was none."""
         self.begin(slot)
         is_running = self.processes[slot].running is not None
         if is_running:
@@ -228,22 +228,22 @@ class SlotWorld:
         return is_running
 
     def run(self, slot: int = 0) -> None:
-        """Let a slot run all its attempts."""
+        """Run all of a slot's attempts."""
         while self.run_one(slot):
             continue
 
     def go_on(self, slot: int = 0) -> None:
-        """End the running attempt of a slot and begin the next one. raftd does not notice that yet."""
+        """Finish a slot's running attempt and start the next, without raftd noticing yet."""
         if self.processes[slot].running is not None:
             self.end(slot)
         self.begin(slot)
 
     def crash(self, slot: int = 0) -> None:
-        """End the interpreter of a slot, and the attempt that runs in it."""
+        """Crash a slot's interpreter and its running attempt."""
         self.processes[slot].crash()
 
     def queue(self, slot: int = 0) -> list[int]:
-        """Return the attempts in the queue of a slot's process."""
+        """Return the attempts queued in a slot process."""
         return [request.task_id for request in self.processes[slot].queue]
 
     def start_process(self, slot: int = 0) -> None:
@@ -253,7 +253,7 @@ class SlotWorld:
         self.check()
 
     def exit(self, slot: int = 0, outcome: AttemptOutcome = AttemptOutcome.CRASHED) -> None:
-        """End the process of a slot, and tell raftd."""
+        """Terminate a slot process and notify raftd."""
         self.processes[slot].die()
         self.read(slot)
         self.core.on_slot_exited(slot, outcome, "the process has ended")
@@ -268,34 +268,34 @@ class SlotWorld:
         self.check()
 
     def fail(self, counter: int, why: str) -> None:
-        """Let an attempt fail, because it has broken a rule of the node."""
+        """Fail an attempt for violating one of the node's rules."""
         self.core.fail(self.core._attempts[token(counter)], why)
         self.check()
 
     def signal(self, counter: int, number: int) -> None:
-        """Send a signal to the program of an attempt."""
+        """Signal an attempt's program."""
         self.core.signal(token(counter), number)
         self.check()
 
     def begin_waiting(self, counter: int) -> None:
-        """Let an attempt wait for other tasks."""
+        """Declare that an attempt is waiting for other tasks."""
         wait = ExitStack()
         wait.enter_context(self.core.declare_waiting(token(counter)))
         self._open_waits[counter].append(wait)
         self.check()
 
     def end_waiting(self, counter: int) -> None:
-        """End a wait of an attempt."""
+        """End an attempt's most recent wait."""
         self._open_waits[counter].pop().close()
 
     def stored(self, counter: int, stored: BlobRef | str) -> None:
-        """End the storing of a result."""
+        """Finish storing an attempt's result."""
         self.storing.remove(counter)
         self.core.on_stored(self.core._attempts[token(counter)], stored)
         self.check()
 
     def wait(self, for_ms: int) -> None:
-        """Let time pass, and let the timers fire."""
+        """Advance the clock, firing timers as they come due."""
         until_ms, timers = self.now_ms + for_ms, self._port.timers
         while timers and min(timers.values()) <= until_ms:
             timer = min(timers, key=timers.__getitem__)
@@ -309,12 +309,12 @@ class SlotWorld:
         check_agreement(self.core, self.processes, self.now_ms)
 
     def ask(self, what: str, number: int) -> None:
-        """Record what raftd asks of the supervisor or a slot."""
+        """Record a request from raftd to the supervisor or a slot."""
         self.asked.append(f"{what} {number}")
 
 
 class RecordingPort(SlotPort):
-    """The port of a ``SlotWorld``: it works on the world's processes, and records what the core asks for."""
+    """A ``SlotPort`` that acts on a ``SlotWorld``'s processes and records the core's requests."""
 
     def __init__(self, world: SlotWorld, queue_size: int) -> None:
         self.timers: dict[Callable[[], None], int] = {}  # when each callback is due
@@ -325,7 +325,7 @@ class RecordingPort(SlotPort):
         return self._world.now_ms
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
-        timer = partial(callback)  # another object for each timer
+        timer = partial(callback)  # a distinct key for each timer
         self.timers[timer] = self.now_ms() + delay_ms
         return partial(self.timers.__delitem__, timer)
 

@@ -1,4 +1,4 @@
-"""The connection of an executor to the leader (``AttachLoop``), with a fake leader and fake slots."""
+"""Tests for ``AttachLoop``, an executor's connection to the leader, with a fake leader and fake slots."""
 
 import asyncio
 from collections.abc import AsyncIterator

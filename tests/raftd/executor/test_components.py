@@ -1,4 +1,4 @@
-"""The parts of the executor that need no processes: reconciliation, lease, frames, records and settings."""
+"""Process-free executor tests: reconciliation, leases, frames, records and settings."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-"""The environment that a node gives to its tasks."""
+"""Tests for the environment that tasks inherit from their node."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Attempts that wait for other tasks, and the slots that are added so that those tasks can run."""
+"""Tests for attempts that wait on other tasks, and the extra slots that let those tasks run."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 
 
 def said(rig: Rig) -> list[list[int]]:
-    """For each message in which the executor listed waiting attempts, return the numbers of these attempts."""
+    """Return the attempt counters in each of the executor's reports of waiting attempts."""
     return [[one.counter for one in up.waiting.attempts] for up in rig.leader.heard if up.waiting is not None]
 
 

@@ -1,4 +1,4 @@
-"""Lack of memory: the kernel kills tasks and not raftd, and users learn why their task was killed."""
+"""Tests for OOM handling: the kernel kills tasks rather than raftd, and users are told why."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ OWN_SCORE = int(Path("/proc/self/oom_score_adj").read_text())
 
 
 class OomKiller:
-    """A fake of the kernel's count of kills for lack of memory."""
+    """Fakes the kernel's OOM kill counter."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.kills = 7

@@ -1,4 +1,4 @@
-"""The queue of attempts in a slot's process: the slot starts them by itself, and raftd can take them back."""
+"""Tests for a slot's prefetch queue: the slot starts attempts on its own, and raftd can retract them."""
 
 import os
 import signal
@@ -22,17 +22,17 @@ def wait_for(pipe: Path) -> None:
 
 
 def calm_rig(directory: Path, **settings: Any) -> Rig:
-    """Return an executor whose lease is not renewed. At each renewal, raftd would take back the queued attempts."""
+    """Return a rig without lease renewals, each of which would make raftd retract the queued attempts."""
     one = rig(directory, lease_ms=600_000, **settings)
     one.leader.heartbeat_ms = 2**40  # heartbeats are sent when the clock reaches a multiple of this
     return one
 
 
 async def busy_slot(one: Rig, directory: Path, *behind: Assignment) -> Path:
-    """Start attempts 1 and 2, and wait until the others are in the queue behind attempt 2.
+    """Start attempts 1 and 2, and wait until the others are queued behind attempt 2.
 
     Returns:
-        A named pipe: attempt 2 ends when something is written to it.
+        A named pipe. Writing to it finishes attempt 2.
     """
     go_on = directory / "go-on"
     os.mkfifo(go_on)
@@ -141,10 +141,9 @@ def test_each_attempt_in_a_queue_is_either_begun_or_taken_back() -> None:
 
 
 class RacingSocket:
-    """The socket from which raftd takes queued attempts back.
+    """A queue socket on which the slot races raftd's retraction.
 
-    After each of the first two reads, the slot takes the next attempt and begins it. So raftd and the slot remove
-    attempts from the queue in turn.
+    After each of the first two reads, the slot starts the next attempt, so their dequeues interleave.
     """
 
     def __init__(self, sock: socket.socket, reader: QueueReader) -> None:

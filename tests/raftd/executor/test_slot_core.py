@@ -1,4 +1,4 @@
-"""What a node decides about the attempts in its slots: scenarios with a ``SlotCore`` and slots in memory."""
+"""Scenario tests for ``SlotCore`` with in-memory slots."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def test_only_an_attempt_that_has_not_begun_can_be_withdrawn() -> None:
 
 
 def with_long_grace() -> SlotWorld:
-    """Return a world in which attempt 1 runs. It has a timeout of 1 s, and a grace period of 2 minutes."""
+    """Return a world running attempt 1, with a 1 s timeout and a 2 minute grace period."""
     world = SlotWorld()
     world.start(replace(assignment(1, run_timeout_ms=1_000), grace_ms=120_000))
     world.begin()

@@ -1,4 +1,4 @@
-"""Random events in the slots of a node. Every attempt must end exactly once, with an outcome that has a reason."""
+"""Randomized slot histories: every attempt must finish exactly once, with a justified outcome."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ OUTCOMES = {"succeeded": AttemptOutcome.SUCCEEDED, "failed": AttemptOutcome.FAIL
 
 
 class RandomSlots(SlotWorld):
-    """Slots in which random events happen, with a record of what has really happened.
+    """Slots driven by random events, with a record of the ground truth.
 
     Attributes:
-        accepted: the attempts that were assigned.
-        begun: the attempts that have begun, in this order.
-        discarded: the attempts whose ends must not be reported.
-        possible: the outcomes for which each attempt has a reason.
-        waited: the slots in which attempts have waited for other tasks, so that those behind them were withdrawn.
+        accepted: the assigned attempts.
+        begun: the started attempts, in order.
+        discarded: attempts whose end must not be reported.
+        possible: the justified outcomes for each attempt.
+        waited: slots in which an attempt waited for other tasks, which retracts those queued behind it.
     """
 
     def __init__(self, random: Random) -> None:
@@ -62,11 +62,11 @@ class RandomSlots(SlotWorld):
         )
 
     def happen(self) -> None:
-        """Let a random event happen."""
+        """Trigger a random event."""
         self.random.choice(self._events)()
 
     def settle(self) -> None:
-        """Let everything end."""
+        """Run until every attempt has finished."""
         self.renew()
         for slot in range(SLOTS):
             if slot in self._dying:
@@ -100,7 +100,7 @@ class RandomSlots(SlotWorld):
             self.discard(counter)
 
     def lapse(self) -> None:
-        """Let the lease end: the supervisor kills all slots, and raftd discards all attempts."""
+        """Expire the lease: the supervisor kills all slots, and raftd discards all attempts."""
         self.wait(LEASE_MS)
         for slot in range(SLOTS):
             self.end_process(slot, AttemptOutcome.LOST)
@@ -112,12 +112,12 @@ class RandomSlots(SlotWorld):
     # --- the slots --------------------------------------------------------------------------------------------------
 
     def race(self, slot: int) -> None:
-        """Maybe let a slot do something while raftd takes back its queue."""
+        """Randomly advance a slot while raftd drains its queue."""
         if self.random.random() < 0.2:
             self.proceed(slot)
 
     def proceed(self, slot: int) -> None:
-        """Start the process of a slot, or begin or end an attempt in it."""
+        """Start a slot's process, or start or finish an attempt in it."""
         process = self.processes.get(slot)
         if process is None:
             if slot in self._wanted:

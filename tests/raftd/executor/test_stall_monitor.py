@@ -1,4 +1,4 @@
-"""Stalled attempts: those whose processes all wait and use no CPU time."""
+"""Tests for detecting stalled attempts, whose processes are all blocked and use no CPU time."""
 
 import asyncio
 import os
@@ -27,7 +27,7 @@ WORKS = "print('up', flush=True)\nwhile True: sum(range(1000))"
 
 @pytest.fixture
 def outer_pid(request: pytest.FixtureRequest) -> Iterator[int]:
-    """Start a process, and from it a second one that runs the test's code. Yield the id of the first process."""
+    """Start a process whose child runs the test's code, and yield the parent's pid."""
     outer = f"import subprocess, sys; subprocess.run([sys.executable, '-S', '-c', {request.param!r}])"
     with subprocess.Popen(
         [sys.executable, "-S", "-c", outer], stdout=subprocess.PIPE, start_new_session=True

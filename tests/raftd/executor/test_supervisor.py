@@ -1,6 +1,6 @@
-"""No process of a task runs after the lease has expired, or without raftd.
+"""No task process outlives the lease or raftd.
 
-The supervisor kills the processes of tasks. If the supervisor is dead, its parent process, the guard, kills them.
+The supervisor kills task processes. If it dies, its parent process, the guard, does so instead.
 """
 
 import fcntl
@@ -36,7 +36,7 @@ WAIT_S = 30.0
 
 
 class Driver:
-    """A process that takes the place of raftd and starts an executor (``driver.py``). Tests can kill it."""
+    """A handle on ``driver.py``, a killable stand-in for raftd that runs an executor."""
 
     def __init__(self, directory: Path, lease_ms: int, *argv: str) -> None:
         # ``env`` can ignore SIGCHLD, as some programs that start services do.
@@ -66,7 +66,7 @@ class Driver:
                 self._said.put(json.loads(line))
 
     def hears(self, what: str) -> dict[str, Any]:
-        """Wait for this event, and skip all events before it."""
+        """Wait for this event, skipping earlier ones."""
         while (said := self._said.get(timeout=WAIT_S))["what"] != what:
             continue
         return said
@@ -75,11 +75,11 @@ class Driver:
         os.kill(self.process.pid, number)
 
     def below(self) -> set[int]:
-        """Return the ids of all processes that the driver has started: guard, supervisor, slots and tasks."""
+        """Return the pids of the driver's descendants: guard, supervisor, slots and tasks."""
         return descendants((self.process.pid,), process_table())
 
     def end(self) -> None:
-        """Shut the executor down normally, and wait until its process has ended."""
+        """Shut the executor down gracefully and wait for its process to exit."""
         assert self.process.stdin is not None
         self.process.stdin.close()
         assert self.process.wait(WAIT_S) == 0

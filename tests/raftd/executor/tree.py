@@ -1,8 +1,7 @@
-"""A program for the tests that starts processes which are hard to kill: `tree.py FILE stay|leave`.
+"""Spawns processes that are hard to kill: `tree.py FILE stay|leave`.
 
-It writes these process ids to FILE, one a line: its own, a child in its own session, a suspended child, a child that
-ignores SIGTERM, and a daemon that has forked twice and has an empty environment. Then it waits (`stay`) or exits
-(`leave`).
+It writes these pids to FILE, one per line: its own, a child in a new session, a stopped child, a child that ignores
+SIGTERM, and a double-forked daemon with an empty environment. It then waits (`stay`) or exits (`leave`).
 """
 
 import os

@@ -1,1 +1,1 @@
-"""Tests of raftd.leader."""
+"""Tests for raftd.leader."""

@@ -1,4 +1,4 @@
-"""Missing replicas are restored when members join, fail or leave."""
+"""Under-replicated blobs are repaired when members join, fail or leave."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NAMES = ("n1", "n2", "n3", "n4", "n5")
 
 
 class Scene:
-    """Five nodes; n1 is the leader while ``member.leads`` is true.
+    """Five nodes; n1 is the leader while ``member.is_leader`` is true.
 
     Attributes:
         padding_bytes: how many bytes to add to each blob.
@@ -50,7 +50,7 @@ class Scene:
         return ref
 
     def holders(self, ref: BlobRef) -> set[str]:
-        """Return the nodes that are recorded as holders and have a pinned replica, which the cache does not delete."""
+        """Return the recorded holders that actually store a pinned replica."""
         record = self.directory.record(ref.digest)
         assert record is not None
         said = set(record.holders)
@@ -64,7 +64,7 @@ class Scene:
 
 @pytest.fixture(params=[0, SMALL_BLOB_BYTES], ids=["small", "file"], autouse=True)
 def _size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run each test with small blobs, which are in packs, and with larger ones, which are files."""
+    """Run each test with small blobs, stored in packs, and with large ones, stored as files."""
     monkeypatch.setattr(Scene, "padding_bytes", request.param)
 
 

@@ -1,4 +1,4 @@
-"""A member may leave only when other voters have verified copies of its blobs."""
+"""A member is decommissioned only once other voters hold verified replicas of its blobs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Scene:
         return await self.departures.check("n3", successor, wait_s)
 
     async def others_with(self, data: bytes) -> set[str]:
-        """Return the recorded holders besides n3 whose copies are intact."""
+        """Return the recorded holders other than n3 whose replicas are intact."""
         record = self.directory.record(digest := compute_ref(data).digest)
         assert record is not None
         return {name for name in record.holders if await self.network.nodes[name].is_intact(digest)} - {"n3"}

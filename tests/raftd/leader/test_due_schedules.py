@@ -1,4 +1,4 @@
-"""Schedules without a cluster: what leaders with different clocks propose, and what the state makes of it."""
+"""Tests for firing schedules: what leaders with skewed clocks propose, and how the state machine applies it."""
 
 from random import Random
 from typing import Any
@@ -54,7 +54,7 @@ class Scheduled(SchedulerWorld):
 
     Attributes:
         dates: the dates of its runs so far.
-        events: what has happened to it, each with its message.
+        events: its events and their messages.
     """
 
     def __init__(self, command: Submit) -> None:
@@ -67,7 +67,7 @@ class Scheduled(SchedulerWorld):
         return list(due_commands(self.state, date_ms, self.now_ms, frozenset()))
 
     def commit(self, commands: list[Command], *, ends: bool = True) -> None:
-        """Apply commands. With ``ends``, the run that they create ends at once, and its record is deleted."""
+        """Apply commands. With ``ends``, immediately finish and purge the run that they create."""
         if not commands:
             return
         self.apply(*commands)
@@ -81,7 +81,7 @@ class Scheduled(SchedulerWorld):
                     self.do(Purge((change.task.id,)))
 
     def tick(self, *dates_ms: int, ends: bool = True) -> None:
-        """Let a leader plan whose clock shows these dates."""
+        """Run a leader's planner at each of these wall-clock times."""
         for date_ms in dates_ms:
             self.commit(self.due(date_ms), ends=ends)
 

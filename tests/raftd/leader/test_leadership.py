@@ -1,4 +1,4 @@
-"""Executors and the leader: registration, assignment of tasks, renewal of leases, and lost executors."""
+"""Tests for the leader's handling of executors: registration, task assignment, lease renewal and node loss."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ async def test_the_task_of_a_silent_node_runs_elsewhere_after_its_lease() -> Non
 
 
 def a_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
-    """Return an executor with the name w1 that renews its lease."""
+    """Return an executor named w1 that keeps renewing its lease."""
     worker = FakeExecutor("w1", store_id, incarnation=incarnation)
     worker.hello = replace(worker.hello, role="worker")
     worker.keeps_beating = True

@@ -1,4 +1,4 @@
-"""Tests of leases: the executor's lease ends first, and a new leader starts full leases."""
+"""Tests for leases: they expire on the executor first, and a new leader restarts them in full."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""The conditions under which a leader makes a learner a voter."""
+"""Tests for learner promotion."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def status(commit: int, learner: ProgressStatus) -> Status:
 
 
 class ToldNode:
-    """A fake leader. Each call of `status` returns the next of the given answers."""
+    """A fake leader whose `status` returns scripted values."""
 
     is_leader = True
 

@@ -1,1 +1,1 @@
-"""Tests of raftd.monitoring."""
+"""Tests for raftd.monitoring."""

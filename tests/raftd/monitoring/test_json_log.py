@@ -1,4 +1,4 @@
-"""Log messages as JSON."""
+"""Tests for JSON logging."""
 
 import json
 import logging

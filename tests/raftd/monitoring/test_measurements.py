@@ -1,4 +1,4 @@
-"""What a member measures while it leads: the answers of followers, and the starts and ends of tasks."""
+"""Tests for leader metrics: follower round trips, task starts and task completions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_a_value_belongs_to_the_first_bucket_whose_limit_it_does_not_exceed() ->
 
 
 class Leader:
-    """Node 1 with its measurements and a clock that the test sets. It sends heartbeats to node 2."""
+    """Node 1 with its metrics and a manual clock. It sends heartbeats to node 2."""
 
     def __init__(self) -> None:
         self.now_s = 0.0

@@ -1,4 +1,4 @@
-"""The HTTP port on which Prometheus reads the metrics of a node."""
+"""Tests for the Prometheus endpoint."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Raft events that a node keeps for clients, and their sentences."""
+"""Tests for the Raft event log and its messages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def name_of(store_id: int) -> str:
 
 
 def recorder(*, is_first_start: bool = True, max_events: int = 100) -> RaftEventLog:
-    """Return a recorder whose clock shows 1, 2, 3, and so on."""
+    """Return an event log whose clock reads 1, 2, 3, and so on."""
     clock = count(1)
     return RaftEventLog(
         name_of, is_first_start=is_first_start, now_us=lambda: next(clock), max_events=max_events
@@ -30,7 +30,7 @@ def recorder(*, is_first_start: bool = True, max_events: int = 100) -> RaftEvent
 
 
 class Member:
-    """The core of n1 in a cluster of three nodes, with its recorder. Every write is on disk at once."""
+    """The Raft core and event log of n1 in a three-node cluster. Writes are durable immediately."""
 
     def __init__(self, term: int = 4) -> None:
         self.events = recorder()
@@ -50,21 +50,21 @@ class Member:
         self.sent += messages
 
     def step(self, *messages: Message) -> list[str]:
-        """Handle messages, and return what the recorder says about it."""
+        """Step the core with these messages and return the resulting event descriptions."""
         for message in messages:
             self.raw.step(message)
             self._carry_out()
         return self.said()
 
     def wait(self, done: Callable[[], bool]) -> list[str]:
-        """Let time pass until a condition is true."""
+        """Tick until the condition holds."""
         while not done():
             self.raw.tick()
             self._carry_out()
         return self.said()
 
     def said(self) -> list[str]:
-        """Return the sentences of the new events."""
+        """Return the descriptions of new events."""
         found = self.events.after(self._said)
         self._said += len(found)
         return [event.describe("n1") for event in found]

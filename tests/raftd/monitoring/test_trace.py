@@ -1,4 +1,4 @@
-"""The trace: one line of JSON per event, in files of limited size. Writing it never delays or stops the node."""
+"""Tests for the trace: size-limited JSON Lines files whose writer never blocks or stops the node."""
 
 import json
 import logging

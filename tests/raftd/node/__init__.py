@@ -1,1 +1,1 @@
-"""Tests of raftd.node."""
+"""Tests for raftd.node."""

@@ -1,10 +1,8 @@
-"""A cluster in one process. Each node has the real main loop and the real Raft core.
+"""An in-process cluster with the real main loop and Raft core, and fake network, disks and executors.
 
-Only the network, the disk and the executors are fakes.
-
-The clock is real, with short ticks, so heartbeats are frequent. But no election timeout and no lease ends by itself,
-however busy the machine is. ``MemberCluster.leader`` holds an election if one is needed. For the rest, a test calls
-``Member.time_out``, ``Member.give_up_transfer`` or ``Member.end_lease``.
+The clock is real and ticks are short, so heartbeats are frequent. Election timeouts and leases never expire on their
+own, however busy the machine is: ``MemberCluster.leader`` holds an election when needed, and tests call
+``Member.time_out``, ``Member.time_out_transfer`` or ``Member.expire_lease``.
 """
 
 from __future__ import annotations
@@ -61,7 +59,7 @@ LEASE_MS = SETTING_RANGES["lease_ms"].maximum
 
 
 class ShiftedClock(SystemClock):
-    """The machine's clock, shifted by a value that the test sets."""
+    """The system clock with an adjustable offset."""
 
     def __init__(self) -> None:
         self.shift_ms = 0
@@ -76,16 +74,16 @@ class ShiftedClock(SystemClock):
 
 @dataclass
 class Wire:
-    """Delivers messages between members. ``cut`` contains the (sender, receiver) pairs whose messages are lost."""
+    """Delivers messages between members, except for the (sender, receiver) pairs in ``cut``."""
 
     members: dict[int, Member] = field(default_factory=dict)
     cut: set[tuple[int, int]] = field(default_factory=set)
     reads: dict[int, MemberClient] = field(default_factory=dict)
-    """By store id: the nodes that ask the leader for a read index over gRPC. The others call the leader directly."""
+    """Clients of the nodes that request read indexes over gRPC, by store id. Others call the leader directly."""
     servers: dict[int, RemoteNode] = field(default_factory=dict)
-    """By store id: the nodes that have a gRPC server."""
+    """Nodes with a gRPC server, by store id."""
     comparisons: dict[int, ConsistencyChecker] = field(default_factory=dict)
-    """By store id: the nodes that compare their states."""
+    """Consistency checkers by store id."""
     streams: Streams = field(init=False)
     small_blobs: FakeSmallBlobs = field(default_factory=FakeSmallBlobs)
 
@@ -108,21 +106,21 @@ class Wire:
             member.node.loop.deliver([message])
 
     def isolate(self, store_id: int) -> None:
-        """Cut one member off from all others in both directions."""
+        """Partition a member from all others, in both directions."""
         for other in range(1, 10):
             self.cut |= {(store_id, other), (other, store_id)}
 
     def is_isolated(self, store_id: int) -> bool:
-        """Return whether ``isolate`` has cut this member off."""
+        """Return whether ``isolate`` has partitioned this member."""
         return (store_id, store_id) in self.cut
 
     def heal(self) -> None:
-        """Remove every cut."""
+        """Remove all partitions."""
         self.cut.clear()
 
 
 class WireMembers(MemberDirectory):
-    """The members, with the addresses of their gRPC servers instead of those in the state."""
+    """A member directory that returns the test servers' addresses instead of the recorded ones."""
 
     def __init__(self, wire: Wire, machine: StateMachine, own: int) -> None:
         super().__init__(machine, own)
@@ -133,7 +131,7 @@ class WireMembers(MemberDirectory):
 
 
 class WireCalls:
-    """Asks other members, unless they are cut off (``raftd.node.protocols.MemberClient``)."""
+    """A ``raftd.node.protocols.MemberClient`` that calls members directly, unless they are partitioned."""
 
     def __init__(self, wire: Wire, asker: int) -> None:
         self._wire = wire
@@ -160,14 +158,14 @@ class WireCalls:
 
 
 class NothingToCopy:
-    """The ``Decommissioner`` of a cluster whose nodes share their blobs, except for those in ``with_only_copy``."""
+    """A ``Decommissioner`` for which every node is ready to leave, except those in ``sole_holders``."""
 
     def __init__(self) -> None:
         self.with_only_copy: set[str] = set()
         self.refused_count = 0
 
     async def check(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
-        """Return or refuse at once."""
+        """Succeed or raise immediately."""
         if name in self.with_only_copy:
             self.refused_count += 1
             raise InvalidChange(f"only {name} has a blob")
@@ -175,9 +173,9 @@ class NothingToCopy:
 
 
 class PatientFailover(DiskFailover):
-    """Ignores how long a write takes, unless ``notices_stalls`` is set.
+    """Ignores write latency unless ``detects_stalls`` is set.
 
-    Otherwise a leader would transfer its leadership if the process stalls or the test shifts the clock during a write.
+    Otherwise a process stall or clock shift during a write would trigger a leadership transfer.
     """
 
     notices_stalls = False
@@ -196,7 +194,7 @@ def _core_config(store_id: int) -> Config:
 
 
 class Member:
-    """A member of the cluster, from one start until it stops. Each restart creates a new object."""
+    """One run of a cluster member. Each restart creates a new instance."""
 
     def __init__(
         self,
@@ -248,7 +246,7 @@ class Member:
         self.node = RaftNode(loop, WireCalls(wire, self.store_id))
         self.disk_failover = self.node.loop.disk_failover = PatientFailover(self.raw)
         self.parts = RealMember(
-            config=Settings(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer counts as silent
+            config=Settings(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer seems unreachable
             local=simulated_node(CLUSTER_ID, self.store_id, self.name),
             node=self.node,
             applier=self.applier,
@@ -292,35 +290,35 @@ class Member:
         self._promoting = asyncio.create_task(self.membership.run())
         self.wire.members[self.store_id] = self
         if self.node.loop.configuration.voters == (self.store_id,):
-            self.time_out()  # the only voter needs no other member to become the leader
+            self.time_out()  # a sole voter elects itself
 
     def time_out(self) -> None:
-        """Let an election timeout pass in which no message arrives. A leader steps down, and a follower campaigns."""
+        """Simulate an election timeout without any messages: a leader steps down, and a follower campaigns."""
         state = self.raw.state
         if state.role is Role.LEADER:
-            state.tracker.quorum_is_active()  # this forgets the answers so far
-            self.raw.send_heartbeats_soon()  # a leader checks its quorum only together with heartbeats
+            state.tracker.quorum_is_active()  # resets the followers' activity flags
+            self.raw.send_heartbeats_soon()  # the quorum is checked only when heartbeats are sent
         state.election_elapsed = 2 * ELECTION_TICKS
         self.raw.tick()
         self.node.loop.wake()
 
     def give_up_transfer(self) -> None:
-        """Let the time pass for which this leader waits for the target of a transfer."""
+        """Time out this leader's pending leadership transfer."""
         self.raw.state.transfer_elapsed = ELECTION_TICKS
 
     def set_lease(self, lease_ms: int) -> None:
-        """Let this leader grant leases of another length."""
+        """Change the duration of the leases that this leader grants."""
         self.state.change_settings(replace(self.state.settings, lease_ms=lease_ms))
         self.leadership.begin(self.node.status().term)
 
     def end_lease(self, name: str) -> None:
-        """Let the lease that this leader has granted to a node run out. Longer leases of its attempts go on."""
+        """Expire a node's lease on this leader. Longer per-attempt leases stay valid."""
         book = self.leadership.leases._table
         assert book is not None, f"{self.name} does not lead"
         book._deadlines[name, self.state.nodes[name].incarnation] = book._earliest_ms = -LEASE_MS
 
     async def stop(self) -> None:
-        """Stop. Durable data stays for the next run."""
+        """Stop the member, keeping its durable data for the next run."""
         self.wire.members.pop(self.store_id, None)
         if self._promoting is not None:
             self._promoting.cancel()
@@ -332,7 +330,7 @@ class Member:
 
 
 class MemberCluster:
-    """Members that can be stopped and started again; an async context manager."""
+    """An async context manager for a cluster of restartable members."""
 
     def __init__(self, size: int, *, tick_ms: int = TICK_MS, snapshot_config: Settings | None = None) -> None:
         self.wire = Wire()
@@ -367,7 +365,7 @@ class MemberCluster:
             await member.stop()
 
     def start(self, store_id: int) -> Member:
-        """Start a member again."""
+        """Start or restart a member."""
         voters = self.voters if store_id in self.voters else ()
         member = Member(
             self.wire,
@@ -386,7 +384,7 @@ class MemberCluster:
         return tuple(self.wire.members.values())
 
     async def leader(self, *, but: int = 0) -> Member:
-        """Return a leader that is ready to serve. Elect one if needed. Ignore the member with the store id ``but``."""
+        """Return a serving leader other than store ``exclude``, electing one if needed."""
 
         def leading() -> Member | None:
             self._elect(but)
@@ -398,9 +396,9 @@ class MemberCluster:
         return found
 
     def _elect(self, but: int) -> None:
-        """Let the voter with the best log campaign, unless a member leads or asks for votes.
+        """Make the voter with the most up-to-date log campaign, unless there is a leader or candidate.
 
-        A leader that is cut off steps down first. A repeated call only asks for pre-votes again.
+        A partitioned leader steps down first. Calling this again only repeats the pre-vote.
         """
         for member in self.members:
             if member.raw.state.role is Role.LEADER and self.wire.is_isolated(member.store_id):
@@ -409,7 +407,7 @@ class MemberCluster:
         if any(member.raw.state.role in (Role.LEADER, Role.CANDIDATE) for member in connected):
             return
         for member in connected:
-            # Otherwise it would not vote, because it has heard from the last leader recently.
+            # A member that recently heard from a leader would not vote.
             member.raw.state.election_elapsed = ELECTION_TICKS
         voters = [one for one in connected if one.node.loop.configuration.is_voter(one.store_id)]
         candidates = [one for one in voters if one.store_id != but]

@@ -20,7 +20,7 @@ from tests.raftd.node.cluster import Member
 
 
 class FakeExecutor:
-    """Sends what the test requests, and records what it receives."""
+    """Sends scripted messages and records what it receives."""
 
     def __init__(self, name: str, store_id: int, *, incarnation: int = 1, slots: int = 1) -> None:
         self.hello = Hello(
@@ -49,7 +49,7 @@ class FakeExecutor:
         self._task: asyncio.Task[None] | None = None
 
     def attach(self, member: Member, *, silent: bool = False) -> FakeExecutor:
-        """Open a stream to a member. ``silent``: send nothing after the Hello."""
+        """Open a stream to a member. If ``silent``, send nothing after the Hello."""
         self._said = asyncio.Queue()
         self.error = None
         self.welcomed = False
@@ -60,17 +60,17 @@ class FakeExecutor:
         return self
 
     async def detach(self) -> None:
-        """Close the stream and wait for its end."""
+        """Close the stream and wait for the session to end."""
         self._said.put_nowait(None)
         if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def say(self, message: AttachUp) -> None:
-        """Send any message."""
+        """Send an arbitrary message."""
         self._said.put_nowait(message)
 
     def beat(self, sequence: int) -> None:
-        """Send a heartbeat, which asks for a renewal of the lease."""
+        """Send a heartbeat to request a lease renewal."""
         self._said.put_nowait(AttachUp(heartbeat=Heartbeat(sequence)))
 
     def leave(self) -> None:
@@ -78,7 +78,7 @@ class FakeExecutor:
         self._said.put_nowait(AttachUp(leaving=True))
 
     def end(self, assignment: Assignment, outcome: AttemptOutcome, result: bytes | None = None) -> None:
-        """Report the end of an attempt."""
+        """Report a finished attempt."""
         ended = AttemptEnded(
             assignment.task_id, assignment.attempt, assignment.token, outcome, "", result, (), 1, 2
         )

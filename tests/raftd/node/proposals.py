@@ -27,7 +27,7 @@ async def submit(member: Member, request_id: str) -> Reply:
 
 
 async def propose_somewhere(cluster: MemberCluster, request_id: str) -> Reply:
-    """Retry under the same request id until a leader answers, as the SDK does."""
+    """Retry with the same request id until a leader replies, as the SDK does."""
     while True:
         leader = await cluster.leader()
         try:

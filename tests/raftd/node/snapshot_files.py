@@ -1,4 +1,4 @@
-"""Snapshots in memory, and their transport between the members of a test's cluster."""
+"""In-memory snapshot storage and transport for test clusters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftd.raft.types import Configuration, Snapshot
 
 
 class BytesReader:
-    """Reads a snapshot in memory."""
+    """Reads an in-memory snapshot."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -28,7 +28,7 @@ class BytesReader:
 
 
 class MemoryFile:
-    """A snapshot's file in memory."""
+    """An in-memory snapshot file."""
 
     def __init__(self, files: MemoryFiles, place: tuple[int, int, Configuration]) -> None:
         self._files = files
@@ -57,11 +57,11 @@ class MemoryFile:
 
 @dataclass
 class MemoryFiles:
-    """A replacement for ``SnapshotStore`` without a disk. It survives restarts of its node.
+    """An in-memory ``SnapshotStore`` that survives node restarts.
 
     Attributes:
-        full: writes fail.
-        made: every file that was created.
+        full: whether writes fail.
+        created: every file created so far.
     """
 
     newest: Snapshot | None = None
@@ -91,11 +91,11 @@ class MemoryFiles:
 
 
 class Streams:
-    """Sends snapshots to the members that ``find`` returns (``raftd.node.snapshots.SnapshotTransport``).
+    """A ``raftd.node.snapshots.SnapshotTransport`` that delivers to the members that ``find`` returns.
 
     Attributes:
-        break_after: the number of chunks after which a stream breaks; None: never.
-        sent: the messages of the streams that were started.
+        break_after: the number of chunks after which a stream breaks, or None.
+        sent: the announcement of each started stream.
     """
 
     def __init__(

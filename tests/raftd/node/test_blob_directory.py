@@ -1,4 +1,4 @@
-"""A node finds out which nodes have a blob, even if its own state is out of date."""
+"""A node locates a blob's replicas even if its own state is stale."""
 
 from __future__ import annotations
 

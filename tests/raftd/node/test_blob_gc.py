@@ -1,4 +1,4 @@
-"""Blobs that nothing refers to are deleted on every node, and damaged copies are replaced."""
+"""Tests for garbage collection of unreferenced blobs and repair of corrupt replicas."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ any_size = pytest.mark.parametrize("data", [b"some bytes", LARGE], ids=["small",
 
 
 class Scene:
-    """Two nodes, of which n1 is the leader. They delete a small copy at the second check that finds it unneeded."""
+    """Two nodes led by n1. A small replica is deleted by the second pass that finds it unneeded."""
 
     def __init__(self, path: Path, idle_ms: int = 0, grace_s: float = 0) -> None:
         self.now_ms = 0
@@ -50,13 +50,13 @@ class Scene:
             member.state = self.directory.world.state
 
     async def put(self, data: bytes) -> None:
-        """Store a blob on both nodes, and record this."""
+        """Store a blob on both nodes and record its holders."""
         for name in NAMES:
             await hold(self.network.nodes[name], data)
         self.directory.note(compute_ref(data), *NAMES)
 
     def end_retention(self) -> None:
-        """Let so much time pass in the cluster that all blobs count as unused."""
+        """Advance cluster time until all blobs count as unused."""
         world = self.directory.world
         world.now_ms += world.state.settings.blob_retention_ms
         world.submit()

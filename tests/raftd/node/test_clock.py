@@ -1,4 +1,4 @@
-"""The cluster's time in running members: it advances while the cluster runs, even if nothing else happens."""
+"""Cluster time advances while the cluster runs, even when it is idle."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.raftd.node.proposals import make_submit, register
 from tests.support.waiting import eventually
 
 LATENCY_MS = 1_000
-"""The clock of a follower lags by the time that an entry takes to arrive: milliseconds, or more on a busy machine."""
+"""A follower's clock lags by the replication latency: milliseconds, or more on a busy machine."""
 
 
 def _is_stamped(member: Member, time_ms: int) -> bool:

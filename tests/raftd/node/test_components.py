@@ -1,4 +1,4 @@
-"""The parts of the node's main loop: clock, proposals, reads, members, leaders, history."""
+"""Tests for the main loop's components: clock, proposals, reads, members, leadership and change feed."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ NOON_MS = 1_800_000_000_000
 
 
 class ManualClock:
-    """Shows the time that the test sets."""
+    """A manually set clock."""
 
     elapsed = 0
     date = NOON_MS
@@ -340,7 +340,7 @@ def a_node(name: str, store_id: int, address: str) -> Node:
 
 
 class CountedReigns:
-    """A fake planner for a leader. It records the Raft term of each leadership, and how many leaderships have ended."""
+    """A fake planner that records the term of each leadership and counts those that ended."""
 
     def __init__(self) -> None:
         self.terms: list[int] = []

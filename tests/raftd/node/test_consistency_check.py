@@ -1,4 +1,4 @@
-"""Nodes compare their states while they run: real cores and states, with direct calls instead of a network."""
+"""Tests for the online consistency check, with real cores and states but no network."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 
 
 class Comparisons(dict[int, ConsistencyChecker]):
-    """The comparisons of a cluster by store id. A member that is not here cannot be reached."""
+    """A cluster's consistency checkers by store id. Members without one are unreachable."""
 
     def __init__(self, tasks: asyncio.TaskGroup) -> None:
         super().__init__()
@@ -31,7 +31,7 @@ class Comparisons(dict[int, ConsistencyChecker]):
         self._running: list[asyncio.Task[None]] = []
 
     def start(self, member: Member, every_s: float = 0) -> None:
-        """Let a member take part."""
+        """Start a member's checker."""
         config = replace(member.parts.config, comparison_s=every_s)
         made = self[member.store_id] = ConsistencyChecker(dataclasses.replace(member.parts, config=config))
         member.wire.comparisons = self
@@ -42,7 +42,7 @@ class Comparisons(dict[int, ConsistencyChecker]):
             task.cancel()
 
     def digest(self, store_id: int) -> StateDigest | None:
-        """Return the last digest of a member, as the other members get it."""
+        """Return a member's latest digest, as its peers receive it."""
         found = self[store_id].receive(0, StateDigest())
         return found if found.index else None
 
@@ -51,7 +51,7 @@ class Comparisons(dict[int, ConsistencyChecker]):
 async def compared(
     size: int, but: Collection[int] = (), every_s: float = 0
 ) -> AsyncIterator[tuple[MemberCluster, Comparisons]]:
-    """Run a cluster with one task, whose members compare their states, except those with the store ids ``but``."""
+    """Run a cluster with one task, and a consistency checker on every store not in ``exclude``."""
     async with MemberCluster(size) as cluster, asyncio.TaskGroup() as tasks:
         comparisons = Comparisons(tasks)
         for member in cluster.members:
@@ -75,12 +75,12 @@ async def propose(cluster: MemberCluster, command: Command) -> None:
 
 
 async def compare(cluster: MemberCluster) -> None:
-    """Let all members compare their states now."""
+    """Trigger a consistency check on all members."""
     await propose(cluster, CompareStates())
 
 
 def change_by_hand(member: Member) -> None:
-    """Change the state of one member only."""
+    """Make one member's state diverge."""
     (task,) = member.state.tasks.values()
     member.state.tasks.put(task.id, replace(task, reason="changed by hand"))
 

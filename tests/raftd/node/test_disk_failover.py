@@ -1,4 +1,4 @@
-"""The choice of the node to which a leader transfers its leadership when its disk is full."""
+"""Tests for choosing the leadership transfer target when the leader's disk is full."""
 
 from raftd.node.role import RETRY_ELECTIONS, DiskFailover
 from tests.raftd.raft.cluster import CoreCluster

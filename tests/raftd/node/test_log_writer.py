@@ -1,4 +1,4 @@
-"""The order of writes: what goes to the disk, which messages wait for it, and when the commit index is written."""
+"""Tests for write ordering: what is persisted, which messages wait for it, and when the commit index is written."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ REPLY = RequestVoteReply(sender=1, receiver=2, term=1, granted=True, pre_vote=Fa
 
 
 class Fakes:
-    """Fakes of storage, log and peers that record all calls in one list."""
+    """Fake storage, log and peers that record all calls in one list."""
 
     def __init__(self) -> None:
         self.told: list[tuple[Any, ...]] = []

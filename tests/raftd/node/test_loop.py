@@ -1,4 +1,4 @@
-"""Events in the same iteration of the node's main loop: stepping down, stalls, shutdown, and cancelled calls."""
+"""Tests for races within one main loop iteration: step-downs, stalls, shutdown and cancellation."""
 
 from __future__ import annotations
 

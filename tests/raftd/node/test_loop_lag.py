@@ -1,4 +1,4 @@
-"""The maximum delay of the event loop in the last seconds."""
+"""Tests for measuring the maximum recent event loop lag."""
 
 import time
 

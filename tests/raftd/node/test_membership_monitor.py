@@ -1,4 +1,4 @@
-"""How a node connects to the members, and how it notices that it was removed or runs with an old copy of its data."""
+"""Tests for connecting to members, and for detecting removal or a stale data directory."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Watched:
         return len(self.connected_to) == count
 
     def apply(self, *names: str, removed: frozenset[int] = frozenset()) -> None:
-        """Apply a change of the members."""
+        """Apply a membership change."""
         stores = [int(name[1:]) for name in names]
         self.state.members = tuple(
             MemberRecord(name, store, f"h:{store}", Standing.VOTER)
@@ -66,12 +66,12 @@ class Watched:
         self.own_membership.on_effects(1, (MembersChanged(1, self.state.members),))
 
     def refuse(self, *stores: int) -> None:
-        """Let these nodes report that store 1 was removed."""
+        """Have these nodes report that store 1 was removed."""
         for store in stores:
             self.own_membership.on_rejected(store, StoreRemoved("n1, store 0000000000000001, was removed"))
 
     def register(self, store_id: int, incarnation: int) -> None:
-        """Register a node with the name n1 in the state."""
+        """Register a node named n1."""
         health, eligibility = Health.UP, Eligibility.READY
         self.state.put_node(
             Node("n1", store_id, incarnation, NodeRole.VOTER, (), (), "h:1", health, eligibility, (), 1)

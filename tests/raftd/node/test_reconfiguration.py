@@ -1,4 +1,4 @@
-"""Snapshots, changes of the members, leadership transfers and a full disk, with the real main loop and Raft core."""
+"""Snapshots, membership changes, leadership transfers and full disks, with the real main loop and Raft core."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def submit_many(cluster: MemberCluster, prefix: str, count: int) -> list[i
 
 
 def holds(member: Member, task_ids: list[int]) -> bool:
-    """Check that every acknowledged task is there."""
+    """Return whether the member has every acknowledged task."""
     return all(task_id in member.state.tasks for task_id in task_ids)
 
 

@@ -1,4 +1,4 @@
-"""Elections that people can watch: the messages of an election are held back, and no others."""
+"""Tests for slow-motion elections, which delay election messages and no others."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.waiting import eventually
 
 
 class Network:
-    """Collects the messages of a node."""
+    """Collects a node's outgoing messages."""
 
     def __init__(self) -> None:
         self.sent: list[Message] = []

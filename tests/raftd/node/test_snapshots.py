@@ -27,7 +27,7 @@ CONFIGURATION = Configuration((1, 2, 3))
 
 
 class ToldCore:
-    """A fake of the node's main loop. It records the received snapshots and the reports about sent ones."""
+    """A fake main loop that records received snapshots and transfer results."""
 
     configuration = CONFIGURATION
 
@@ -126,7 +126,7 @@ async def test_a_stream_that_breaks_while_its_file_is_created_leaves_no_file() -
 
 
 class SlowStreams:
-    """Streams that wait until the test lets them end."""
+    """Snapshot streams that block until the test releases them."""
 
     def __init__(self) -> None:
         self.sending: list[InstallSnapshot] = []

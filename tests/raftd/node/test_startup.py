@@ -1,4 +1,4 @@
-"""The initial state of a node: from its snapshot, from the first entry of the cluster, or empty."""
+"""Tests for loading a node's initial state: from a snapshot, from the bootstrap entry, or empty."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the node's main loop counts ticks after a planned sleep, after a stall, and when it is woken early."""
+"""Tests for tick accounting after a planned sleep, a stall or an early wakeup."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.raftd.node.cluster import ShiftedClock
 from tests.support.waiting import eventually
 
 TICK_MS = 1_000_000
-"""A tick is so long that none passes unless the test moves the clock."""
+"""Long enough that no tick passes unless the test advances the clock."""
 
 
 @pytest.mark.parametrize(

@@ -1,1 +1,1 @@
-"""Tests of raftd.output."""
+"""Tests for raftd.output."""

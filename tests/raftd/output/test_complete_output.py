@@ -1,4 +1,4 @@
-"""Output that is kept until its client has read it (``TaskSpec.complete_output``)."""
+"""Tests for output that is retained until its client has read it (``TaskSpec.complete_output``)."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -21,14 +21,14 @@ LINE = b"x" * 99 + b"\n"
 
 @dataclass
 class Disk:
-    """A directory, and how much space its disk seems to have."""
+    """A directory with simulated free space."""
 
     directory: Path
     free_bytes: int = 1 << 40
     room: list[str] = field(default_factory=list)
 
     def store(self, client_timeout_s: float = 60, max_bytes: int = 1_000_000) -> OutputStore:
-        """Return the output that is on this disk, as after a restart."""
+        """Open this disk's output store, as after a restart."""
         store = OutputStore(
             self.directory,
             LIMIT,
@@ -46,7 +46,7 @@ class Disk:
         return sum(path.stat().st_size for path in self.directory.iterdir())
 
     def must_wait(self, output: AttemptOutput) -> bool:
-        """Return whether the program must wait. When it can go on, `room` gets an entry."""
+        """Return whether the program is under backpressure. Its release is recorded in `wakeups`."""
         return output.pause_if_full(lambda: self.room.append("room"))
 
 
@@ -56,7 +56,7 @@ def disk(tmp_path: Path) -> Disk:
 
 
 def read(logs: OutputReader, offset: int = 0) -> tuple[bytes, int]:
-    """Return all stdout from this position on, and how much of it is missing."""
+    """Return stdout from this offset, and the number of missing bytes."""
     data, missing = b"", 0
     while (piece := logs.read("stdout", offset)) != (offset, b""):
         missing += piece[0] - offset
@@ -234,14 +234,14 @@ async def test_unread_output_of_ended_attempts_is_limited(
 
 
 async def start(rig: Rig, script: str, ready: Callable[[bytes], bool]) -> None:
-    """Run a shell script with complete output, and wait until its stdout is as `ready` wants."""
+    """Run a shell script with complete output, and wait until its stdout satisfies `ready`."""
     rig.leader.start(replace(assignment(1, "shell", "sh", "-c", script), complete_output=True))
     await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
     await eventually(lambda: ready(rig.output(1)), 30, "the program to write")
 
 
 async def consume(rig: Rig, task_id: int) -> bytearray:
-    """Read the stdout of an attempt like a client, until the attempt has ended."""
+    """Read an attempt's stdout as a client would, until the attempt finishes."""
     logs = rig.executor.logs.open(task_id, 1)
     data = bytearray()
     with logs.reading():

@@ -1,4 +1,4 @@
-"""Copies of output on other nodes: what is sent, what is kept, and what happens after a restart of either node."""
+"""Tests for output replication: transfer, retention, and restarts of either node."""
 
 import asyncio
 from collections.abc import Callable
@@ -34,7 +34,7 @@ def write(logs: OutputStore, task_id: int, text: bytes, stream: str = "stdout") 
 
 
 async def copy(outbox: Outbox, copies: ReplicaStore) -> list[OutputBatch]:
-    """Copy everything that the other node lacks, and return the batches."""
+    """Replicate everything that the other node is missing, and return the batches."""
     batches = []
     for batch in outbox.batches(outbox.watermark_ns(OTHER) or 0):
         await copies.store(batch.read())
@@ -44,7 +44,7 @@ async def copy(outbox: Outbox, copies: ReplicaStore) -> list[OutputBatch]:
 
 
 def content(logs: OutputReader) -> dict[int, bytes]:
-    """Return all parts of stderr by their positions."""
+    """Return the stderr chunks by offset."""
     found: dict[int, bytes] = {}
     offset = 0
     while (part := logs.read("stderr", offset)) != (offset, b""):

@@ -1,4 +1,4 @@
-"""The stored output of attempts: its beginning, its end, and the gap between them."""
+"""Tests for stored task output: its head, its tail and the gap between them."""
 
 import os
 import resource
@@ -25,7 +25,7 @@ def log_store(directory: Path, limit: int = LIMIT, count: int = 100, size: int =
 
 
 def pieces(logs: OutputReader, stream: str = "stdout", at_once: int = 100) -> dict[int, bytes]:
-    """Return the stored parts of a stream by their positions."""
+    """Return a stream's stored chunks by offset."""
     found: dict[int, bytes] = {}
     begin = offset = 0
     while (piece := logs.read(stream, offset, at_once)) != (offset, b""):

@@ -1,1 +1,1 @@
-"""Tests of the consensus core: scenarios from the paper, and random faults checked against the paper's invariants."""
+"""Tests for the consensus core: scenarios from the paper, and random faults checked against the paper's invariants."""

@@ -1,4 +1,4 @@
-"""A short notation for changes of the membership in tests: "+4" adds a voter, "~4" a learner, "-4" removes a node."""
+"""Shorthand for membership changes: "+4" adds a voter, "~4" adds a learner, and "-4" removes a node."""
 
 from raftd.raft.membership import ChangeKind, ConfChange, MemberChange
 from raftd.raft.types import Configuration
@@ -8,22 +8,22 @@ SIGNS = {kind: sign for sign, kind in KINDS.items()}
 
 
 def change_of(*changes: str) -> ConfChange:
-    """Return the change for this notation: ``change_of("+4", "-1")`` makes 4 a voter and removes 1."""
+    """Parse the shorthand: ``parse_change("+4", "-1")`` makes 4 a voter and removes 1."""
     return ConfChange(tuple(MemberChange(KINDS[change[0]], int(change[1:])) for change in changes))
 
 
 def encode_change(change: ConfChange) -> bytes:
-    """Return the data of the log entry; empty if the change ends a joint configuration."""
+    """Encode a change as entry data, which is empty for leaving a joint configuration."""
     return " ".join(f"{SIGNS[each.kind]}{each.node}" for each in change.changes).encode()
 
 
 def decode_change(data: bytes) -> ConfChange:
-    """Return the change in an entry's data."""
+    """Decode a change from entry data."""
     return change_of(*data.decode().split())
 
 
 def expected(before: Configuration, change: ConfChange) -> Configuration:
-    """Return the configuration after a change. It is computed in another way than in the core."""
+    """Return the configuration after a change, computed independently of the core."""
     voters = [node for node in before.voters if all(node != each.node for each in change.changes)]
     learners = [node for node in before.learners if all(node != each.node for each in change.changes)]
     voters += [each.node for each in change.changes if each.kind is ChangeKind.ADD_VOTER]

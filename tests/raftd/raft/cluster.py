@@ -1,6 +1,6 @@
-"""A whole cluster in one thread: peers, a network that delivers on request, and one-way cuts.
+"""A single-threaded cluster of Raft cores, with on-demand message delivery and one-way partitions.
 
-Scenarios use it with ordered delivery (`settle` delivers everything in order); `soak` adds faults.
+Scenarios deliver messages in order through `settle`; `soak` injects faults.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -17,7 +17,7 @@ SETTLE_LIMIT = 100_000
 
 
 class CoreCluster:
-    """A simulated cluster: the voters 1..n, and learners. ``Oracle`` checks everything that they do."""
+    """A simulated cluster of voters 1..n and optional learners, checked by an ``Oracle``."""
 
     def __init__(
         self,
@@ -34,13 +34,13 @@ class CoreCluster:
         self.settings = settings
         self.network: list[Message] = []
         self.streams: list[tuple[InstallSnapshot, tuple[Entry, ...]]] = []
-        """Snapshots that are being sent, each with the applied entries that it contains."""
+        """Snapshots in flight, each with the applied entries that it covers."""
         self.cuts: set[tuple[NodeId, NodeId]] = set()
         self.is_lost: Callable[[Message], bool] = lambda message: False
         self.knows_removed: Callable[[Peer, NodeId], bool] = lambda peer, node: False
-        """Whether a peer knows that a node was removed for good, so that it refuses the node's messages.
+        """Whether a peer knows that a node was permanently removed, and so rejects its messages.
 
-        By default no node is removed for good; see `leaving`.
+        Only `removal_soak` removes nodes permanently.
         """
         self.peers: dict[NodeId, Peer] = {}
         self.oracle = Oracle(self.peers)
@@ -72,7 +72,7 @@ class CoreCluster:
         if isinstance(message, InstallSnapshot):
             if message.snapshot == peer.disk.snapshot:
                 self.streams.append((message, peer.disk.content))
-            else:  # the sender has replaced this snapshot by a newer one, so it cannot send it any more
+            else:  # a newer snapshot has replaced this one, so it can no longer be sent
                 peer.raw.report_snapshot(message.receiver, False)
         else:
             self.network.append(message)
@@ -80,7 +80,7 @@ class CoreCluster:
     # Events.
 
     def elect(self, node: NodeId) -> "CoreCluster":
-        """Let the node campaign and win, then deliver everything."""
+        """Elect a node and deliver all messages."""
         self[node].campaign()
         self.settle()
         assert self[node].role is Role.LEADER, f"{node} was not elected: {self}"
@@ -95,7 +95,7 @@ class CoreCluster:
             self.settle()
 
     def settle(self) -> None:
-        """Deliver messages and complete writes until nothing is left."""
+        """Deliver messages and complete writes until the cluster is quiescent."""
         self._work()
         for _ in range(SETTLE_LIMIT):
             if self.network:
@@ -120,7 +120,7 @@ class CoreCluster:
             self[message.receiver].step(message)
 
     def end_stream(self, position: int, *, breaks: bool = False) -> None:
-        """Deliver a snapshot, unless its stream breaks, and tell the sender the result."""
+        """Deliver a snapshot unless its stream breaks, and report the result to the sender."""
         message, content = self.streams.pop(position)
         sender, receiver = self[message.sender], self[message.receiver]
         arrives = not (breaks or self.is_unreachable(message) or not sender.is_up)
@@ -141,23 +141,23 @@ class CoreCluster:
         self.settle()
 
     def change(self, node: NodeId, *changes: str) -> Proposed:
-        """Let the node propose a change of the membership in the notation of `change_of`, then deliver everything."""
+        """Propose a membership change in `parse_change` shorthand, then deliver all messages."""
         proposed = self[node].change(*changes)
         self.settle()
         return proposed
 
     def read(self, node: NodeId, context: ReadContext) -> None:
-        """Request a read. The oracle checks that the answer covers everything that is committed now."""
+        """Request a read index. The oracle checks that it covers everything committed so far."""
         self[node].raw.read_index(context)
         self.oracle.read_asked(self[node], context)
         self.settle()
 
     def cut(self, sender: NodeId, receiver: NodeId) -> None:
-        """Lose all messages in this direction."""
+        """Drop all messages in this direction."""
         self.cuts.add((sender, receiver))
 
     def isolate(self, *nodes: NodeId) -> None:
-        """Cut these nodes off from the others in both directions."""
+        """Partition these nodes from the rest, in both directions."""
         for inside in nodes:
             for outside in self.peers.keys() - set(nodes):
                 self.cut(inside, outside)
@@ -182,7 +182,7 @@ class CoreCluster:
         return [peer for peer in self.peers.values() if peer.is_up]
 
     def leaders(self) -> list[NodeId]:
-        """Return the nodes that have the role of leader, sorted by term."""
+        """Return the nodes in the leader role, sorted by term."""
         leaders = [peer for peer in self._up() if peer.role is Role.LEADER]
         return [peer.id for peer in sorted(leaders, key=lambda peer: peer.term)]
 
@@ -190,10 +190,10 @@ class CoreCluster:
         return {node: peer.term for node, peer in self.peers.items()}
 
     def logs_agree(self, nodes: Iterable[NodeId] | None = None) -> bool:
-        """Return whether all running nodes (or these) have the same log, completely committed."""
+        """Return whether these nodes (by default, all running ones) have identical, fully committed logs."""
         peers = self._up() if nodes is None else [self[node] for node in nodes]
         logs = [peer.raw.state.log for peer in peers]
-        # If the last entries are equal, the whole logs are equal: the oracle checks that.
+        # By Log Matching, which the oracle checks, equal last entries imply equal logs.
         ends = {(log.last_index, log.last_term) for log in logs}
         return len(ends) == 1 and all(log.commit == log.last_index for log in logs)
 
@@ -206,6 +206,6 @@ class CoreCluster:
 
 
 def _in_runs(terms: Iterable[int]) -> str:
-    """Format the terms of a log briefly: [1x20, 2] means 20 entries of term 1, then one of term 2."""
+    """Run-length encode a log's terms: [1x20, 2] is 20 entries of term 1, then one of term 2."""
     runs = [(term, len(list(run))) for term, run in groupby(terms)]
     return "[" + ", ".join(f"{term}x{count}" if count > 1 else str(term) for term, count in runs) + "]"

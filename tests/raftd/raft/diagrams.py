@@ -1,7 +1,6 @@
-"""Draws the pictures of docs/internals/raft.md from the tables and types of the Raft core, and from test scenarios.
+"""Generates the diagrams in docs/internals/raft.md from the Raft core's tables and types, and from scenarios.
 
-``scripts/draw`` runs this module. It runs the scenarios and writes the pictures to docs/images. With ``--check``, it
-only reports pictures that are out of date.
+``scripts/draw`` runs this module, which writes to docs/images. With ``--check``, it only reports stale diagrams.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ class Picture:
         self._parts: list[str] = []
 
     def text(self, x: int, y: int, words: str, kind: str = "text", *, middle: bool = False) -> None:
-        """Add text with its baseline at ``y``. ``kind`` says whether it begins, is centred, or ends at ``x``."""
+        """Add text with its baseline at ``y``. The CSS class ``kind`` determines how it is anchored at ``x``."""
         kinds = f"{kind} mid" if middle else kind
         self._parts.append(f'<text class="{kinds}" x="{x}" y="{y}">{escape(words)}</text>')
 
@@ -66,11 +65,11 @@ class Picture:
         self._parts.append(f'<rect class="{kind}" x="{x}" y="{y}" width="{width}" height="{height}" rx="6"/>')
 
     def path(self, steps: str, kind: str = "line") -> None:
-        """Add a line. ``steps`` is the path in SVG's notation."""
+        """Add a line from SVG path data."""
         self._parts.append(f'<path class="{kind}" d="{steps}"/>')
 
     def svg(self) -> str:
-        """Return the file's text."""
+        """Return the SVG document."""
         body = "\n  ".join(self._parts)
         return (
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {self.height}" '
@@ -80,10 +79,10 @@ class Picture:
         )
 
 
-# Pictures of states, and of the events that change them.
+# State diagrams.
 
 Edges = Mapping[tuple[int, int], list[str]]
-"""(State before, state after) -> the events that cause this change. A state is its position in a list."""
+"""Maps (source, target) state indexes to the events that cause the transition."""
 
 BOX_WIDTH, BOX_HEIGHT = 132, 44
 ROW = 18
@@ -101,7 +100,7 @@ def wrapped(words: Sequence[str], width: int) -> list[str]:
 
 
 def state_machine(title: str, states: Sequence[str], edges: Edges) -> str:
-    """Draw the states in a row, and the changes as arrows. Arrows back to the first state run below the row."""
+    """Draw states in a row and transitions as arrows. Arrows back to the first state run below the row."""
     picture = Picture(title)
     step = (WIDTH - 40 - BOX_WIDTH) // (len(states) - 1)
     left = [20 + step * number for number in range(len(states))]
@@ -153,7 +152,7 @@ def _between(picture: Picture, start: int, end: int, y: int, events: Sequence[st
 
 
 def grouped(rows: Iterable[tuple[int, int, str]]) -> Edges:
-    """Group the events by their pair of states."""
+    """Group events by transition."""
     edges: dict[tuple[int, int], list[str]] = {}
     for before, after, event in rows:
         edges.setdefault((before, after), []).append(event)
@@ -161,7 +160,7 @@ def grouped(rows: Iterable[tuple[int, int, str]]) -> Edges:
 
 
 def roles() -> str:
-    """Draw the events that change a node's role."""
+    """Draw the role transitions."""
     states = list(Role)
     rows = (
         (states.index(before), states.index(change.after), str(event))
@@ -174,7 +173,7 @@ def roles() -> str:
 
 
 def progress() -> str:
-    """Draw the states in which a leader sends the log to a follower, and the events that change them."""
+    """Draw the transitions between a follower's replication states."""
     states = list(ProgressState)
     rows = (
         (states.index(before), states.index(change.after), str(event))
@@ -185,7 +184,7 @@ def progress() -> str:
     return state_machine("How a leader sends the log to a follower", names, grouped(rows))
 
 
-# Which part of the program uses which field of a Ready.
+# The consumers of a Ready.
 
 LANES: Sequence[tuple[str, str, Sequence[str]]] = (
     ("network, at once", "the leader sends entries while its own disk writes them", ("messages",)),
@@ -203,14 +202,11 @@ LANES: Sequence[tuple[str, str, Sequence[str]]] = (
     ("readers", "answered when the state has reached the index, or failed", ("read_states", "reads_dropped")),
     ("the rest of the node", "the planner, the executor, the health service", ("soft_state",)),
 )
-"""The parts of the program that use a Ready (a batch of work from the Raft core).
-
-Each part is a tuple: its name, what it does, and the fields of the Ready that it uses. Every field occurs exactly once.
-"""
+"""Each consumer's name, its description and the Ready fields that it uses. Every field appears exactly once."""
 
 
 def ready() -> str:
-    """Draw which part of the program uses each field of a Ready (a batch of work from the Raft core)."""
+    """Draw which component consumes each field of a Ready."""
     placed = sorted(name for _, _, names in LANES for name in names)
     there = sorted(field.name for field in msgspec.structs.fields(Ready))
     if placed != there:
@@ -241,11 +237,11 @@ def ready() -> str:
     return picture.svg()
 
 
-# Messages between nodes.
+# Sequence diagrams.
 
 
 def steps_of(scenario: str, *commands: str) -> list[Step]:
-    """Return the steps that these commands of a scenario cause."""
+    """Run a scenario and return the steps caused by these commands."""
     interpreter = Interpreter()
     text = (SCENARIOS / f"{scenario}.txt").read_text(encoding="utf-8")
     for line in commands_of(text):
@@ -258,7 +254,7 @@ def steps_of(scenario: str, *commands: str) -> list[Step]:
 
 
 def nodes_of(step: Step) -> tuple[NodeId, ...]:
-    """Return the nodes that a step belongs to."""
+    """Return the nodes involved in a step."""
     match step:
         case Arrived(message, _):
             return (message.sender, message.receiver)
@@ -271,7 +267,7 @@ def nodes_of(step: Step) -> tuple[NodeId, ...]:
 
 
 def sequence(title: str, steps: Sequence[Step]) -> str:
-    """Draw the nodes side by side and time downward, with arrows for messages and notes for their effects."""
+    """Draw a sequence diagram, with arrows for messages and notes for their effects."""
     nodes = sorted({node for step in steps for node in nodes_of(step)})
     gap = (WIDTH - 280) // (len(nodes) - 1)
     at = {node: 130 + gap * number for number, node in enumerate(nodes)}
@@ -312,12 +308,12 @@ def sequence(title: str, steps: Sequence[Step]) -> str:
 
 
 def without(steps: Sequence[Step], *events: Event) -> list[Step]:
-    """Return the steps without those that the picture does not need."""
+    """Return the steps without these trace events."""
     return [step for step in steps if not (isinstance(step, Traced) and step.transition.event in events)]
 
 
 def to_the_point(steps: Sequence[Step]) -> Sequence[Step]:
-    """Return the steps up to the last one with an effect. The steps after it are only answers."""
+    """Drop the trailing replies, which have no effect."""
     last = max(place for place, step in enumerate(steps) if not isinstance(step, Arrived))
     return steps[: last + 1]
 
@@ -352,7 +348,7 @@ PICTURES: Mapping[str, Callable[[], str]] = {
 
 
 def stale(images: Path = IMAGES) -> list[str]:
-    """Return the pictures that differ from what the code would draw now."""
+    """Return the names of the diagrams that are out of date."""
     return [
         name
         for name, draw in PICTURES.items()
@@ -361,7 +357,7 @@ def stale(images: Path = IMAGES) -> list[str]:
 
 
 def main(words: Sequence[str]) -> int:
-    """Write the pictures, or report those that are outdated."""
+    """Write the diagrams, or report stale ones."""
     if list(words) == ["--check"]:
         names = stale()
         if names:

@@ -1,12 +1,12 @@
-"""Checks every history of a tiny cluster: a breadth-first search over its states, with the real Raft core.
+"""Bounded model checking: a breadth-first search over the states of a tiny cluster of real Raft cores.
 
-A history is any sequence of these events: a node campaigns, the leader receives a proposal, a message arrives or is
-lost, a node crashes. A crash can also happen after a node has received a message, before its disk has written anything.
-Messages can arrive in any order. Terms, proposals, losses and crashes are limited. There are no ticks and so no
-heartbeats: they only repeat lost messages, which matters for progress and not for safety.
+A history is any sequence of campaigns, proposals, message deliveries, message losses and crashes. A node can also crash
+after receiving a message but before persisting anything. Messages arrive in any order. Terms, proposals, losses and
+crashes are bounded. There are no ticks and hence no heartbeats: they only retransmit lost messages, which affects
+liveness but not safety.
 
-States that differ only in the names of the nodes count as one (symmetry), and so do states that differ only in values
-without any effect. ``scripts/explore`` searches all states within the limits of ``Bound``.
+States that differ only in node ids (symmetry reduction) or in irrelevant values are merged. ``scripts/explore``
+searches all states within ``Bound``.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Log = tuple[tuple[int, bytes], ...]
 
 @dataclass(frozen=True)
 class Bound:
-    """The limits of the search. ``states`` is the maximum number of states."""
+    """Search limits. ``states`` caps the number of states visited."""
 
     terms: int = 2
     proposals: int = 2
@@ -46,11 +46,11 @@ class Bound:
 
 
 class Violation(AssertionError):
-    """A safety property of the Raft paper does not hold."""
+    """A safety property from the Raft paper was violated."""
 
 
 class State(NamedTuple):
-    """A state of the cluster, with all leaders and commits so far. Nodes and messages are stored as numbers."""
+    """A cluster state, with all leaders and commits so far. Nodes and messages are interned as integers."""
 
     nodes: tuple[int, ...]
     network: tuple[int, ...]
@@ -58,7 +58,7 @@ class State(NamedTuple):
     losses: int
     crashes: int
     leaders: tuple[tuple[int, NodeId], ...]
-    """(term, leader of the term)."""
+    """(term, leader) pairs."""
     committed: Log
     """The longest prefix of the log that any node has known to be committed."""
 
@@ -73,7 +73,7 @@ def _fresh(node: NodeId, hard_state: HardState, log: MemoryLog) -> RawNode:
 
 
 class Facts(NamedTuple):
-    """The values of one node that affect what it does next."""
+    """The part of a node's state that determines its future behavior."""
 
     id: NodeId
     term: int
@@ -129,9 +129,9 @@ def _renamed(facts: Facts, names: dict[NodeId, NodeId]) -> Facts:
 
 
 class Numbers:
-    """Replaces values by numbers, which are faster to store and to compare.
+    """Interns values as integers, which are cheaper to store and compare.
 
-    A value contains ids of nodes, so it becomes another value, with another number, if the nodes are renamed.
+    Values contain node ids, so permuting the ids yields a different value with its own integer.
     """
 
     def __init__(self, rename: Callable[[Any, dict[NodeId, NodeId]], Any]) -> None:
@@ -141,18 +141,14 @@ class Numbers:
         self.values: list[Any] = []
 
     def of(self, value: Any) -> int:
-        """Return the number that stands for this value. A new value gets the next free number."""
+        """Return a value's integer, allocating the next one if the value is new."""
         number = self._numbers.setdefault(value, len(self.values))
         if number == len(self.values):
             self.values.append(value)
         return number
 
     def under_each_naming(self, number: int) -> tuple[int, ...]:
-        """Rename the nodes in a state or message in every possible way (`NAMINGS`); return the numbers of the results.
-
-        Args:
-            number: stands for the state or message.
-        """
+        """Apply each of the node id `PERMUTATIONS` to an interned value, and return the interned results."""
         if number not in self._renamed:
             value = self.values[number]
             self._renamed[number] = tuple(self.of(self._rename(value, names)) for names in NAMINGS)
@@ -160,11 +156,11 @@ class Numbers:
 
 
 Step = tuple[int, tuple[int, ...]]
-"""The result of an event on one node: its new state and the messages that it has sent, all as numbers."""
+"""The result of an event on one node: its new state and the messages it sent, all interned."""
 
 
 class Exploration:
-    """The search: the states that were found, and the Raft core of each node in them."""
+    """A search, with the states visited so far and their Raft cores."""
 
     def __init__(self, bound: Bound) -> None:
         self.bound = bound
@@ -177,17 +173,17 @@ class Exploration:
         self._cores: dict[int, bytes] = {}
         self._steps: dict[tuple[int, str, int], Step | None] = {}
         self.seen: set[int] = set()
-        """Hashes of the states.
+        """Hashes of the visited states.
 
-        The probability that any two of a million states have the same hash is about one in thirty million.
+        The probability of any collision among a million states is about one in thirty million.
         """
         self.transitions = 0
         self.depth = 0
         self.left_open = 0
-        """States whose successors were not checked, because the maximum number of states was reached."""
+        """The number of states left unexpanded when the state limit was reached."""
 
     def run(self) -> None:
-        """Check every state within the limits of `bound`. Raises Violation."""
+        """Check every state within `bound`. Raises Violation."""
         start = State(
             tuple(self._keep(_fresh(node, HardState(), MemoryLog())) for node in NODES), (), 0, 0, 0, (), ()
         )
@@ -214,7 +210,7 @@ class Exploration:
         return new
 
     def _canonical(self, state: State) -> int:
-        """Return a hash that is equal for states that differ only in the names of the nodes."""
+        """Return a hash that is invariant under permutations of the node ids."""
         nodes = [self._facts.under_each_naming(number) for number in state.nodes]
         network = [self._messages.under_each_naming(number) for number in state.network]
         least = min(
@@ -247,7 +243,7 @@ class Exploration:
                 yield from self._acts(state._replace(crashes=state.crashes + 1), position, "crash", 0)
         for at, message in enumerate(state.network):
             if at and state.network[at - 1] == message:
-                continue  # this is a copy of the previous message
+                continue  # a duplicate of the previous message
             rest = state._replace(network=state.network[:at] + state.network[at + 1 :])
             if state.losses < bound.losses:
                 yield rest._replace(losses=state.losses + 1)
@@ -303,10 +299,7 @@ class Exploration:
     # Invariants.
 
     def _checked(self, state: State) -> State:
-        """Check the invariants. Raises Violation.
-
-        Return the state with ``leaders`` and ``committed`` extended by what its nodes know now.
-        """
+        """Check the invariants and return the state with ``leaders`` and ``committed`` updated. Raises Violation."""
         every: list[Facts] = [self._facts.values[number] for number in state.nodes]
         leaders, committed = dict(state.leaders), state.committed
         for facts in every:
@@ -332,7 +325,7 @@ class Exploration:
 
 
 def _work(raw: RawNode, left: list[Message]) -> None:
-    """Write and apply everything at once, like a node with a fast disk. Add the sent messages to ``left``."""
+    """Persist and apply everything immediately, appending sent messages to ``outbox``."""
     reader = raw.state.log._reader
     assert isinstance(reader, MemoryLog)
     while raw.has_ready():
@@ -346,7 +339,7 @@ def _work(raw: RawNode, left: list[Message]) -> None:
 
 
 def _restarted(raw: RawNode) -> RawNode:
-    """Restart a core from its disk. Assume that the crash has lost the commit index: Raft does not rely on it."""
+    """Restart a core from disk without its commit index, which Raft does not need to persist."""
     reader = raw.state.log._reader
     assert isinstance(reader, MemoryLog)
     hard_state = HardState(raw.state.term, raw.state.vote, 0)

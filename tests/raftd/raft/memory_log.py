@@ -1,4 +1,4 @@
-"""The simplest LogReader: a list. The peer decides which entries are added, and when."""
+"""A list-backed LogReader. The peer controls when entries are added."""
 
 from collections.abc import Sequence
 
@@ -6,7 +6,7 @@ from raftd.raft.types import Entry, EntryType, entry_bytes
 
 
 class MemoryLog:
-    """A list of log entries. It begins at index 1 until `compact` or `reset` removes entries from its beginning."""
+    """A list of log entries that starts at index 1 until `compact` or `reset` discards a prefix."""
 
     def __init__(self, entries: Sequence[Entry] = ()) -> None:
         self.held = list(entries)
@@ -39,7 +39,7 @@ class MemoryLog:
         return taken
 
     def write(self, entries: Sequence[Entry]) -> None:
-        """Replace everything from the index of the first entry on."""
+        """Append entries, truncating the log at the first one's index."""
         if entries:
             assert self.first_index <= entries[0].index <= self.last_index + 1, (
                 f"{entries[0]} does not follow {self}"
@@ -48,7 +48,7 @@ class MemoryLog:
             self.held.extend(entries)
 
     def compact(self, index: int) -> None:
-        """Forget all entries up to this index."""
+        """Discard the entries up to and including this index."""
         self.base_term = self.term(index)
         del self.held[: index - self.base_index]
         self.base_index = index

@@ -1,6 +1,6 @@
-"""Watches a cluster from outside and checks the safety properties of the Raft paper (figure 3).
+"""Observes a cluster and checks the safety properties from figure 3 of the Raft paper.
 
-It sees every disk, log and message, but does not use the Raft core's own decisions.
+The oracle sees every disk, log and message, and does not trust the core's own decisions.
 """
 
 from collections.abc import Iterable, Mapping
@@ -30,15 +30,15 @@ PROPERTIES = {
     "SameApply": "State Machine Safety",
     "ReadFresh": "Reads are not old",
 }
-"""The invariants that are the properties of figure 3 and of §8. The others check the rules that lead to these."""
+"""The invariants that correspond to figure 3 and §8. The others check the rules that guarantee these."""
 
 
 class Violation(AssertionError):
-    """A broken invariant. Its text begins with the name of the invariant and a colon.
+    """An invariant violation. The message starts with the invariant's name and a colon.
 
     Attributes:
-        nodes: the nodes that prove it.
-        entries: the indexes of the entries that prove it.
+        nodes: the nodes involved.
+        entries: the log indexes involved.
     """
 
     def __init__(self, text: str, nodes: Iterable[NodeId] = (), entries: Iterable[int] = ()) -> None:
@@ -49,38 +49,38 @@ class Violation(AssertionError):
 
 
 class Position(NamedTuple):
-    """An entry, and the hash of the log up to it."""
+    """An entry's term and the hash of the log up to it."""
 
     term: int
     chain: int
 
 
 class Oracle:
-    """The state of the whole cluster, collected event by event. Every method checks invariants."""
+    """A global view of the cluster, updated and checked on every event."""
 
     def __init__(self, peers: Mapping[NodeId, Peer]) -> None:
         self._peers = peers
         self.goes_on = False
-        """Whether a violation is only noted and not raised, so that a run can show the harm that follows from it."""
+        """Record violations instead of raising them, so that a run can show their consequences."""
         self.violations: dict[str, Violation] = {}
-        """The first violation of each invariant by its name, in the order in which they happened."""
+        """The first violation of each invariant, by name, in order of occurrence."""
         self._leaders: dict[int, NodeId] = {}
         self._votes: dict[tuple[NodeId, int], NodeId] = {}
         self._chains: dict[tuple[int, int], int] = {}
-        """(index, term) of an entry -> hash of the log up to this entry."""
+        """Maps an entry's (index, term) to the hash of the log up to it."""
         self._logs: dict[NodeId, list[Position]] = {}
-        """Each node's log, as its disk will have it after all writes."""
+        """Each node's log as it will be once pending writes complete."""
         self._prefix: list[Position] = []
         """The committed entries that at least one node has applied."""
         self._applied: dict[int, tuple[int, bytes]] = {}
         self._first_to_apply: dict[int, NodeId] = {}
         self._committed: dict[int, tuple[int, int]] = {}
-        """Term of a leader -> the highest (index, term of the entry) that it committed."""
+        """Maps a leader's term to the (index, term) of the last entry that it committed."""
         self._commits: dict[NodeId, int] = {}
         self._changes: dict[NodeId, list[int]] = {}
         """The indexes of the CONF_CHANGE entries in each node's log."""
         self._configurations: dict[int, Configuration] = {}
-        """Index of a CONF_CHANGE entry -> the configuration before it was applied."""
+        """Maps a CONF_CHANGE entry's index to the configuration before it."""
         self._reads: dict[tuple[NodeId, ReadContext], int] = {}
         self._sent_terms: dict[NodeId, int] = {}
         self.seen = dict.fromkeys(
@@ -98,7 +98,7 @@ class Oracle:
             ),
             0,
         )
-        """How often each rare event happened. If one stayed at zero, the run did not test that case."""
+        """Coverage counters for rare events. Zero means that the run did not exercise the case."""
 
     def _broken(self, text: str, nodes: Iterable[NodeId] = (), entries: Iterable[int] = ()) -> None:
         violation = Violation(text, nodes, entries)
@@ -107,7 +107,7 @@ class Oracle:
             raise violation
 
     def started(self, peer: Peer) -> None:
-        """Check the log of a restarted node, and that the node still knows every term that it has sent."""
+        """Check a restarted node's log, and that its term is at least the highest that it has sent."""
         self._begin_after(peer.id, peer.disk.entries.base_index)
         self._commits[peer.id] = 0
         self._extend(peer.id, peer.disk.entries.held)
@@ -117,7 +117,7 @@ class Oracle:
         self._reads = {key: floor for key, floor in self._reads.items() if key[0] != peer.id}
 
     def on_ready(self, peer: Peer, ready: Ready) -> None:
-        """Check a Ready (a batch of work from the Raft core): its entries, its reads, and all invariants of `look`."""
+        """Check a Ready's entries and reads, and the invariants of `check_peer`."""
         if ready.entries and any(
             other.entries and other.entries[-1].index >= ready.entries[0].index for other in peer.pending
         ):
@@ -177,14 +177,13 @@ class Oracle:
                 )
 
     def on_restored(self, peer: Peer, snapshot: Snapshot) -> None:
-        """Check that a restored snapshot gives the same state and configuration as the entries that it replaces."""
+        """Check that restoring a snapshot yields the same state and configuration as replaying its entries."""
         self.seen["snapshot restored"] += 1
         assert [entry.index for entry in peer.applied] == list(range(1, snapshot.index + 1))
         for entry in peer.applied:
             if self._applied[entry.index] != (entry.term, entry.data):
                 self._broken(f"SnapshotEqualsReplay: entry {entry.index} differs in {snapshot}")
-        # For each change of the configuration, `_configurations` has the configuration before that change. To get the
-        # expected configuration, apply the last change that the snapshot contains.
+        # `_configurations` holds the configuration before each change, so apply the snapshot's last change to it.
         before = [index for index in self._configurations if index <= snapshot.index]
         if before:
             last = peer.applied[max(before) - 1]
@@ -202,7 +201,7 @@ class Oracle:
         self._check_voter(peer)
 
     def on_transition(self, peer: Peer, transition: Transition) -> None:
-        """Check that every leader has all committed entries, and that no node campaigns with an old configuration."""
+        """Check that a new leader has all committed entries, and that no node campaigns with a stale configuration."""
         if transition.role is Role.LEADER:
             self.look(peer)
         if transition.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
@@ -210,7 +209,7 @@ class Oracle:
             unapplied = [
                 index
                 for index in self._changes[peer.id]
-                # A leader can have replaced the entry since the last `Ready`.
+                # A leader may have overwritten the entry since the last `Ready`.
                 if log.applied < index <= peer.commit and log.term(index) in (None, written[index - 1].term)
             ]
             if unapplied:
@@ -268,8 +267,8 @@ class Oracle:
         term = log.term(index)
         assert term is not None
         if term != leader.term:
-            # A leader must not commit an entry of an earlier term by counting its copies (Raft §5.4.2). So an earlier
-            # leader must have committed this entry. This node learned that as a follower, just before it was elected.
+            # A leader must not commit an entry from an earlier term by counting replicas (Raft §5.4.2). An earlier
+            # leader must therefore have committed it, which this node learned as a follower just before its election.
             highest = max((known for known, _ in self._committed.values()), default=0)
             if index > highest:
                 self._broken(
@@ -299,7 +298,7 @@ class Oracle:
                 self._holds(peer, index, term)
 
     def on_message(self, peer: Peer, message: Message) -> None:
-        """Check that the disk has everything that this message promises, and that the node votes once per term."""
+        """Check that everything a message promises is durable, and that the node votes once per term."""
         disk = peer.disk.hard_state
         if not (isinstance(message, RequestVote | RequestVoteReply) and message.pre_vote):
             if message.term > disk.term:
@@ -352,8 +351,7 @@ class Oracle:
                 self._broken(f"AcknowledgedMatches: {message}, but the logs differ there")
         if not leads or not isinstance(message, AppendEntriesReply) or message.hint_index < disk.first_index:
             return
-        # The reply names an entry of the follower's log. If the leader has the same entry, it treats the reply as an
-        # acknowledgement.
+        # The hint names an entry in the follower's log. A leader with the same entry treats it as an acknowledgement.
         if leader.raw.state.log.term(message.hint_index) == message.hint_term:
             if disk.last_index < message.hint_index:
                 self._broken(f"DurableBeforeSend: {message}")
@@ -361,11 +359,11 @@ class Oracle:
                 self._broken(f"DurableBeforeSend: {message}")
 
     def read_asked(self, peer: Peer, context: ReadContext) -> None:
-        """Remember the highest commit index of any node. The read must see all entries up to this index."""
+        """Record the cluster's highest commit index, which this read must cover."""
         self._reads[peer.id, context] = max(index for index, _ in [(0, 0), *self._committed.values()])
 
     def _begin_after(self, node: NodeId, index: int) -> None:
-        """Record that the node's log begins after a snapshot."""
+        """Reset a node's log to the prefix covered by a snapshot."""
         self._logs[node] = self._prefix[:index]
         self._changes[node] = sorted(each for each in self._configurations if each <= index)
 

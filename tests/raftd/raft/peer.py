@@ -1,7 +1,7 @@
-"""One node: a Raft core, and a disk that can be slow and that loses unsynced data in a crash.
+"""A Raft core with a simulated disk that can be slow and loses unsynced data in a crash.
 
-A Peer is a minimal host, as ``raftd.raft.ready`` describes it. It takes each Ready (a batch of work) from the core,
-applies its committed entries, and queues its write until `persist` is called. Some messages must wait for that write.
+A Peer is a minimal host in the sense of ``raftd.raft.ready``. For each Ready, it applies the committed entries and
+queues the write, along with the messages that depend on it, until `persist` is called.
 """
 
 from collections import deque
@@ -33,7 +33,7 @@ from tests.raftd.raft.memory_log import MemoryLog
 
 @dataclass
 class Disk:
-    """What survives a crash. `unsynced` is a hard state that was written without an fsync, so a crash may lose it."""
+    """Persistent state. `unsynced` is a hard state written without fsync, which a crash may lose."""
 
     hard_state: HardState
     entries: MemoryLog
@@ -42,10 +42,10 @@ class Disk:
     has_lost: bool = False
     """Whether the disk has lost entries that the node had acknowledged."""
     content: tuple[Entry, ...] = ()
-    """The state in the snapshot: simply the list of all applied entries."""
+    """The snapshot's state, modelled as the list of applied entries."""
 
     def lose_from(self, index: int) -> None:
-        """Lose the entries from this index on, although they were synced, and everything written after them."""
+        """Lose the synced entries from this index onward, and everything written after them."""
         del self.entries.held[index - self.entries.first_index :]
         self.hard_state = replace(self.hard_state, commit=min(self.hard_state.commit, index - 1))
         self.has_lost = True
@@ -59,7 +59,7 @@ class Disk:
             self.unsynced = newest
 
     def tear(self, ready: Ready, received: Mapping[Snapshot, tuple[Entry, ...]]) -> None:
-        """Simulate a crash during a write: the entries of the Ready are on disk, but its hard state is not."""
+        """Simulate a torn write: the Ready's entries reach the disk, but its hard state does not."""
         if ready.snapshot is not None:
             self.snapshot, self.content = ready.snapshot, received[ready.snapshot]
             self.entries.reset(ready.snapshot.index, ready.snapshot.term)
@@ -84,7 +84,7 @@ class Peer:
     ) -> None:
         self.id = node
         self.founded = configuration
-        """The configuration before the first entry of the log."""
+        """The configuration before the first log entry."""
         self.config = Config(id=node, jitter=jitter, **{"heartbeat_ticks": 1, **settings})
         entries = MemoryLog(list(log))
         last_term = entries.term(entries.last_index)
@@ -95,12 +95,12 @@ class Peer:
         self.on_transition: Callable[[Peer, Transition], None] = lambda peer, transition: None
         self.unwatched()
         self.apply_through = True
-        """Whether committed entries are applied at once, and not only when the test calls `apply`."""
+        """Whether committed entries are applied immediately rather than by an explicit `apply`."""
         self.start_count = 0
         self.start()
 
     def unwatched(self) -> "Peer":
-        """Stop the oracle's checks, because the test itself will send the messages of the other nodes from now on."""
+        """Detach from the oracle and the network, so that the test can play the other nodes."""
         self.on_ready: Observer = lambda peer, ready: None
         self.on_message: Callable[[Peer, Message], None] = lambda peer, message: peer.sent.append(message)
         self.on_apply: Callable[[Peer, Entry], None] = lambda peer, entry: None
@@ -141,7 +141,7 @@ class Peer:
         self.reads_dropped: list[ReadContext] = []
 
     def crash(self, keep_unsynced: bool = False) -> None:
-        """Lose the memory and every write that is not complete."""
+        """Lose volatile state and all incomplete writes."""
         self.is_up = False
         if keep_unsynced and self.disk.unsynced is not None:
             self.disk.hard_state = self.disk.unsynced
@@ -170,7 +170,7 @@ class Peer:
 
     @property
     def terms(self) -> list[int]:
-        """Return the terms of the whole log in memory, durable or not."""
+        """Return the term of every log entry, durable or not."""
         log = self.raw.state.log
         return [log.term(i) or 0 for i in range(log.first_index, log.last_index + 1)]
 
@@ -198,7 +198,7 @@ class Peer:
         return self.work()
 
     def work(self) -> list[Message]:
-        """Do the work that the core asks for: writes, unless the disk is slow, and messages. Return the messages."""
+        """Process every Ready and return the messages sent. Writes stay pending if the disk is slow."""
         invariants.check(self.raw)
         if self.apply_through:
             self.apply(len(self.unapplied))
@@ -247,7 +247,7 @@ class Peer:
         self.on_restored(self, snapshot)
 
     def has_more_than_its_snapshot(self) -> bool:
-        """Return whether an applied entry is not in a durable snapshot."""
+        """Return whether any applied entry is not covered by the durable snapshot."""
         known = 0 if self.disk.snapshot is None else self.disk.snapshot.index
         return bool(self.applied) and self.applied[-1].index > known
 
@@ -263,13 +263,13 @@ class Peer:
         return snapshot
 
     def receive(self, message: InstallSnapshot, content: tuple[Entry, ...]) -> None:
-        """Handle a snapshot that has arrived completely."""
+        """Handle a fully received snapshot."""
         self.received[message.snapshot] = content
         self.raw.step(message)
         self.on_moved(self)
 
     def change(self, *changes: str) -> Proposed:
-        """Propose a change of the membership in the notation of `change_of`."""
+        """Propose a membership change in `parse_change` shorthand."""
         change = change_of(*changes)
         return self.raw.propose_conf_change(change, encode_change(change))
 
@@ -282,7 +282,7 @@ class Peer:
         self.visible.write(ready.entries)
         for message in ready.messages_after_persist:
             self.on_message(self, message)
-        # A host need not report a write that has only a commit index, so ``awaits_disk`` promises nothing about it.
+        # A host need not report a commit-only write, so ``awaits_disk`` promises nothing about it.
         is_reported = ready.must_sync or bool(ready.messages_after_persist)
         can_wait = is_reported and not self.raw.awaits_disk() and not self.raw.has_ready()
         self.raw.persisted(ready.number)

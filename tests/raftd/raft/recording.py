@@ -1,4 +1,4 @@
-"""Records the steps of a ``CoreCluster``, for transcripts (``scenario``) and pictures (``diagrams``)."""
+"""Records a ``CoreCluster``'s steps for transcripts (``scenario``) and diagrams (``diagrams``)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.raftd.raft.peer import Peer
 
 @dataclass(frozen=True)
 class Arrived:
-    """A message arrived, or was lost."""
+    """A message was delivered or dropped."""
 
     message: Message
     lost: bool
@@ -47,7 +47,7 @@ class Traced:
 
 @dataclass(frozen=True)
 class Committed:
-    """A node has raised its commit index."""
+    """A node advanced its commit index."""
 
     node: NodeId
     index: int
@@ -63,7 +63,7 @@ class Wrote:
 
 @dataclass(frozen=True)
 class Answered:
-    """A read was answered or dropped."""
+    """A read was confirmed or dropped."""
 
     node: NodeId
     context: str
@@ -72,7 +72,7 @@ class Answered:
 
 @dataclass(frozen=True)
 class Note:
-    """A step that has no class of its own, as text."""
+    """A free-text step."""
 
     words: str
 
@@ -87,13 +87,13 @@ class Recorded(CoreCluster):
         self.steps: list[Step] = []
         self._known: dict[NodeId, int] = {}
         self.broken_streams = 0
-        """How many of the next snapshots fail while they are sent."""
+        """The number of upcoming snapshot transfers that will fail."""
         self.delivers = True
-        """Whether `settle` delivers messages. If not, it leaves them in the network, and sets `is_unsettled`."""
+        """Whether `settle` delivers messages. Otherwise it leaves them in flight and sets `is_unsettled`."""
         self.is_unsettled = False
         self.sent_count = 0
         self._numbers: dict[int, int] = {}
-        """``id(message)`` -> its number. Two messages can be equal, so they cannot be the keys."""
+        """Sequence numbers keyed by ``id(message)``, because distinct messages can compare equal."""
         super().__init__(voters, **settings)
 
     def add(self, node: NodeId, log: Any = (), hard_state: HardState | None = None) -> Peer:
@@ -118,12 +118,12 @@ class Recorded(CoreCluster):
         super()._send(peer, message)
 
     def in_flight(self) -> dict[int, Message]:
-        """Return the messages by their numbers, in the order in which `settle` would deliver them."""
+        """Return the in-flight messages by sequence number, in `settle`'s delivery order."""
         messages = [*self.network, *(message for message, _ in self.streams)]
         return {self._numbers[id(message)]: message for message in messages}
 
     def end_flight(self, number: int, *, lost: bool = False) -> None:
-        """Deliver or lose the message or the snapshot with this number."""
+        """Deliver or drop the message or snapshot with this sequence number."""
         position = list(self.in_flight()).index(number)
         if position >= len(self.network):
             self.end_stream(position - len(self.network), breaks=lost)
@@ -157,7 +157,7 @@ class Recorded(CoreCluster):
         self.look_at_all()
 
     def look_at_all(self) -> None:
-        """Record what has changed on every node."""
+        """Record new commits and reads on every node."""
         for peer in self._up():
             self._look(peer)
 
@@ -189,14 +189,14 @@ def at(entry: Entry) -> str:
     """Format an entry: 3@2 "x" is entry 3 of term 2."""
     if entry.type is EntryType.CONF_CHANGE:
         return f"{entry.index}@{entry.term} [{entry.data.decode() or 'leave joint'}]"
-    # Entries of the initial log have only their index and term as data, for example "3@2". Do not print this twice.
+    # An initial entry's data is just its index and term, such as "3@2". Avoid printing that twice.
     own = f"{entry.index}@{entry.term}"
     data = entry.data.decode()
     return own if data in ("", own) else f"{own} {data}"
 
 
 def kind_of(message: Message) -> str:
-    """Return the type of a message. Heartbeats and pre-votes have types of their own here."""
+    """Return a message's type name, treating heartbeats and pre-votes as separate types."""
     name = type(message).__name__
     if isinstance(message, RequestVote | RequestVoteReply) and message.pre_vote:
         return name.replace("RequestVote", "PreVote")
@@ -206,7 +206,7 @@ def kind_of(message: Message) -> str:
 
 
 def content_of(message: Message) -> str:
-    """Format the contents of a message except its term."""
+    """Format a message's fields, except for its term."""
     match message:
         case RequestVote():
             log = f"log ends at {message.last_log_index}@{message.last_log_term}"

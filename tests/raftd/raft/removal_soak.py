@@ -1,11 +1,11 @@
-"""The soak test with nodes that are removed for good, as in a real cluster (``raftd.leader.membership``).
+"""A soak test with permanent node removal, as in a real cluster (``raftd.leader.membership``).
 
-In `soak`, all nodes still accept messages from a removed node, and it may join again. In a real cluster it cannot:
-nodes that know about its removal refuse its messages, and its process ends when a majority of the remaining voters has
-refused it. The removed node may have been the only one that knew that its removal is committed. The others then still
-count it as a voter, and may need its vote to elect a leader. So it must not end before they know about the removal.
+In `soak`, peers still accept a removed node's messages, and it may rejoin. In a real cluster, peers that know of the
+removal reject them, and the node exits once a majority of the remaining voters has done so. It must not exit sooner: it
+may be the only node that knows its removal is committed, in which case the others still count it as a voter and may
+need its vote to elect a leader.
 
-`leave(seed)` is one run; the same seed gives the same run. For a long test:
+`run_removal_soak(seed)` is one deterministic run. For a long test:
 ``python -m tests.raftd.raft.removal_soak 0 10000``.
 """
 
@@ -17,8 +17,7 @@ from tests.raftd.raft.peer import Peer
 from tests.raftd.raft.soak import Soak, main, outcome_of
 
 CHANGES = ("+", "-", "-+", "-+")
-"""The possible changes, as signs for `change_of`: "+" adds a node, "-" removes one, and "-+" does both. "-+" is listed
-twice, so that it is chosen more often."""
+"""Signs for `parse_change`: add a node, remove one, or both. "-+" is listed twice to double its weight."""
 
 
 class Leaving(Soak):
@@ -29,18 +28,18 @@ class Leaving(Soak):
         self.removed_at: dict[NodeId, int] = {}
         """Index of the entry that removed each node."""
         self.ended: set[NodeId] = set()
-        """Removed nodes whose process has ended. They never start again."""
+        """Removed nodes that have exited and never restart."""
         self._members = set(self.cluster.founded.members())
         self._last_change = 0
         self._known_by: defaultdict[tuple[NodeId, int], set[NodeId]] = defaultdict(set)
-        """(removed node, its number of starts) -> the nodes that know about its removal."""
+        """Maps (removed node, start count) to the nodes that know of the removal."""
         self.cluster.knows_removed = self._knows_removed
         for peer in self.cluster.peers.values():
             peer.on_changed = self._changed
 
     def _changed(self, peer: Peer, entry: Entry) -> None:
         self.cluster.oracle.on_changed(peer, entry)
-        if entry.index > self._last_change:  # this node is the first that applies this change of the members
+        if entry.index > self._last_change:  # the first node to apply this membership change
             members = set(peer.configuration.members())
             self.removed_at |= dict.fromkeys(self._members - members, entry.index)
             self._members, self._last_change = members, entry.index
@@ -62,7 +61,7 @@ class Leaving(Soak):
         self._stop_removed()
 
     def _stop_removed(self) -> None:
-        """Stop each removed node when a majority of the voters in its own configuration refuses its messages."""
+        """Stop each removed node when a majority of the voters in its own configuration rejects its messages."""
         for node in self.removed_at:
             peer = self.cluster[node]
             if not peer.is_up:
@@ -81,9 +80,9 @@ class Leaving(Soak):
 
 
 def leave(seed: int, steps: int = 1000) -> Counter[str]:
-    """Do one run with this seed, and return how often each rare event happened.
+    """Run one seed and return the rare event counts.
 
-    Long runs test little more, because few nodes are left to remove.
+    Longer runs add little coverage, because few nodes are left to remove.
     """
     return outcome_of(Leaving(seed), steps)
 

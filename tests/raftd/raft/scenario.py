@@ -1,4 +1,4 @@
-"""Scenarios as text: commands for a test cluster, and under each command what it causes.
+"""Data-driven Raft tests: each command is followed by a transcript of its effects.
 
 A scenario is a file in ``scenarios/``. A line without indentation is a command, an indented line is an effect, and
 ``#`` begins a comment. ``oracle`` checks the safety properties of the Raft paper in every scenario::
@@ -42,7 +42,7 @@ class Interpreter:
 
     @property
     def cluster(self) -> Recorded:
-        """The cluster, created when it is first used."""
+        """The cluster, created on first use."""
         if self._cluster is None:
             self._cluster = Recorded(
                 self._voters,
@@ -74,7 +74,7 @@ class Interpreter:
         steps, self._cluster.steps = self._cluster.steps, []
         return steps
 
-    # Before the cluster starts.
+    # Setup.
 
     def _do_voters(self, count: str, *settings: str) -> None:
         self._voters = int(count)
@@ -118,7 +118,7 @@ class Interpreter:
         self.cluster[int(node)].propose(*(data.encode() for data in datas))
 
     def _do_read(self, node: str, *contexts: str) -> None:
-        """Request all these reads before the core's next batch of work, so that they are confirmed together."""
+        """Request these reads before the next Ready, so that they are confirmed as one batch."""
         peer = self.cluster[int(node)]
         for context in map(str.encode, contexts):
             peer.raw.read_index(context)
@@ -148,7 +148,7 @@ class Interpreter:
         self.cluster.cut(int(sender), int(receiver))
 
     def _do_sever(self, one: str, other: str) -> None:
-        """Cut a link in both directions."""
+        """Partition two nodes in both directions."""
         self._do_cut(one, other)
         self._do_cut(other, one)
 
@@ -156,14 +156,14 @@ class Interpreter:
         self.cluster.cuts -= {(int(one), int(other)), (int(other), int(one))}
 
     def _do_lose(self, sender: str, receiver: str, *kinds: str) -> None:
-        """Lose messages of these kinds in this direction; ``any`` stands for all nodes."""
+        """Drop messages of these types in this direction. ``any`` matches every node."""
         for one in self._nodes(sender):
             for other in self._nodes(receiver):
                 self._lost.setdefault((one, other), set()).update(kinds)
         self.cluster.is_lost = self._is_lost
 
     def _do_withhold(self, index: str, *nodes: str) -> None:
-        """Lose every append that would bring this entry to these nodes."""
+        """Drop every append that would replicate this entry to these nodes."""
         self._withheld.update(dict.fromkeys(map(int, nodes), int(index)))
         self.cluster.is_lost = self._is_lost
 
@@ -180,7 +180,7 @@ class Interpreter:
         return list(self.cluster.peers) if node == "any" else [int(node)]
 
     def _do_kill(self, node: str) -> None:
-        """Crash a node, and report to the others that its process has ended. ``crash`` does not report this."""
+        """Crash a node and, unlike ``crash``, notify its peers that the process exited."""
         self.cluster.crash(int(node))
         for peer in self.cluster.peers.values():
             if peer.is_up:
@@ -188,7 +188,7 @@ class Interpreter:
         self.cluster.settle()
 
     def _do_report_ended(self, node: str, to: str) -> None:
-        """Report to one node that the process of another one has ended, even if that is wrong."""
+        """Notify a node that a peer's process exited, whether or not it did."""
         self.cluster[int(node)].raw.report_ended(int(to))
         self.cluster.settle()
 
@@ -205,11 +205,11 @@ class Interpreter:
             self.cluster.deliver(0)
 
     def _do_manual(self) -> None:
-        """From now on, commands leave their messages in the network, for ``step``, ``arrive`` and ``drop``."""
+        """Switch to manual delivery: messages stay in flight until ``step``, ``arrive`` or ``drop``."""
         self.cluster.delivers = False
 
     def _do_step(self) -> None:
-        """Deliver the oldest message. If there is none, tick until a timer ends."""
+        """Deliver the oldest message, or tick until a timer fires if there is none."""
         cluster = self.cluster
         if numbers := list(cluster.in_flight()):
             cluster.end_flight(numbers[0])
@@ -220,7 +220,7 @@ class Interpreter:
                 return
 
     def _do_arrive(self, number: str) -> None:
-        """Deliver one message. The first message that was sent has the number 1."""
+        """Deliver one message. Messages are numbered from 1 in send order."""
         self.cluster.end_flight(int(number))
 
     def _do_drop(self, number: str) -> None:
@@ -239,16 +239,16 @@ class Interpreter:
         self.cluster.settle()
 
     def _do_lose_from(self, index: str, node: str) -> None:
-        """Remove the entries from this index on from the disk of a stopped node."""
+        """Truncate a stopped node's on-disk log at this index."""
         self.cluster[int(node)].disk.lose_from(int(index))
 
     def _do_slow(self, *nodes: str) -> None:
-        """Complete the writes of these nodes only on ``persist``."""
+        """Hold these nodes' writes until ``persist``."""
         for node in map(int, nodes):
             self.cluster[node].write_through = False
 
     def _do_persist(self, node: str) -> None:
-        """Complete the oldest unfinished write of this node."""
+        """Complete this node's oldest pending write."""
         peer = self.cluster[int(node)]
         self.cluster.steps.append(Wrote(peer.id, peer.pending[0]))
         peer.persist()
@@ -262,7 +262,7 @@ class Interpreter:
             cluster.steps.append(Note(_shown(cluster[node])))
 
     def _do_progress(self, node: str) -> None:
-        """Print how the leader sends the log to each follower."""
+        """Print each follower's replication progress."""
         for other in self.cluster[int(node)].raw.status().progress:
             if other.node != int(node):
                 words = f"{other.node}: {other.state}, match {other.match_index}, next {other.next_index}"
@@ -284,12 +284,12 @@ def _shown(peer: Peer) -> str:
 
 
 def commands_of(text: str) -> Iterator[str]:
-    """Return the lines of a scenario, except the indented lines, which show the effects of the commands."""
+    """Return a scenario's lines without the indented effects."""
     return (line for line in text.splitlines() if not line.startswith(INDENT))
 
 
 def transcript(text: str) -> str:
-    """Run the commands of a scenario. Return them with the effects of each command below it."""
+    """Run a scenario and return each command followed by its effects."""
     interpreter = Interpreter()
     lines: list[str] = []
     for line in commands_of(text):

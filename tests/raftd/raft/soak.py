@@ -1,6 +1,6 @@
-"""Random faults on a cluster, checked by ``oracle``. Then a phase without faults, in which the cluster must recover.
+"""Random fault injection checked by ``oracle``, followed by a fault-free phase in which the cluster must recover.
 
-`soak(seed)` is one run; the same seed gives the same run. For a long test: ``python -m tests.raftd.raft.soak 0 10000``.
+`soak(seed)` is one deterministic run. For a long test: ``python -m tests.raftd.raft.soak 0 10000``.
 """
 
 import sys
@@ -31,9 +31,9 @@ FAULTS = (
 REPLAY_COUNT = 50
 NETWORK_LIMIT = 400
 HEAL_PROBABILITY = 0.25
-"""The probability that the network is repaired after a fault.
+"""The probability that the network heals after a fault.
 
-It is low, so that some partitions last longer than an election, and both sides add entries.
+It is low so that some partitions outlast an election, and both sides append entries.
 """
 
 
@@ -50,7 +50,7 @@ def _clocks(peer: Peer) -> tuple[int, int, int]:
 class Soak:
     """One run. The seed selects the size, the settings and a subset of the faults (swarm testing).
 
-    ``busy`` makes the operator much more active on small clusters, which finds errors of membership changes sooner.
+    ``busy`` makes the operator much more active on small clusters, which finds membership change bugs sooner.
     """
 
     def __init__(self, seed: int, *, busy: bool = False) -> None:
@@ -73,14 +73,14 @@ class Soak:
             check_quorum=random.random() < 0.8,
         )
         self.spares = random.choice((1, 2, 3) if busy else (0, 0, 1, 2, 3))
-        """Nodes that are not members at first. If there are any, the membership changes now and then."""
+        """The number of nodes that start as non-members. Membership changes only if there are any."""
         for node in range(self.spares):
             self.cluster.add(voters + len(learners) + 1 + node)
         self.compacts = random.random() < (0.9 if busy else 0.6)
         """Whether snapshots are taken and the log is compacted."""
         self.faults = {fault for fault in FAULTS if random.random() < 0.5}
         self.slow: set[NodeId] = set()
-        """Nodes whose disk is so slow at the moment that elections happen during a write."""
+        """Nodes whose disk is currently slow enough for elections to happen during a write."""
         self.old: list[Message] = []
         self.counter = 0
         self.happened: Counter[str] = Counter()
@@ -113,7 +113,7 @@ class Soak:
         return [peer for peer in self.cluster.peers.values() if peer.is_up]
 
     def _down(self) -> list[NodeId]:
-        """Return the stopped nodes that may be started again."""
+        """Return the stopped nodes that may restart."""
         return [node for node, peer in self.cluster.peers.items() if not peer.is_up]
 
     def _some_peer(self) -> Peer | None:
@@ -204,7 +204,7 @@ class Soak:
                 self.happened["compacted"] += 1
 
     def _operator(self) -> None:
-        """Try to change the membership or to transfer the leadership."""
+        """Attempt a membership change or a leadership transfer."""
         leaders = self.cluster.leaders()
         if not leaders:
             return
@@ -222,7 +222,7 @@ class Soak:
             ] += 1
 
     def _changes(self, leader: Peer) -> list[str]:
-        """Return changes that an operator might request from this leader, in the notation of `change_of`."""
+        """Return a random membership change for this leader, in `parse_change` shorthand."""
         everybody = sorted(self.cluster.peers)
         nodes = self.random.sample(everybody, min(len(everybody), self.random.choice((1, 1, 1, 2, 3))))
         return [f"{self.random.choice('++~-')}{node}" for node in nodes]
@@ -251,7 +251,7 @@ class Soak:
                 for message in self.random.sample(self.old, min(5, len(self.old))):
                     self._step_message(message)
             case "unreachable" if peer is not None:
-                # Also report running nodes as ended: safety must not depend on these reports.
+                # Include false reports about live nodes: safety must not depend on them.
                 report = self.random.choice((peer.raw.report_unreachable, peer.raw.report_ended))
                 report(self.random.choice(sorted(self.cluster.peers)))
             case "stall" if peer is not None:
@@ -264,7 +264,7 @@ class Soak:
             self.cluster.heal()
 
     def _isolate(self, node: NodeId) -> None:
-        """Cut a node off. If it is the leader, let it append entries that the next leader will replace."""
+        """Partition a node. If it is the leader, have it append entries that its successor will overwrite."""
         self.cluster.isolate(node)
         peer = self.cluster[node]
         if "slow disk" in self.faults and self.random.random() < 0.5:
@@ -316,7 +316,7 @@ class Soak:
         assert b"after" in cluster[leader].reads
 
     def _is_healed(self) -> bool:
-        """Return whether there is one leader, all members have its log, and no change or transfer is unfinished."""
+        """Return whether there is one leader, all members have its log, and no change or transfer is pending."""
         leaders = self.cluster.leaders()
         if len(leaders) != 1:
             return False
@@ -327,7 +327,7 @@ class Soak:
         return self.cluster.logs_agree(configuration.members())
 
     def _stop_removed(self) -> None:
-        """Stop removed nodes, unless pre-votes and ``check_quorum`` keep them from disturbing the others."""
+        """Stop removed nodes, unless pre-vote and ``check_quorum`` keep them from disrupting the cluster."""
         settings = self.cluster.settings
         if settings["pre_vote"] and settings["check_quorum"]:
             return
@@ -336,17 +336,17 @@ class Soak:
             for node, peer in self.cluster.peers.items():
                 if node not in members:
                     peer.crash()
-                elif not peer.is_up:  # it was removed and stopped, and is a member again now
+                elif not peer.is_up:  # stopped after its removal, but since re-added
                     self.cluster.restart(node)
 
 
 def soak(seed: int, steps: int = 3000, *, busy: bool = False) -> Counter[str]:
-    """Do one run with this seed, and return how often each rare event happened."""
+    """Run one seed and return the rare event counts."""
     return outcome_of(Soak(seed, busy=busy), steps)
 
 
 def outcome_of(run: Soak, steps: int) -> Counter[str]:
-    """Do the run, and return how often each rare event happened. An error says how to repeat the run."""
+    """Execute a run and return the rare event counts. Errors are annotated with how to reproduce them."""
     try:
         run.run(steps)
     except Exception as error:
@@ -357,7 +357,7 @@ def outcome_of(run: Soak, steps: int) -> Counter[str]:
 
 
 def main(words: list[str], one: Callable[..., Counter[str]]) -> None:
-    """Run all seeds from FIRST to END, with STEPS each, and print how often each rare event happened."""
+    """Run the seeds from FIRST to END for STEPS steps each, and print the rare event counts."""
     first, end, *steps = map(int, words)
     total: Counter[str] = Counter()
     for seed in range(first, end):

@@ -1,4 +1,4 @@
-"""When followers learn that an entry is committed, and how many messages a commit takes."""
+"""Tests for commit index propagation and the number of messages per commit."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from tests.raftd.raft.cluster import CoreCluster
 
 
 def counted(cluster: CoreCluster, work: Callable[[], None]) -> Counter[str]:
-    """Return how many messages of each type arrive during ``work``."""
+    """Count the messages delivered during ``work``, by type."""
     counts: Counter[str] = Counter()
 
     def count(message: Message) -> bool:
@@ -26,7 +26,7 @@ def commits(cluster: CoreCluster) -> list[int]:
 
 
 def idle_cluster(voters: int = 3) -> CoreCluster:
-    """Return a cluster that node 1 leads, and in which every node knows the commit index, which is 1."""
+    """Return a cluster led by node 1 in which every node has commit index 1."""
     cluster = CoreCluster(voters).elect(1)
     cluster.tick()
     assert set(commits(cluster)) == {1}
@@ -147,7 +147,7 @@ def test_a_leader_awaits_its_own_disk_only_if_that_can_commit_or_apply_something
 
 
 def beat(cluster: CoreCluster) -> list[Message]:
-    """Let node 1 send a heartbeat, and return the answers without delivering them."""
+    """Send a heartbeat from node 1 and return the replies without delivering them."""
     cluster[1].tick()
     heartbeats, cluster.network = cluster.network, []
     for heartbeat in heartbeats:

@@ -1,4 +1,4 @@
-"""The pictures of docs/internals/raft.md are up to date and valid."""
+"""The diagrams in docs/internals/raft.md are up to date and valid."""
 
 from pathlib import Path
 from xml.etree import ElementTree

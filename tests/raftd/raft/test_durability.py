@@ -1,4 +1,4 @@
-"""Tests of durability: messages wait for the disk, and a finished write confirms only what it has written."""
+"""Tests for durability: messages wait for the disk, and a completed write acknowledges only its own data."""
 
 from typing import Any
 

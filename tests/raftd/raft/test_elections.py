@@ -1,4 +1,4 @@
-"""Elections, votes, and when a node must not disturb a leader (the paper, §5.2, §5.4.1; thesis §6.2, §9.6)."""
+"""Tests for elections, voting and disruptive servers (the paper, §5.2, §5.4.1; thesis §6.2, §9.6)."""
 
 from random import Random
 from typing import Any

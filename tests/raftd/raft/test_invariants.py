@@ -1,4 +1,4 @@
-"""The cheap checks of a single node's Raft core detect an invalid state."""
+"""The single-node invariant checks detect invalid states."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""The example of a key-value store, which uses the Raft core without any other part of a node."""
+"""Tests for the example key-value store, which uses the Raft core on its own."""
 
 import runpy
 from pathlib import Path

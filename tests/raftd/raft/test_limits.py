@@ -1,7 +1,4 @@
-"""What a leader refuses to append: too much uncommitted data, and entries that are too large.
-
-Followers refuse all proposals.
-"""
+"""Tests for dropped proposals: too much uncommitted data, oversized entries, and proposals to followers."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The log, its tail that is not durable, and the send window, each checked against a simple model."""
+"""Model-based tests for the log, its unstable tail and the in-flight window."""
 
 from collections import deque
 

@@ -1,4 +1,4 @@
-"""A follower whose disk has lost acknowledged entries notices that, and its leader no longer counts it.
+"""A follower detects that its disk lost acknowledged entries, and the leader stops counting it.
 
 No message, however late, makes a node with an intact disk believe that it has lost entries.
 """

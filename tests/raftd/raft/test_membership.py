@@ -1,4 +1,4 @@
-"""What a change does to a configuration, checked against a simple model."""
+"""Model-based tests for configuration changes."""
 
 import pytest
 from hypothesis import assume, given

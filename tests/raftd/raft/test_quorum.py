@@ -1,4 +1,4 @@
-"""Counting of majorities, checked against a function that tries every quorum."""
+"""Tests for the quorum arithmetic against a brute-force reference."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Linearizable reads without a log entry (thesis §6.4): when they are confirmed, and with how many messages."""
+"""Tests for ReadIndex (thesis §6.4): when linearizable reads are confirmed, and how many messages that takes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Changes of the membership on running clusters (thesis §4): when they are allowed, and what they cause."""
+"""Tests for membership changes in running clusters (thesis §4)."""
 
 import pytest
 

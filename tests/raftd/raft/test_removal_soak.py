@@ -1,4 +1,4 @@
-"""Random faults on clusters whose members are removed for good."""
+"""Soak tests with permanent member removal."""
 
 from tests.raftd.raft.removal_soak import leave
 from tests.support import EFFORT

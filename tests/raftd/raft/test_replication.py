@@ -100,7 +100,7 @@ def test_a_heartbeat_contains_a_commit_index_that_the_follower_has() -> None:
 
 
 def leader(*terms: int, **settings: Any) -> Peer:
-    """Return node 1, the new leader of 1..3. No follower has answered yet.
+    """Return node 1, the new leader of 1..3. No follower has replied yet.
 
     Args:
         terms: the terms of the entries in its log before its own no-op.

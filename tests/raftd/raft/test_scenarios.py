@@ -1,7 +1,6 @@
-"""Every scenario in ``scenarios/``, and every lesson of the lab, has the effects that are written in its file.
+"""Every scenario in ``scenarios/`` and every lab lesson matches its recorded transcript.
 
-``UPDATE_SCENARIOS=1 scripts/test tests/raftd/raft/test_scenarios.py`` writes the current effects into the files.
-Review the difference.
+``UPDATE_SCENARIOS=1 scripts/test tests/raftd/raft/test_scenarios.py`` rewrites the transcripts. Review the diff.
 """
 
 import os

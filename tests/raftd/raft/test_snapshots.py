@@ -1,4 +1,4 @@
-"""Compaction and snapshots (the paper, §7): when a follower gets a snapshot, and what happens to its log."""
+"""Compaction and snapshots (the paper, §7): when a follower is sent a snapshot, and what happens to its log."""
 
 import pytest
 
@@ -27,7 +27,7 @@ THREE = Configuration((1, 2, 3))
 
 
 def compacted(behind: int = 3, entries: int = 5) -> CoreCluster:
-    """Return a cluster led by 1, which has compacted entries that one node lacks, because that node was cut off."""
+    """Return a cluster whose leader, node 1, has compacted entries that a partitioned node is missing."""
     cluster = CoreCluster(3).elect(1)
     cluster.isolate(behind)
     for n in range(entries):

@@ -11,7 +11,7 @@ from tests.raftd.raft.soak import soak
 from tests.support import EFFORT
 
 SEEDS = range(170, 170 + 30 * EFFORT)
-"""The rarest events that ``soak`` counts happen in about one of 200 runs. The first 30 of these seeds have all."""
+"""The rarest events that ``soak`` counts occur in about one run in 200. The first 30 seeds cover them all."""
 
 
 def test_no_invariant_breaks_and_every_cluster_recovers() -> None:

@@ -1,4 +1,4 @@
-"""Leadership transfer (thesis §3.10): at once to a target with the whole log, later to one that must catch up first."""
+"""Tests for leadership transfer (thesis §3.10) to up-to-date and lagging targets."""
 
 import pytest
 

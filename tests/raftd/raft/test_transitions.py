@@ -1,4 +1,4 @@
-"""Changes of roles and of replication states: every allowed change can happen, and the trace records it."""
+"""Every allowed role and replication state transition is reachable and traced."""
 
 from collections.abc import Callable
 from typing import Any
@@ -70,7 +70,7 @@ def later_append(peer: Peer) -> Message:
 
 
 def tick_with_answers(peer: Peer, ticks: int) -> None:
-    """Tick the leader, and let the other nodes answer it before each tick."""
+    """Tick the leader, with replies from the other nodes before each tick."""
     for _ in range(ticks):
         peer.step(*(AppendEntriesReply(node, 1, peer.term, True, heartbeat=True) for node in (2, 3)))
         peer.tick()
@@ -88,9 +88,9 @@ def refusals(peer: Peer) -> None:
 
 
 def learn_commit(peer: Peer) -> None:
-    """Tell the peer that entry 1, a change of the membership, is committed.
+    """Tell the peer that entry 1, a membership change, is committed.
 
-    In this project, a reply to a vote request also contains the commit index of its sender.
+    In this implementation, vote replies carry the sender's commit index.
     """
     peer.step(RequestVoteReply(2, 1, peer.term, granted=False, commit=1, commit_term=1))
 
@@ -187,14 +187,14 @@ def progress(state: ProgressState) -> tuple[Peer, Progress]:
 
 
 def need_compacted(peer: Peer) -> None:
-    """Node 2 answers, but needs an entry that the leader has compacted."""
+    """Have node 2 request an entry that the leader has compacted."""
     peer.raw.state.tracker.progress[2].next_index = 1
     peer.raw.state.tracker.progress[2].match_index = 0
     peer.step(AppendEntriesReply(2, 1, 2, True, heartbeat=True))
 
 
 def refuse_append(peer: Peer) -> None:
-    """Node 2 did not receive the latest entries, and refuses the next ones."""
+    """Have node 2 miss the latest entries and reject the next append."""
     peer.propose(b"x")
     peer.step(AppendEntriesReply(2, 1, 2, False, reject_index=3))
 

@@ -1,1 +1,1 @@
-"""Tests of raftd.rpc."""
+"""Tests for raftd.rpc."""

@@ -30,16 +30,16 @@ ATTEMPT = AttemptId(17, FencingToken(2, 5))
 async def rejection_code(
     channel: grpc.aio.Channel, service: str, method: str, token: str, more: Metadata = ()
 ) -> str:
-    """Make a call with an empty request, and return the code with which it was refused; empty if it was accepted."""
+    """Send an empty request and return the access error code, or "" if the RPC was admitted."""
     call: Any = channel.stream_stream(f"/raftd.v1.{service}/{method}")(
         metadata=(("authorization", f"Bearer {token}"), *more)
     )
-    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the call has been refused already
+    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the RPC was already rejected
         await call.write(b"")
         await call.done_writing()
         while await call.read() is not grpc.aio.EOF:
             continue
-    # Sometimes gRPC reports a failed write instead of the reason of a refusal. Then try again.
+    # gRPC sometimes reports the failed write instead of the rejection, so retry.
     if await call.details() == WRITE_FAILED:
         return await rejection_code(channel, service, method, token, more)
     if await call.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED):

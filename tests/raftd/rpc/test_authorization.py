@@ -1,4 +1,4 @@
-"""Calls and streams that began while their token was valid."""
+"""Tests for RPCs and streams that outlive their token."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def error_code(call: Awaitable[object]) -> str:
 
 
 async def read_all(call: Any) -> None:
-    """Read a stream to its end. Its status arrives only after all of its messages."""
+    """Drain a stream, whose status arrives only after its last message."""
     while await call.read():
         pass
 

@@ -1,4 +1,4 @@
-"""How a node sends errors as gRPC statuses, and how a client converts them back."""
+"""Tests for mapping errors to gRPC statuses and back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Identity checks: every rpc refuses callers with the wrong identity, and clients handle the refusal."""
+"""Every RPC rejects callers with the wrong identity, and clients handle the rejection."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ METHODS: tuple[MethodDescriptor, ...] = tuple(
 async def nothing_yet() -> AsyncIterator[bytes]:
     """Return a request stream that sends nothing.
 
-    If the node refuses the call, a write would fail. gRPC would then report this failure instead of the refusal.
+    A write to a rejected RPC fails, and gRPC would report that failure instead of the rejection.
     """
     await asyncio.Event().wait()
     yield b""
 
 
 async def call(channel: grpc.aio.Channel, method: MethodDescriptor, metadata: Metadata) -> object:
-    """Call a method with an empty request, or with none if it takes a stream; return the first answer."""
+    """Invoke a method with an empty request, or none if it takes a stream, and return the first response."""
     path = f"/{method.containing_service.full_name}/{method.name}"
     if method.client_streaming:
         make: Any = channel.stream_stream if method.server_streaming else channel.stream_unary

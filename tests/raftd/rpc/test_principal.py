@@ -1,4 +1,4 @@
-"""What a handler learns about its caller."""
+"""Tests for the principal that RPC handlers see."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.certificates import worker_node
 
 
 class Recorder(empty_answers("Admin", AdminServicer)):  # type: ignore[misc]  # made at runtime
-    """Remembers the caller of the latest call."""
+    """Records the principal of the latest RPC."""
 
     caller: Principal | None = None
 

@@ -1,4 +1,4 @@
-"""Clients that do not read their streams."""
+"""Tests for limits on clients that do not read their streams."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ LARGE = 200_000
 
 
 class Writes:
-    """Sees the writes of all streams.
+    """Observes the writes on all streams.
 
     Attributes:
-        waiting: how many large ones have begun, and have neither completed nor been refused.
-        done: the large messages that were written.
+        waiting: the number of large writes that have started but not completed or been rejected.
+        done: the large messages written.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,7 +58,7 @@ def writes(monkeypatch: pytest.MonkeyPatch) -> Writes:
 
 @pytest.fixture
 def cluster() -> Iterator[ThreadedCluster]:
-    """Return a cluster with a running task t1 of anna, which has much output, and many large changes."""
+    """Return a cluster with many large changes, in which anna's task t1 is running with a lot of output."""
     with ThreadedCluster(1) as made:
         made.submit(owner="anna")
         made.write("t1", bytes(LARGE))
@@ -73,7 +73,7 @@ def allow_one_large_message(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def opening(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Callable[[str], Any]]:
-    """Yield a function that opens a stream with a large message, with a token."""
+    """Yield a function that takes a token and opens a stream containing a large message."""
     digest = cluster.put_blob(bytes(LARGE))
     options = [("grpc.ssl_target_name_override", cluster_name(CLUSTER_ID)), ("grpc.http2.bdp_probe", 0)]
     credentials = grpc.ssl_channel_credentials(signer_of(CLUSTER_ID).certificate)
@@ -88,7 +88,7 @@ async def opening(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Callable
 
 
 async def outcome(call: Any) -> str:
-    """Read a stream up to its large message. Return the code of its error, or ``read``."""
+    """Read a stream up to its large message. Return the error code, or ``read``."""
     try:
         while (await call.read()).ByteSize() < LARGE:
             pass

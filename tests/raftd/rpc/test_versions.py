@@ -1,4 +1,4 @@
-"""Calls between different versions: what cannot work is refused, and the error names both versions."""
+"""Tests for version skew: incompatible RPCs are rejected with an error that names both versions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def start(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Meta
 
 
 async def details(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Metadata) -> str:
-    """Make a call that must be refused as coming from another version, and return the error text."""
+    """Assert that an RPC is rejected for a version mismatch, and return the error message."""
     call = start(channel, method, request, metadata)
     code, pairs = await failure_of(call)
     assert (code, pairs["raftd-error"]) == (grpc.StatusCode.UNIMPLEMENTED, "unknown_format")

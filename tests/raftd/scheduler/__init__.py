@@ -1,1 +1,1 @@
-"""Tests of the replicated state machine and its planner."""
+"""Tests for the replicated state machine and its planner."""

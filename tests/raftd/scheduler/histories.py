@@ -1,8 +1,7 @@
-"""Random histories of commands: valid commands, outdated ones, and commands with random values.
+"""Seeded random histories of valid, stale and fuzzed commands.
 
-A history is generated from a seed. Most commands refer to records in the current state; some refer on purpose to
-records that do not exist. Replicas that apply the same entries must have equal states. In half of the histories, the
-membership changes too, as the consensus core allows it.
+Most commands refer to existing records; some deliberately do not. Replicas that apply the same entries must reach the
+same state. Half of the histories also change the membership, as far as the Raft core allows.
 """
 
 from __future__ import annotations
@@ -107,7 +106,7 @@ SMALL = Settings(
     max_graph=5,
     max_queue_bytes=30_000,
 )
-"""Limits so low that every history runs into them."""
+"""Limits low enough that every history reaches them."""
 
 _NAMES = ("n1", "n2", "n3", "n9")
 _STORES = range(14)
@@ -170,7 +169,7 @@ lengths = st.integers(1, 60)
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A log entry that changes the membership, and the configuration that results from it."""
+    """A membership change entry and the resulting configuration."""
 
     changes: tuple[MembershipChange, ...]
     after: Configuration
@@ -194,7 +193,7 @@ def play(machine: StateMachine, index: int, entry: Entry) -> ApplyResult:
 
 
 def reread(entry: Entry) -> Entry:
-    """Return the entry after encoding and decoding it."""
+    """Round-trip an entry through the codec."""
     if isinstance(entry, Batch):
         return decode_batch(encode_batch(entry))
     if not entry.changes:
@@ -203,23 +202,23 @@ def reread(entry: Entry) -> Entry:
 
 
 class Historian:
-    """Creates the entries of one history. Apply each one before creating the next.
+    """Generates the entries of one history. Apply each before generating the next.
 
     Args:
-        seed: equal seeds and equal states give equal entries.
+        seed: the same seed and states yield the same entries.
 
     Attributes:
-        refused: the error codes with which a leader would refuse some membership changes. These changes are left out.
+        rejection_codes: the error codes of membership changes that were skipped because a leader would reject them.
     """
 
     def __init__(self, seed: int) -> None:
         self.refused: set[str] = set()
         self._members_change = seed % 2 == 0
-        self._is_shared = seed % 3 == 0  # tasks have needs and owners
+        self._is_shared = seed % 3 == 0  # tasks have resource requests and owners
         self._configuration = Configuration(tuple(member.store_id for member in GENESIS.members))
         self._random = Random(seed)
         self._now_ms = START_MS
-        # In some histories, a few entries have the lowest or the highest possible time. The others have normal times.
+        # In some histories, a few entries carry the minimum or maximum timestamp.
         self._absurd_clock = self._random.random() < 0.1
 
     def entry(self, state: State) -> Entry:
@@ -239,7 +238,7 @@ class Historian:
         return Batch(Header(now_ms, random.getrandbits(64)), commands)
 
     def _change(self, state: State) -> Change | None:
-        """Return a membership change as a leader would propose it; None if the leader or the core refuses it."""
+        """Return a membership change as a leader would propose it, or None if the leader or the core rejects it."""
         changes: tuple[MembershipChange, ...] = ()
         if not self._configuration.outgoing:
             changes = self._wish(state)
@@ -324,7 +323,7 @@ class Historian:
 
     def _submit(self, state: State) -> Command:
         random = self._random
-        # Use short ids such as "r7" often, so that requests are repeated. Other ids begin with a time, like the SDK's.
+        # Short ids such as "r7" produce duplicate requests. Other ids start with a timestamp, like the SDK's.
         created_ms = max(0, self._now_ms - random.choice((0, 5_000, 25_000)))
         request_id = random.choice((f"r{random.randrange(12)}", f"{created_ms:012x}-{random.randrange(30)}"))
         if random.random() < 0.3:
@@ -365,7 +364,7 @@ class Historian:
         return replace(command, payload_holders=("n1", "n2"), variants=tuple(variants))
 
     def _array_with_values(self, state: State, owner: str) -> ArraySpec:
-        """Return an array for two rows of a table. Sometimes it continues earlier work, as ``--resume`` does."""
+        """Return a two-row sweep that sometimes reuses an earlier task, as ``--resume`` does."""
         array = ArraySpec.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
         own = [task.id for task in state.tasks.values() if task.spec.owner == owner]
         if own and self._random.random() < 0.5:
@@ -373,7 +372,7 @@ class Historian:
         return array
 
     def _variant(self, first: Submit) -> Variant:
-        """Return a further submission for a command, also for one that a leader would not merge."""
+        """Return another submission to batch with a command, even if a leader would not merge the two."""
         random = self._random
         request_id = random.choice(
             (first.request_id, f"r{random.randrange(12)}", f"r{random.getrandbits(64)}")
@@ -384,7 +383,7 @@ class Historian:
         return Variant(request_id, digest, 0, args, payload, spec.payload_ref)
 
     def _schedule(self, state: State) -> Command:
-        """Submit a schedule, or fire one, with dates that are mostly right."""
+        """Submit or fire a schedule, usually with valid times."""
         random = self._random
         known = list(state.schedules())
         if not known or random.random() < 0.2:
@@ -410,8 +409,7 @@ class Historian:
         )
 
     def _graph(self, state: State) -> Command:
-        """Return a graph that is mostly valid: tasks depend on earlier ones, and sometimes on themselves or on missing
-        ones."""
+        """Return a task graph that is usually valid, but sometimes has self-loops or dangling edges."""
         random = self._random
         tasks = []
         for position in range(random.choice((0, 1, 2, 3, 4, 4, 6))):
@@ -429,7 +427,7 @@ class Historian:
         return graph(f"g{random.randrange(12)}", *tasks, max_failures=random.choice((0, 0, 1, _U64)))
 
     def _inputs(self, state: State) -> tuple[str, ...]:
-        """Return files that a task takes from earlier ones. Most of these tasks have returned files or still run."""
+        """Return inputs from upstream tasks, most of which have output files or are still running."""
         random = self._random
         if random.random() < 0.6:
             return ()
@@ -511,7 +509,7 @@ class Historian:
         return Occupy(self._task_id(state), name, incarnation, slot, extra, reserve)
 
     def _reserve(self, state: State) -> Command:
-        """Reserve a pending task on an occupied slot."""
+        """Prefetch a pending task to an occupied slot."""
         waiting, busy = queries.next_pending(state, 5), queries.executing_rows(state)
         if not waiting or not busy:
             return self._submit(state)
@@ -520,10 +518,7 @@ class Historian:
         return Occupy(self._random.choice(waiting).id, row.node, incarnation, row.slot, reserve=True)
 
     def _place_new(self, state: State, commands: tuple[Command, ...]) -> Command:
-        """Return a command that starts a task which does not exist yet.
-
-        ``commands`` are the earlier commands of the same log entry. One of them creates the task.
-        """
+        """Return a command that starts a task created by one of ``commands``, which precede it in the same entry."""
         random = self._random
         free = queries.free_nodes(state)
         name = random.choice(free).name if free and random.random() < 0.8 else self._name(state)
@@ -616,7 +611,7 @@ class Historian:
         return SetWaiting(name, incarnation + (self._random.random() < 0.1), attempts)
 
     def _operate(self, state: State) -> Command:
-        """Return a command of an operator for a node or a setting."""
+        """Return a random admin command."""
         random, name = self._random, self._name(state)
         match random.randrange(6):
             case 0 | 1:

@@ -1,6 +1,6 @@
-"""Invariants of the replicated state, checked on all of its records.
+"""Invariants of the replicated state.
 
-They walk over the whole state, so only tests and the simulator use them.
+Checking them scans every record, so only tests and the simulator do it.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from raftd.scheduler.state.resources import parse_memory_mib
 from raftd.scheduler.state.tables import RequestTable, unpack_request
 
 Tasks = Mapping[int, Task]
-"""Every task of the state by its id."""
+"""All tasks by id."""
 
 
 class InvariantBroken(AssertionError):
-    """The state contradicts itself. The message contains the invariant and the records."""
+    """The state is inconsistent. The message names the invariant and the offending records."""
 
 
 def check(state: State) -> None:
@@ -46,7 +46,7 @@ def check(state: State) -> None:
     Raises:
         InvariantBroken: an invariant does not hold.
     """
-    tasks = {task.id: task for task in state.tasks.values()}  # decode all tasks only once
+    tasks = {task.id: task for task in state.tasks.values()}  # decode each task only once
     tables_partition(state, tasks)
     tasks_conserved(state, tasks)
     slots_run_in_turn(tasks)
@@ -68,7 +68,7 @@ def check(state: State) -> None:
 
 
 def check_step(before: FencingToken, state: State) -> FencingToken:
-    """Check all invariants, and that the last fencing token has not become smaller. Return the last token."""
+    """Check all invariants and that the latest fencing token has not decreased. Return that token."""
     check(state)
     last = FencingToken(state.epoch, state.token_counter)
     _require(before <= last, "TokenGrows", "the last token was {}, but is now {}", before, last)
@@ -76,9 +76,9 @@ def check_step(before: FencingToken, state: State) -> FencingToken:
 
 
 def tables_partition(state: State, tasks: Tasks) -> None:
-    """TablesPartition: each slot is free or has one running task, and the record of this task names the slot.
+    """TablesPartition: each slot is free or runs one task, whose record names that slot.
 
-    A reserved task is in the queue of one occupied slot. The tasks in this queue have increasing fencing tokens.
+    A prefetched task is queued on exactly one occupied slot, and fencing tokens increase along each queue.
     """
     where: dict[int, list[int]] = {}
     waiting: list[int] = []
@@ -128,7 +128,7 @@ def slots_run_in_turn(tasks: Tasks) -> None:
 
 
 def runs_in_turn(tasks: Tasks) -> None:
-    """RunsInTurn: a schedule never starts, and creates a run only when its earlier ones have ended."""
+    """RunsInTurn: a schedule never runs itself, and creates a run only after the earlier ones have finished."""
     live = [task for task in tasks.values() if task.state is TaskState.SCHEDULED]
     named = [(task.spec.owner, task.spec.name) for task in live if task.spec.name]
     _require(len(named) == len(set(named)), "RunsInTurn", "two schedules have one name: {}", named)
@@ -141,14 +141,14 @@ def runs_in_turn(tasks: Tasks) -> None:
         is_right = is_schedule == (task.schedule is not None) and not (is_schedule and task.attempts)
         _require(is_right, "RunsInTurn", "the schedule {} is not consistent", task)
         schedule = tasks.get(task.spec.schedule_id or 0)
-        # A retry of a run has a request id of its own.
+        # A retried run has its own request id.
         if schedule and schedule.schedule and task.request_id.startswith(f"{schedule.request_id}@"):
             is_last = task.id == schedule.schedule.last_run
             _require(is_last or task.state.terminal, "RunsInTurn", "t{} has not ended", task.id)
 
 
 def needs_exclusive(tasks: Tasks) -> None:
-    """NeedsExclusive: no GPU is given out more than once, and no named limit is exceeded or has two numbers."""
+    """NeedsExclusive: no GPU is overallocated, and no named limit is exceeded or has conflicting values."""
     shares, limited, numbers = Counter[tuple[str, str]](), Counter[str](), dict[str, int]()
     for task in tasks.values():
         needs, attempt = task.spec.needs, task.current
@@ -160,7 +160,7 @@ def needs_exclusive(tasks: Tasks) -> None:
             _require(holds, "NeedsExclusive", "t{} breaks the limit {}={}", task.id, name, numbers[name])
         if attempt is not None:
             part = min(needs.milli_gpus, WHOLE_GPU)
-            # A retry adds the limit of a job to its tasks, even if they are prefetched.
+            # A retry adds the job's limit to its tasks, even prefetched ones.
             may_wait = needs == Needs(
                 limits=tuple(
                     one for one in needs.limits if one[0].startswith(stored_strings.MAX_RUNNING_LIMIT_PREFIX)
@@ -175,9 +175,9 @@ def needs_exclusive(tasks: Tasks) -> None:
 
 
 def never_overbooked(state: State, effects: Sequence[object]) -> None:
-    """NeverOverbooked: after an entry has started a task, its node has the memory and the GPUs that are booked.
+    """NeverOverbooked: when a task starts, its node has capacity for the allocated memory and GPUs.
 
-    This does not hold at all times, because an operator can lower the labels of a node.
+    This need not hold later, because an operator can lower a node's capacity labels.
     """
     changed = {effect.node.name for effect in effects if isinstance(effect, NodeChanged)}
     for effect in effects:
@@ -199,7 +199,7 @@ def paused_stay(effects: Sequence[object]) -> None:
 
 
 def _check_added_slots(node: Node) -> None:
-    """Check that a node has exactly the additional slots that it needs for its waiting tasks."""
+    """Check that a node has exactly the extra slots that its waiting tasks require."""
     waiting = sum(task_id in node.waiting for task_id in node.executing)
     last = max((slot + 1 for slot, task_id in enumerate(node.executing) if task_id is not None), default=0)
     _require(
@@ -232,7 +232,7 @@ def _check_place(tasks: Tasks, node: Node, slots: list[int], task_id: int) -> No
 
 
 def _check_lines(tasks: Tasks, node: Node) -> list[int]:
-    """Check the tasks that are reserved on the slots of a node, and return their ids."""
+    """Check a node's prefetch queues and return the task ids in them."""
     if not node.reserved:
         return []
     fits = len(node.reserved) == len(node.executing) and any(node.reserved)
@@ -263,7 +263,7 @@ def _check_lines(tasks: Tasks, node: Node) -> list[int]:
 
 
 def tasks_conserved(state: State, tasks: Tasks) -> None:
-    """TasksConserved: every task record is consistent, and only records of ended tasks have been deleted."""
+    """TasksConserved: every task record is consistent, and only finished tasks have been evicted."""
     for key, task in tasks.items():
         _require(key == task.id < state.next_task_id, "TasksConserved", "t{} is at {}", task.id, key)
         _check_task(task)
@@ -312,7 +312,7 @@ def _check_task(task: Task) -> None:
 
 
 def token_grows(state: State, tasks: Tasks) -> None:
-    """TokenGrows: each attempt of a task has a greater token than the one before, and no token was given out twice."""
+    """TokenGrows: fencing tokens are unique, and increase with each attempt of a task."""
     seen: set[FencingToken] = set()
     for task in tasks.values():
         tokens = [attempt.token for attempt in task.attempts]
@@ -326,7 +326,7 @@ def token_grows(state: State, tasks: Tasks) -> None:
 
 
 def jobs_count(state: State, tasks: Tasks) -> None:
-    """JobsCount: the counts of a job match its tasks and add up to its total."""
+    """JobsCount: a job's counts match its tasks and add up to its total."""
     members: dict[int, Counter[TaskState]] = {}
     for task in tasks.values():
         if task.job_id is not None:
@@ -363,7 +363,7 @@ def jobs_count(state: State, tasks: Tasks) -> None:
 
 
 def jobs_limited(state: State, tasks: Tasks) -> None:
-    """JobsLimited: a job holds tasks back only while it has ``max_running`` other tasks that are unfinished."""
+    """JobsLimited: a job throttles tasks only while ``max_running`` others are unfinished."""
     turns = Counter(
         task.job_id
         for task in tasks.values()
@@ -380,9 +380,9 @@ def jobs_limited(state: State, tasks: Tasks) -> None:
 
 
 def requests_indexed(state: State) -> None:
-    """RequestsIndexed: the request records that have not expired have consecutive numbers.
+    """RequestsIndexed: unexpired request records are numbered consecutively.
 
-    The invariant also says that an expired request record is deleted together with the tasks of that request.
+    An expired record is deleted together with its request's tasks.
     """
     requests = state.requests
     line: dict[int, RequestRecord] = {}
@@ -408,9 +408,9 @@ def requests_indexed(state: State) -> None:
 
 
 def dependencies_unmet(state: State, tasks: Tasks) -> None:
-    """DependenciesUnmet: the dependencies of a pending task are different tasks and jobs that have not ended.
+    """DependenciesUnmet: a pending task's dependencies are distinct and unfinished.
 
-    Of the other tasks, only cancelled ones have dependencies.
+    Only pending and cancelled tasks have dependencies.
     """
     for task in tasks.values():
         _require(
@@ -438,7 +438,7 @@ def dependencies_unmet(state: State, tasks: Tasks) -> None:
 
 
 def retries_counted(state: State, tasks: Tasks) -> None:
-    """RetriesCounted: a retry replaces one task without success, and jobs count these retries."""
+    """RetriesCounted: a retry replaces one unsuccessful task, and jobs count these retries."""
     replaced = [task for task in tasks.values() if task.replaced_by is not None]
     for task in replaced:
         is_right = task.state in (TaskState.FAILED, TaskState.CANCELLED) and not task.revivable
@@ -464,7 +464,7 @@ def retries_counted(state: State, tasks: Tasks) -> None:
 
 
 def expiry_derived(state: State, tasks: Tasks) -> None:
-    """ExpiryDerived: a job, or a task without one, ages from the end of the last job that needs any of its tasks."""
+    """ExpiryDerived: a job or standalone task ages from the end of the last job that needs any of its tasks."""
     jobs = list(state.jobs.values())
     finished = [task for task in tasks.values() if task.state.terminal]
     times = {task.id: task.finished_at_ms for task in finished if task.job_id is None}
@@ -490,7 +490,7 @@ def expiry_derived(state: State, tasks: Tasks) -> None:
 
 
 def indexes_derived(state: State, tasks: Tasks) -> None:
-    """IndexesDerived: the indexes are equal to new ones that are built from the records."""
+    """IndexesDerived: the indexes equal those rebuilt from the records."""
     fresh = Indexes(state.settings.ageing_ms)
     fresh.now_ms = state.cluster_time_ms
     for task in tasks.values():
@@ -570,7 +570,7 @@ def _payloads_of_uncreated(state: State) -> list[int]:
 
 
 def payloads_kept(state: State, tasks: Tasks) -> None:
-    """PayloadsKept: a payload that is a blob has a record until no task can need it any more, and no longer."""
+    """PayloadsKept: a payload blob keeps its record exactly as long as a task may need it."""
     needed = {
         blob_key(task.spec.payload_ref.digest)
         for task in tasks.values()
@@ -586,7 +586,7 @@ def payloads_kept(state: State, tasks: Tasks) -> None:
 
 
 def members_unique(state: State) -> None:
-    """MembersUnique: names, stores and addresses of members are unique, and removed stores are not members."""
+    """MembersUnique: member names, stores and addresses are unique, and removed stores are not members."""
     for what, values in (
         ("name", [member.name for member in state.members]),
         ("store", [member.store_id for member in state.members]),
@@ -612,9 +612,9 @@ def members_unique(state: State) -> None:
 
 
 def members_stand(state: State) -> None:
-    """MembersStand: there is a voter, and each member that waits to become a voter is a learner.
+    """MembersStand: there is a voter, and every member awaiting promotion is a learner.
 
-    A member also has a record in ``state.nodes``. Both records contain the same role.
+    A member's role also matches its record in ``state.nodes``.
     """
     standings = {member.store_id: member.standing for member in state.members}
     votes = not standings or Standing.VOTER in standings.values()
@@ -633,7 +633,7 @@ def members_stand(state: State) -> None:
 
 
 def workers_invited(state: State) -> None:
-    """Check that the invitation of each worker can be withdrawn, and that a dismissed worker gets no tasks."""
+    """WorkersInvited: every worker's invitation is revocable, and a dismissed worker accepts no tasks."""
     withdrawn = {one.id: one.withdrawn for one in state.invitations}
     for node in state.nodes.values():
         if node.invitation and not node.is_locked_out:
@@ -644,7 +644,7 @@ def workers_invited(state: State) -> None:
 
 
 def holders_known(state: State) -> None:
-    """HoldersKnown: every node that is recorded as having a blob is a known node or a member."""
+    """HoldersKnown: every recorded blob holder is a known node or member."""
     names = {*state.nodes, *(member.name for member in state.members)}
     for record in state.blobs.values():
         unknown = set(record.holders) - names
@@ -652,12 +652,12 @@ def holders_known(state: State) -> None:
 
 
 def state_hash(state: State) -> str:
-    """Return the digest of the whole replicated state that nodes compare. It is the same in every process."""
+    """Return the state digest that the consistency check compares. It is stable across processes."""
     return digest_of(encode_snapshot(state.freeze()))
 
 
 def digest_of(snapshot: Iterable[bytes]) -> str:
-    """Return the digest of the state in a snapshot, which can be cut into parts at any places."""
+    """Return a snapshot's state digest, regardless of chunk boundaries."""
     digest = hashlib.blake2b(digest_size=16)
     for part in snapshot:
         digest.update(part)
@@ -669,15 +669,15 @@ def _same(name: str, kept: Iterable[object], fresh: Iterable[object]) -> None:
 
 
 def _require(holds: bool, invariant: str, why: str, *about: object) -> None:
-    """Raise ``InvariantBroken`` if the invariant does not hold. ``about`` fills the placeholders of ``why``.
+    """Raise ``InvariantBroken`` unless the invariant holds.
 
-    The message is formatted only if the invariant is broken, because formatting a record takes longer than checking it.
+    ``template`` is formatted with ``args`` only on failure, because formatting a record costs more than checking it.
     """
     if not holds:
         raise InvariantBroken(f"{invariant}: {why.format(*about)}")
 
 
 def request_records(table: RequestTable) -> list[RequestRecord]:
-    """Return all records of a table, in the order of their numbers."""
+    """Return a table's records, sorted by number."""
     records = [unpack_request(key, data) for chunk in table.freeze() for key, data in chunk.items()]
     return sorted(records, key=lambda record: record.number)

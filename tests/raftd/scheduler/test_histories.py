@@ -85,7 +85,7 @@ def test_no_task_expires_before_a_job_that_counts_it(seed: int, length: int) -> 
 
 
 def tokens_of(state: State, stores: frozenset[int]) -> set[FencingToken]:
-    """Return the tokens of the attempts that run or are reserved on these stores."""
+    """Return the tokens of the attempts running or prefetched on these stores."""
     nodes = [node for node in state.nodes.values() if node.store_id in stores]
     return {state.tasks[task_id].attempts[-1].token for node in nodes for task_id in node.task_ids}
 

@@ -1,4 +1,4 @@
-"""A state machine for tests, with a log index and a clock that the test advances.
+"""A test harness for the state machine, with a manually advanced clock.
 
 All invariants are checked after every entry, so a test fails at the entry that breaks one.
 """
@@ -69,7 +69,7 @@ GENESIS = Genesis(
 )
 
 INVITE_WORKERS = Invite("workers", "worker", bytes(32))
-"""The command after which a member accepts ``tests.support.certificates.worker_node``."""
+"""Apply this to make members accept ``tests.support.certificates.worker_node``."""
 
 
 def store_of(name: str) -> int:
@@ -97,10 +97,7 @@ def registration(
 
 
 def made_ms(request_id: str) -> int:
-    """Return the cluster time at which a request id was created.
-
-    In these tests, an id can begin with this time as 12 hex digits.
-    """
+    """Return a request id's creation time: its optional prefix of 12 hex digits, in cluster time."""
     made = re.match(r"([0-9a-f]{12})-.", request_id)
     return int(made.group(1), 16) if made else 0
 
@@ -129,7 +126,7 @@ def job_resubmission(
 
 
 class SchedulerWorld:
-    """One replica of the state machine, with methods that apply commands to it and return the results."""
+    """One state machine replica, with shortcuts for applying commands."""
 
     def __init__(
         self,
@@ -155,7 +152,7 @@ class SchedulerWorld:
         return self.machine.state
 
     def apply(self, *commands: Command, random_u64: int = 0) -> ApplyResult:
-        """Apply an entry. Afterwards ``effects`` contains its effects."""
+        """Apply an entry and store its effects in ``effects``."""
         header = Header(self.now_ms, random_u64)
         outcome = self.machine.apply(self.state.applied_index + 1, Batch(header, commands))
         self._last_token = invariants.check_step(self._last_token, self.state)
@@ -170,7 +167,7 @@ class SchedulerWorld:
         return self.apply(command, random_u64=random_u64).replies[0]
 
     def refused(self, command: Command) -> str:
-        """Apply a command that must be refused without changing the state, and return the code."""
+        """Assert that a command is rejected without changing the state, and return the error code."""
         before = self.state.freeze()
         reply = self.do(command)
         assert isinstance(reply, Rejection), reply
@@ -248,7 +245,7 @@ class SchedulerWorld:
         return reply
 
     def reserve(self, task_id: int, node: str = "n1", slot: int = 0) -> Occupied:
-        """Reserve a task on an occupied slot."""
+        """Prefetch a task to an occupied slot."""
         incarnation = self.state.nodes[node].incarnation
         reply = self.do(Occupy(task_id, node, incarnation, slot, reserve=True))
         assert isinstance(reply, Occupied), reply
@@ -259,7 +256,7 @@ class SchedulerWorld:
         return self.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN))
 
     def on_slot(self, node: str = "n1", slot: int = 0) -> list[int]:
-        """Return the ids of the tasks on a slot: the running one, then the reserved ones."""
+        """Return the ids of a slot's running task and the prefetched tasks behind it."""
         head = self.state.nodes[node].executing[slot]
         return [] if head is None else [head, *prefetched_on(self.state.nodes[node], slot)]
 
@@ -274,7 +271,7 @@ class SchedulerWorld:
         started_at_ms: int = 0,
         output_files: tuple[tuple[str, BlobRef], ...] = (),
     ) -> Reply:
-        """End the current attempt of the task."""
+        """Finish the task's current attempt."""
         attempt = self.attempt(task_id)
         return self.do(
             Vacate(
@@ -294,7 +291,7 @@ class SchedulerWorld:
     def run(
         self, task_id: int, outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED, node: str = "n1"
     ) -> TaskState:
-        """Start and end one attempt of the task, and return the state of the task."""
+        """Run one attempt to completion and return the task's state."""
         self.occupy(task_id, node)
         self.end(task_id, outcome, reason="boom" if outcome is AttemptOutcome.FAILED else "")
         return self.task(task_id).state
@@ -309,7 +306,7 @@ class SchedulerWorld:
         return self.stop(task_id, StopReason.TIMED_OUT)
 
     def stop(self, task_id: int, reason: StopReason) -> Reply:
-        """Ask the current attempt of the task to stop."""
+        """Mark the task's current attempt as stopping."""
         attempt = self.attempt(task_id)
         return self.do(MarkStopping(task_id, attempt.number, attempt.token, reason))
 
@@ -320,7 +317,7 @@ class SchedulerWorld:
         return self.do(SetLabels(node, labels, remove))
 
     def wait(self, *task_ids: int, node: str = "n1") -> Reply:
-        """Declare that exactly these tasks of the node wait for other tasks."""
+        """Declare exactly these tasks on the node as waiting for other tasks."""
         tokens = tuple(self.attempt(task_id).token for task_id in task_ids)
         return self.do(SetWaiting(node, self.state.nodes[node].incarnation, tokens))
 
@@ -336,11 +333,11 @@ class SchedulerWorld:
         return self.task(task_id).attempts[-1]
 
     def caused(self, kind: type[T]) -> list[T]:
-        """Return the effects of this type that the last entry had."""
+        """Return the last entry's effects of this type."""
         return [effect for effect in self.effects if isinstance(effect, kind)]
 
     def queue(self, limit: int = 1_000) -> list[int]:
-        """Return the ids of the tasks in the queue, in order."""
+        """Return the queued task ids in order."""
         return [task.id for task in queries.next_pending(self.state, limit)]
 
     def executing(self) -> dict[tuple[str, int], int]:

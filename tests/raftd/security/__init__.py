@@ -1,1 +1,1 @@
-"""Tests of raftd.security."""
+"""Tests for raftd.security."""

@@ -1,4 +1,4 @@
-"""Certificates: which connections accept them, what they say about their owner, and when they must be renewed."""
+"""Tests for certificates: TLS verification, subjects and renewal."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Node:
 
 
 def connect(client: Node, server: Node, name: str) -> tuple[CertificateSubject, CertificateSubject]:
-    """Connect two nodes in memory, and return whom the server and the client see."""
+    """Perform an in-memory TLS handshake, and return the peer subjects that the server and the client see."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
         client.context(server=False).wrap_bio(to_client, to_server, server_hostname=name),

@@ -1,4 +1,4 @@
-"""Join files: what they contain, which ones are refused, and which settings they give a node."""
+"""Tests for join files: contents, validation and derived node settings."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def test_a_name_of_a_cluster_is_a_part_of_a_path(file: Path) -> None:
 
 
 def invited(path: Path, role: str, *addresses: str) -> Path:
-    """Write the join file of an invitation."""
+    """Write an invitation's join file."""
     members = tuple(f"n{number}={number}@{address}" for number, address in enumerate(addresses, 1))
     content = JoinFile(
         role=role,

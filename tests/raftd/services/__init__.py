@@ -1,1 +1,1 @@
-"""Tests of raftd.services: real gRPC servers on this machine, with small fakes in the place of nodes."""
+"""Tests for raftd.services: real gRPC servers on this machine, with fake nodes."""

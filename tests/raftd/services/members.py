@@ -1,7 +1,7 @@
 """The real Scheduler and Admin services in front of an in-memory cluster.
 
-The nodes run the real code of Raft and of the scheduler. Network, disk and executors are fakes. Only the read indices,
-for which followers ask the leader, are sent over gRPC.
+Raft and the scheduler are real; the network, disks and executors are fakes. Only followers' read index requests travel
+over gRPC.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ STARTED_AT_MS = 1_700_000_000_000
 
 
 class RecordedLogs(OutputStore):
-    """The output of a node. What clients confirm and release is only appended to ``calls``."""
+    """An output store that only records confirmations and releases in ``calls``."""
 
     def __init__(self, path: Path, calls: list[tuple[object, ...]]) -> None:
         super().__init__(path, 2048)
@@ -64,7 +64,7 @@ class RecordedLogs(OutputStore):
 
 
 class RecordedAttempts:
-    """The attempts of a node without an executor. ``calls`` has what it was asked to do."""
+    """A stand-in for a node's executor that records its ``calls``."""
 
     incarnation = 4
     attached_to = "n1"
@@ -86,7 +86,7 @@ class RecordedAttempts:
 
 
 class ScriptedBackups:
-    """Makes a backup that lacks two blobs. It begins when ``blobs_fetched`` is set."""
+    """Creates a backup with two missing blobs, once ``blobs_fetched`` is set."""
 
     def __init__(self) -> None:
         self.blobs_fetched = asyncio.Event()
@@ -119,7 +119,7 @@ class ServedMember:
     serving: ServingMember
     address: str
     of_worker: SchedulerStub
-    """Calls this member with the certificate of the worker w9."""
+    """A stub that authenticates with worker w9's certificate."""
 
 
 def _check(args: Sequence[str]) -> None:
@@ -129,7 +129,7 @@ def _check(args: Sequence[str]) -> None:
 
 @cache
 def _registry() -> Registry:
-    """Return the kinds ``noop``, which refuses only the argument ``bad``, and ``unheard-of``, which no node allows."""
+    """Return the kinds ``noop``, which rejects only the argument ``bad``, and ``unheard-of``, which no node allows."""
     noop = replace(registry.load().kinds["noop"], check=_check)
     return Registry({"noop": noop, "unheard-of": replace(noop, opt_in=True)})
 
@@ -143,7 +143,7 @@ class ServedCluster:
         self._path = path
 
     async def leader(self) -> ServedMember:
-        """Wait for a leader that serves, and return it."""
+        """Wait for a serving leader and return it."""
         return self.served[(await self.cluster.leader()).store_id]
 
     async def follower(self) -> ServedMember:

@@ -1,4 +1,4 @@
-"""Complete servers for tests: the real host, interceptors and forwarder, with a fake node whose role the test sets."""
+"""Test servers: the real gRPC server, interceptors and forwarder around a fake node with a settable role."""
 
 from __future__ import annotations
 
@@ -45,16 +45,16 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 def no_starts(disk: SimulatedDisk | None = None) -> StartHistory:
-    """Return the starts of a new data directory on a simulated disk."""
+    """Return an empty start history on a simulated disk."""
     disk = disk or SimulatedDisk()
     disk.mkdir("/data")
     return StartHistory(disk, "/data", 0)
 
 
 class FakeStores:
-    """The store ids of members and of removed nodes, as the test sets them.
+    """Configurable store ids of members and removed nodes.
 
-    It has what the services use of ``MemberDirectory`` and of the state.
+    Implements the subset of ``MemberDirectory`` and the state that the services use.
     """
 
     def __init__(self, members: Mapping[str, int] | None = None, removed: Collection[int] = ()) -> None:
@@ -77,7 +77,7 @@ class FakeStores:
 
     @property
     def nodes(self) -> dict[str, SimpleNamespace]:
-        """The registered incarnations, by name. Store 1 has the name n1."""
+        """The registered incarnations by node name. Store 1 is named n1."""
         return {
             f"n{store_id}": SimpleNamespace(store_id=store_id, incarnation=incarnation)
             for store_id, incarnation in self.incarnations.items()
@@ -92,7 +92,7 @@ class FakeStores:
 
 
 class FakeNode:
-    """A node that leads or knows the leader, as set by the test."""
+    """A node whose role and known leader are set by the test."""
 
     def __init__(self) -> None:
         self.is_leader = False
@@ -105,7 +105,7 @@ class FakeNode:
         return 0
 
     def follow(self, leader: int, *, leads: bool = False) -> None:
-        """Set the leader that this node knows (0: none), and whether this node serves as the leader."""
+        """Set the known leader (0 for none), and whether this node is serving as leader."""
         self.leader, self.is_leader = leader, leads
         self._changed.set()
         self._changed = asyncio.Event()
@@ -119,7 +119,7 @@ class FakeNode:
 
 
 def empty_answers(name: str, servicer: type) -> Any:
-    """Return a class that answers each request of a service with an empty message, also each request of a stream."""
+    """Return a servicer class that responds to every request, streamed or not, with an empty message."""
 
     def handler(method: MethodDescriptor) -> Callable[..., Any]:
         response = GetMessageClass(method.output_type)
@@ -144,7 +144,7 @@ def empty_answers(name: str, servicer: type) -> Any:
 
 
 class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ignore[misc]  # made at runtime
-    """Answers through the forwarder, like the real service; on the leader, ``fail`` can raise an error instead."""
+    """Responds through the forwarder, like the real service. ``fail`` injects errors on the leader."""
 
     def __init__(self, name: str, forwarder: Forwarder) -> None:
         self._name = name
@@ -197,7 +197,7 @@ FakeConsensus = empty_answers("Consensus", ConsensusServicer)
 
 
 class FakeBlobs(empty_answers("Blobs", BlobsServicer)):  # type: ignore[misc]  # made at runtime
-    """Counts the messages in which a client uploads a blob."""
+    """Counts the frames of blob uploads."""
 
     def __init__(self) -> None:
         self.frame_count = 0
@@ -212,7 +212,7 @@ class FakeBlobs(empty_answers("Blobs", BlobsServicer)):  # type: ignore[misc]  #
 
 @dataclass
 class Host:
-    """A node of a test with its server."""
+    """A test node and its server."""
 
     local: LocalNode
     node: FakeNode
@@ -227,12 +227,12 @@ class Host:
 
     @property
     def address(self) -> str:
-        """The address on which the server listens."""
+        """The server's listen address."""
         return self.local.address
 
     @property
     def remote(self) -> RemoteNode:
-        """The name, store id and address under which other nodes connect to this one."""
+        """This node as its peers address it."""
         return RemoteNode(self.local.name, self.local.store_id, self.address)
 
 
@@ -277,7 +277,7 @@ def make_host(
 
 @asynccontextmanager
 async def serving(*hosts: Host) -> AsyncIterator[None]:
-    """Start the hosts, tell them each other's addresses, and stop them at the end."""
+    """Run the hosts as each other's peers for the duration of the block."""
     for host in hosts:
         host.others.update({other.local.store_id: other.remote for other in hosts if other is not host})
         await host.server.start()
@@ -292,10 +292,10 @@ async def serving(*hosts: Host) -> AsyncIterator[None]:
 def channel_to(
     address: str, token: str = TOKEN, cluster_id: int = CLUSTER, name: str = ""
 ) -> grpc.aio.Channel:
-    """Open the channel of a client to a member. Unless ``token`` is empty, each call contains it.
+    """Open a client channel to a member. Every RPC carries ``token``, unless it is empty.
 
     Args:
-        name: to reach a worker, the name in its certificate.
+        name: the certificate name to expect when connecting to a worker.
     """
     credentials = grpc.ssl_channel_credentials(signer_of(cluster_id).certificate)
     options = [
@@ -303,15 +303,15 @@ def channel_to(
         ("grpc.use_local_subchannel_pool", 1),
     ]
     channel = grpc.aio.secure_channel(address, credentials, options)
-    # Do not use gRPC's call credentials. One of its threads needs the GIL for them, and a server in the same process
-    # can wait for this thread in `stop` without releasing the GIL.
+    # gRPC's call credentials can deadlock here: one of its threads needs the GIL for them, while an in-process server
+    # can wait for that thread in `stop` without releasing the GIL.
     for kind in ("unary_unary", "unary_stream", "stream_unary", "stream_stream") if token else ():
         setattr(channel, kind, partial(_method_with_token, token, getattr(channel, kind)))
     return channel
 
 
 def _method_with_token(token: str, make: Callable[..., Any], *args: Any, **named: Any) -> Callable[..., Any]:
-    """Make a method of a stub that adds the token to each call that has none of its own."""
+    """Create a stub method that adds the token to RPCs that do not have one."""
     method = make(*args, **named)
 
     def call(*request: Any, metadata: Sequence[tuple[str, str]] | None = None, **options: Any) -> Any:
@@ -322,12 +322,12 @@ def _method_with_token(token: str, make: Callable[..., Any], *args: Any, **named
 
 
 def channel_of(node: LocalNode, address: str) -> grpc.aio.Channel:
-    """Open the channel of a node to a member. Each call needs ``rpc_metadata``."""
+    """Open a node's channel to a member. Every RPC needs ``rpc_metadata``."""
     return open_channel(address, node.tls)
 
 
 async def failure_of(call: Awaitable[object]) -> tuple[grpc.StatusCode, dict[str, str]]:
-    """Return the status of a call that must fail, and this project's part of its trailing metadata."""
+    """Assert that an RPC fails, and return its status code and ``raftd-`` trailing metadata."""
     try:
         answer = await call
     except grpc.aio.AioRpcError as error:
@@ -337,6 +337,6 @@ async def failure_of(call: Awaitable[object]) -> tuple[grpc.StatusCode, dict[str
 
 
 def once(error: RaftdError) -> Callable[[], Exception | None]:
-    """Return a function for `FakeScheduler.fail` that makes only the first call fail."""
+    """Return a `FakeScheduler.fail` hook that fails only the first RPC."""
     left = [error]
     return lambda: left.pop() if left else None

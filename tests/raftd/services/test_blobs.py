@@ -48,13 +48,13 @@ NAMES = ("n1", "n2", "n3")
 
 @dataclass
 class Log:
-    """The record of which nodes have which blob. Implements ``raftd.blobs.cluster.BlobDirectory``.
+    """A fake ``raftd.blobs.cluster.BlobDirectory``.
 
     Attributes:
-        committed: the newest version, which the cluster has committed.
+        committed: the latest committed version.
         applied: the version that this node has applied.
-        lags: whether `record` may return an old version.
-        error: what `propose` raises, or None.
+        lags: whether `record` may return a stale version.
+        error: the error that `propose` raises, if any.
     """
 
     committed: dict[str, BlobRecord]
@@ -103,7 +103,7 @@ class Log:
 
 @dataclass
 class BlobNode:
-    """A node of a test: its server, blobs and log."""
+    """A test node with its server, blob store and log."""
 
     host: Host
     path: Path

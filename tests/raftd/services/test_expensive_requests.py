@@ -27,7 +27,7 @@ def cluster() -> Iterator[ThreadedCluster]:
 
 
 def call(cluster: ThreadedCluster, method: str, request: object) -> Any:
-    """Return the answer to a call, or the first answer of a stream."""
+    """Return an RPC's response, or a stream's first response."""
 
     async def ask() -> Any:
         node = cluster.nodes["n1"]

@@ -1,7 +1,6 @@
-"""How nodes forward calls to the leader.
+"""Tests for forwarding RPCs to the leader.
 
-If a node receives a forwarded call, it does not forward it again. If a forwarded call fails, the node that forwarded it
-tries again only if the call had no effect.
+An RPC is forwarded at most one hop, and retried after a failure only if it had no effect.
 """
 
 from __future__ import annotations

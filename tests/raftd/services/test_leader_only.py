@@ -1,4 +1,4 @@
-"""Calls and streams that only a leader can serve, sent to the wrong node or with invalid messages."""
+"""Tests for leader-only RPCs and streams that reach the wrong node or carry invalid messages."""
 
 from __future__ import annotations
 

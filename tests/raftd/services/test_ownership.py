@@ -1,4 +1,4 @@
-"""Submitters and attempts use only their own tasks: at the leader, and through a follower."""
+"""Submitters and attempts can access only their own tasks, both on the leader and through a follower."""
 
 from __future__ import annotations
 
@@ -234,7 +234,7 @@ async def test_each_owner_has_its_own_request_ids_and_programs(cluster: Threaded
 
 
 async def everything_about(stub: Any, last_index: int) -> list[Message]:
-    """Return the answers to all calls that read tasks and jobs."""
+    """Return the responses of all RPCs that read tasks and jobs."""
     return [
         await stub.List(pb.ListRequest()),
         await stub.ListJobs(pb.ListJobsRequest()),

@@ -1,1 +1,1 @@
-"""Tests of raftd.slot."""
+"""Tests for raftd.slot."""

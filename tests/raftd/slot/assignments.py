@@ -28,7 +28,7 @@ def rig(directory: Path, **settings: Any) -> Rig:
 def with_runtime_env(
     rig: Rig, task: Assignment, found: Surroundings, modules: Mapping[str, bytes] = {}
 ) -> Assignment:
-    """Return a task that gets the submitter's directory, variables and modules (its surroundings) as blobs."""
+    """Store a runtime environment and its modules as blobs, and attach them to an assignment."""
     if modules:
         found.modules = rig.store.add(encode_modules(modules))
     key, blob = encrypt(found)
@@ -37,7 +37,7 @@ def with_runtime_env(
 
 
 async def result(one: Rig, task: Assignment, program: str = "program") -> Any:
-    """Run a function for a program, and return its value."""
+    """Run a function on behalf of a client program and return its result."""
     end = await one.run(replace(task, program=program))
     assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
     assert isinstance(end.result, bytes)

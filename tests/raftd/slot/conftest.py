@@ -12,7 +12,7 @@ __all__ = ["_no_process_is_left", "family"]
 
 @pytest.fixture
 def program() -> Iterator[subprocess.Popen[bytes]]:
-    """Return a process that stands for the program of a user."""
+    """Yield a process that stands in for a user's program."""
     with subprocess.Popen(["sleep", "1000"]) as process:
         yield process
         process.kill()

@@ -1,4 +1,4 @@
-"""Functions that leave something in their interpreter. This module does not import pytest, which takes a second."""
+"""Functions that leak resources in their interpreter. Avoids importing pytest, which takes a second."""
 
 import multiprocessing
 import os
@@ -8,18 +8,18 @@ import threading
 from multiprocessing.shared_memory import SharedMemory
 from typing import Any
 
-KEPT: list[object] = []  # what functions keep in their interpreter
+KEPT: list[object] = []  # keeps objects alive in the interpreter
 
 
 def leaves() -> set[int]:
-    """Leave a thread and a daemon. Return the process ids of the interpreter and the daemon."""
+    """Leak a thread and a daemon. Return the pids of the interpreter and the daemon."""
     threading.Thread(target=signal.pause).start()
     daemon = subprocess.check_output(["sh", "-c", "sleep 1000 >/dev/null & echo $!"], start_new_session=True)
     return {os.getpid(), int(daemon)}
 
 
 def uses_shared_memory(prefix: str) -> str:
-    """Create and open shared memory in several ways. Return the name of the file of a new semaphore."""
+    """Create and open shared memory in several ways. Return a new semaphore's file name."""
     SharedMemory(f"{prefix}returned", create=True, size=1).close()
     KEPT.append(SharedMemory(f"{prefix}submitter"))
     KEPT.extend(SharedMemory(prefix + name, create=True, size=1) for name in ("own", "used", "replaced"))

@@ -23,7 +23,7 @@ class Node(Rig):
         self._count = 0
 
     def next(self, one: Assignment, mib: int = 0, **more: Any) -> Assignment:
-        """Return an assignment with the next token, and with these fields."""
+        """Return the assignment with the next fencing token and these overrides."""
         self._count += 1
         memory = {"memory_bytes": mib * MIB, "node_memory_bytes": 500 * MIB}
         return replace(one, task_id=self._count, token=token(self._count), **memory, **more)

@@ -1,4 +1,4 @@
-"""Cleanup after tasks that leave something in the slot's process or break it."""
+"""Tests for cleanup after tasks that pollute or break the slot process."""
 
 import asyncio
 import io
@@ -67,7 +67,7 @@ async def test_any_progress_of_a_task_can_be_sent(tmp_path: Path) -> None:
 
 
 class Unspeakable(Exception):
-    """An exception whose text cannot be read."""
+    """An exception that cannot be converted to a string."""
 
     def __str__(self) -> str:
         raise ValueError("none")
@@ -227,10 +227,10 @@ async def test_working_directory_is_removed_if_the_slot_dies(tmp_path: Path) -> 
 
 
 def leave_work_of_any_supervisor(work: Path) -> None:
-    """Create directories like those that an earlier run leaves.
+    """Create stale work directories from an earlier run.
 
-    Their names contain the process id of the supervisor. The next supervisor may get the same id, so create a directory
-    for each id that it may get.
+    Their names contain the supervisor's pid, which can be reused, so create one for each pid that the next supervisor
+    might have.
     """
     newest = int(Path("/proc/loadavg").read_text().split()[-1])
     for pid in range(newest, newest + 1_000):

@@ -1,4 +1,4 @@
-"""An idle interpreter that is ended runs its exit handlers and flushes its files, for a limited time."""
+"""A terminated idle interpreter has a limited time to run its exit handlers and flush its files."""
 
 from pathlib import Path
 

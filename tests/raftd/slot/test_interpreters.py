@@ -1,4 +1,4 @@
-"""Each program gets interpreters of its own: what its tasks see, what they never see, and when an interpreter ends."""
+"""Tests for per-program interpreters: shared state, isolation and lifetime."""
 
 import asyncio
 import os
@@ -30,7 +30,7 @@ from tests.support.waiting import eventually
 
 
 def disturbs() -> int:
-    """Change everything that a process remembers."""
+    """Modify every kind of process-global state."""
     import json
     import locale
 
@@ -48,7 +48,7 @@ def disturbs() -> int:
 
 
 def looks() -> dict[str, Any]:
-    """Return what ``disturbs`` changes."""
+    """Return the state that ``pollute_process`` modifies."""
     import json
 
     return {
@@ -143,7 +143,7 @@ async def test_a_slot_keeps_only_some_idle_interpreters(tmp_path: Path) -> None:
 
 
 def words_of_program(seed: str, options: tuple[str, ...]) -> str:
-    """Return the first part of what ``words`` returns, as a program with these options prints it."""
+    """Return the leading values of ``interpreter_flags``, as printed by a program with these options."""
     code = "import sys; print((hash('ant'), __debug__, tuple(sys.warnoptions)))"
     own = [one for one in options if one != "-I"]  # with this option, Python ignores the hash seed
     env = {**os.environ, "PYTHONHASHSEED": seed or "0"}

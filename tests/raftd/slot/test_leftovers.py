@@ -1,4 +1,4 @@
-"""Threads, children and shared memory that a function leaves: how long they stay, and where their output goes."""
+"""Tests for leaked threads, child processes and shared memory: their lifetime and where their output goes."""
 
 import mmap
 import os
@@ -159,7 +159,7 @@ async def test_a_thread_stays_in_the_directory_of_its_call_but_sends_no_progress
 
 @pytest.fixture
 def prefix() -> Iterator[str]:
-    """Return a new beginning for the names of files in /dev/shm."""
+    """Yield a unique prefix for file names in /dev/shm."""
     prefix = f"test-{os.urandom(8).hex()}-"
     yield prefix
     for path in SHM.glob(f"{prefix}*"):

@@ -1,4 +1,4 @@
-"""The warning about packages that have another version on a node."""
+"""Tests for the warning about package version mismatches."""
 
 import os
 import subprocess

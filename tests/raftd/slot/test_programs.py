@@ -1,4 +1,4 @@
-"""Programs on real slot processes: the processes that they leave, their environment variables, and their shell."""
+"""Tests for programs on real slot processes: orphaned processes, environment variables and the shell."""
 
 import os
 import shutil
@@ -25,7 +25,7 @@ FOR_EVER_MS = 600_000
 
 
 def leaving(counter: int, script: str, status: int = 0) -> Assignment:
-    """Return a program that ends at once. It leaves a process that runs the script when the program is gone."""
+    """Return a program that exits immediately, leaving an orphan that then runs the script."""
     line = f"(while kill -0 $$ 2>/dev/null; do sleep 0.01; done; {script}) & exit {status}"
     return assignment(counter, "shell", "sh", "-c", line)
 

@@ -1,4 +1,4 @@
-"""Tasks that run in Python projects, on real slot processes. A script takes the place of uv."""
+"""Tasks that run in Python projects, on real slot processes. A script stands in for uv."""
 
 import os
 import pickle

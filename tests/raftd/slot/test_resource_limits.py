@@ -1,4 +1,4 @@
-"""The limits of an attempt: an attempt over a limit fails with that reason, and its slot works afterwards."""
+"""An attempt that exceeds a resource limit fails with that reason, and its slot stays usable."""
 
 import resource
 import signal

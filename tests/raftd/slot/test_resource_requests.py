@@ -1,4 +1,4 @@
-"""What a node does for tasks that ask for GPUs, memory or a grace period, and what it reports about their use."""
+"""Tests for how a node honors GPU, memory and grace period requests, and reports usage."""
 
 import os
 import re

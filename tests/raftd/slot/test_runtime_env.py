@@ -1,4 +1,4 @@
-"""What tasks get from their submitter, on real slot processes: environment, directory and modules."""
+"""Tests for the runtime environment on real slot processes: variables, working directory and modules."""
 
 import os
 from pathlib import Path

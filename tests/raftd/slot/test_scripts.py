@@ -1,4 +1,4 @@
-"""Scripts that the system cannot execute: a task says what is wrong with its script, and what to type."""
+"""A task whose script cannot be executed reports the problem and the command that fixes it."""
 
 import sys
 from pathlib import Path
@@ -19,7 +19,7 @@ REPAIRED = {
     "both": (MARK + b"#!/bin/sh\r\ntrue\r\n", 0o700, "begins with a byte order mark"),
     "not executable": (b"#!/bin/sh\n", 0o600, "is not executable"),
 }
-"""Scripts with a fault that a command can repair: content, mode, and the fault."""
+"""Scripts that one command can fix: content, mode and problem."""
 
 
 @pytest.mark.ci

@@ -1,4 +1,4 @@
-"""Tasks that close, replace or write to descriptors that they have not opened."""
+"""Tests for tasks that close, replace or write to file descriptors that they do not own."""
 
 import os
 import signal
@@ -22,19 +22,19 @@ from tests.support.waiting import eventually
 
 
 def closes_stdio() -> str:
-    """Close the descriptors 0 to 2, so that files which are opened later get these numbers."""
+    """Close descriptors 0 to 2, so that files opened later reuse them."""
     os.closerange(0, 3)
     return "done"
 
 
 def closes_low_ones() -> str:
-    """Close the descriptors 3 to 255, as libraries that turn a process into a daemon do by default."""
+    """Close descriptors 3 to 255, as daemonization libraries do by default."""
     os.closerange(3, 256)
     return "done"
 
 
 def closes_all() -> str:
-    """Close all descriptors. Some libraries that turn a process into a daemon do this."""
+    """Close all descriptors, as some daemonization libraries do."""
     os.closerange(0, 1 << 20)
     return "done"
 
@@ -50,7 +50,7 @@ def writes_to_all() -> str:
 
 
 def replaces_all() -> str:
-    """Replace all descriptors with /dev/null, including those that the slot uses, which have high numbers."""
+    """Redirect all descriptors to /dev/null, including the slot's high-numbered ones."""
     null = os.open(os.devnull, os.O_RDWR)
     for number in range(2_000):
         if number != null:
@@ -69,7 +69,7 @@ def child_closes_all() -> str:
 
 
 def program_leaves_its_output_unblocking() -> str:
-    """Make stdout non-blocking, as Node.js does. The output of the next task would then be incomplete."""
+    """Make stdout non-blocking, as Node.js does, which could truncate the next task's output."""
     subprocess.run([sys.executable, "-c", "import os; os.set_blocking(1, False)"], check=True)
     return "done"
 

@@ -1,4 +1,4 @@
-"""A stop decides the outcome of a Python task, whatever the task does with SIGTERM."""
+"""A stop request determines a Python task's outcome, however the task handles SIGTERM."""
 
 import asyncio
 import os

@@ -1,1 +1,1 @@
-"""Tests of raftd.storage."""
+"""Tests for raftd.storage."""

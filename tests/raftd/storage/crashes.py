@@ -12,7 +12,7 @@ RANDOM_TRIES = 40
 
 
 def surviving_sectors(pending: int, seed: int) -> Iterator[Choose]:
-    """Yield choices of the unsynced sectors that survive a crash: all subsets if there are few sectors, else some."""
+    """Yield subsets of the unsynced sectors that survive a crash: all if there are few, otherwise a sample."""
     if pending <= MAX_EXHAUSTIVE:
         for mask in range(1 << pending):
             yield {sector for sector in range(pending) if mask >> sector & 1}.__contains__

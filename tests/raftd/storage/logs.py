@@ -1,4 +1,4 @@
-"""Helpers of the storage tests: small logs on a simulated disk, and a model of their expected content."""
+"""Small logs on a simulated disk, and a model of their expected contents."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def content(recovered: RecoveredLog) -> Content:
 
 
 def make_log(disk: SimulatedDisk, *, store_id: int = STORE, segment_bytes: int = SEGMENT_BYTES) -> None:
-    """Create a log in the directory /log, with entry 1 of a new cluster."""
+    """Create a log in /log that contains the bootstrap entry."""
     if not disk.exists("/log"):
         disk.mkdir("/log")
         disk.fsync_dir("")
@@ -77,11 +77,11 @@ WORKLOAD: tuple[Step, ...] = (
     (
         HardState(3, 0, 2),
         (entry(4, 3, bytes(1200)), entry(5, 3, b"x" * 700)),
-    ),  # replaces entry 4 by one with whole sectors of zeros, which look like unused space
+    ),  # overwrites entry 4 with whole sectors of zeros, which look like unused space
     (HardState(3, 9, 3), (entry(6, 3),)),
-    (None, (entry(7, 3, b"y" * 2000),)),  # this entry does not fit into the segment, so a new one begins
+    (None, (entry(7, 3, b"y" * 2000),)),  # does not fit, so the log rolls over to a new segment
     (HardState(4, 0, 5), (entry(6, 4), entry(7, 4))),
-    (None, (entry(8, 4, b"z" * 6000),)),  # this entry is larger than a segment
+    (None, (entry(8, 4, b"z" * 6000),)),  # larger than a segment
     (HardState(5, 3, 8), ()),
     (None, (entry(9, 5, bytes(1500)),)),
     (None, (entry(10, 5), entry(11, 5))),

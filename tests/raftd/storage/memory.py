@@ -1,7 +1,4 @@
-"""A log and a data directory in memory, with the interface of the real ones.
-
-They lose everything when the process ends, so only tests can use them.
-"""
+"""In-memory stand-ins for the log and the data directory."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from raftd.storage.replay import RecoveredLog
 
 
 class MemoryLog:
-    """A log in memory. ``recovered`` returns what a reopened log would contain."""
+    """An in-memory log. ``recovered`` returns what reopening it would yield."""
 
     def __init__(self, hard_state: HardState, entries: Sequence[Entry]) -> None:
         self._hard_state = hard_state
@@ -23,7 +20,7 @@ class MemoryLog:
 
     @property
     def needs_flush(self) -> bool:
-        """Whether a new commit index still has to be written. Always False, because this log stores it at once."""
+        """Always False: the commit index is stored immediately."""
         return False
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool) -> None:
@@ -73,7 +70,7 @@ class MemoryLog:
 
 
 class MemoryDirectory:
-    """A ``directory.DataDirectory`` in memory."""
+    """An in-memory ``directory.DataDirectory``."""
 
     def __init__(self, identity: Identity, hard_state: HardState, entries: Sequence[Entry]) -> None:
         self.identity = identity
@@ -83,7 +80,7 @@ class MemoryDirectory:
         self.next_incarnation()
 
     def next_incarnation(self) -> int:
-        """Increase the incarnation and return it."""
+        """Increment and return the incarnation."""
         self.incarnation += 1
         return self.incarnation
 

@@ -60,8 +60,7 @@ class Store:
         self.next: Model | None = None
         """The expected content after the current step."""
         self.halfway: Model | None = None
-        """The expected content if a crash interrupts ``receive`` when the snapshot is stored, but the log is still the
-        old one."""
+        """The expected content if ``receive`` crashes after storing the snapshot but before replacing the log."""
         self.directory = opened(disk, kept_entries)
 
     def append(self, hard_state: HardState | None, *entries: Entry) -> None:
@@ -98,7 +97,7 @@ class Store:
         self._done()
 
     def came_back(self, directory: DataDirectory) -> Model | None:
-        """Return which of the expected contents the directory has after a crash; None if it has none of them."""
+        """Return the allowed model that the directory matches after a crash, or None."""
         allowed = (self.acknowledged, self.next, self.halfway)
         return next((model for model in allowed if model is not None and model.matches(directory)), None)
 

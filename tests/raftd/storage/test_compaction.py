@@ -1,4 +1,4 @@
-"""Snapshots and the log together: compaction, replacement, and a crash between any two of their steps."""
+"""Tests for log compaction and snapshot installation, with a crash between any two steps."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_a_crash_at_any_step_keeps_everything_acknowledged(work: Workload) -> No
 
 
 def opened_when_there_is_room(disk: SimulatedDisk) -> DataDirectory:
-    """Open the store. A start on a full disk may fail, but only because there is no room."""
+    """Open the store, allowing startup to fail only because the disk is full."""
     if disk.free_bytes is not None:
         with suppress(StorageFailed):
             opened(disk).log.close()
@@ -104,7 +104,7 @@ def opened_when_there_is_room(disk: SimulatedDisk) -> DataDirectory:
 
 
 def goes_on(disk: SimulatedDisk, directory: DataDirectory) -> None:
-    """Check that the store can append and can be opened again."""
+    """Assert that the store can be appended to and reopened."""
     found = directory.recovered
     more = entry(found.last_index + 1, 9, b"more")
     hard_state = HardState(9, 1, found.hard_state.commit)

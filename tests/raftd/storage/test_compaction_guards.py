@@ -1,4 +1,4 @@
-"""The rules that keep a compacted log readable: which segments may be removed, and when a start is refused."""
+"""Tests for the guards that keep a compacted log readable: which segments may be deleted, and when startup fails."""
 
 from __future__ import annotations
 
@@ -225,7 +225,7 @@ def test_a_full_disk_is_fatal_after_a_segment_was_renamed() -> None:
 
 
 def steps_of(more: Entry) -> list[tuple[str, str]]:
-    """Return the disk operations of an append that begins a new segment, because the last one is full."""
+    """Return the disk operations of an append that rolls over to a new segment."""
     disk = SimulatedDisk()
     wal = full_segment(disk)
     before = len(disk.trace)

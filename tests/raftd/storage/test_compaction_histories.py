@@ -23,14 +23,14 @@ from tests.verification.sim.disk import SimulatedCrash
 
 @dataclass(frozen=True)
 class Move:
-    """One step of a history. If ``depth`` or ``keep`` is too large for the current log, a smaller value is used."""
+    """One step of a history. ``depth`` and ``keep`` are reduced to fit the current log."""
 
     what: str
     depth: int
     sizes: tuple[int, ...]
     keep: int
     crash: int | None
-    """The disk operation before which the machine stops; None for no crash."""
+    """The disk operation to crash before, or None."""
     luck: int
     """Seed for choosing the unsynced sectors that survive the crash."""
 
@@ -70,7 +70,7 @@ class History:
         self.purged |= self.store.directory.recovered.base_index > 0
 
     def crash(self, luck: int) -> None:
-        """Stop the machine, and restart it until a start succeeds."""
+        """Crash the machine, and restart it until startup succeeds."""
         self.crashes += 1
         source = random.Random(luck)
         before = self.store

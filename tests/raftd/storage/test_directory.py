@@ -1,4 +1,4 @@
-"""Data directories: creation, crashes during creation, the lock, and the refusal of wrong or copied directories."""
+"""Tests for data directories: crash-safe creation, locking, and rejection of wrong or copied directories."""
 
 from __future__ import annotations
 
@@ -197,7 +197,7 @@ def linked(path: Path) -> Path:
 
 
 def restored(path: Path) -> Path:
-    """Replace the original by a copy. The copy can get the same inode numbers, because the system reuses them."""
+    """Replace the original with a copy, which may reuse its inode numbers."""
     copied(path)
     shutil.rmtree(path)
     shutil.copytree(path.with_name("copy"), path)

@@ -1,6 +1,6 @@
-"""The end mark: a file that records how much of the log a node has acknowledged.
+"""Tests for the end mark, a file that records how much of the log a node has acknowledged.
 
-If the log has lost some of that, the next start refuses it. All other logs are accepted.
+Startup rejects a log that has lost acknowledged data, and accepts all others.
 """
 
 from __future__ import annotations

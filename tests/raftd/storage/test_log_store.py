@@ -1,4 +1,4 @@
-"""The copy of the durable log that a node keeps in memory, compared with a simple model."""
+"""Model-based tests for the in-memory view of the durable log."""
 
 from __future__ import annotations
 

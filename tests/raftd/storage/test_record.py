@@ -1,4 +1,4 @@
-"""Records: encoding and decoding, torn records after a crash, and damage."""
+"""Tests for WAL records: encoding, decoding, torn writes and corruption."""
 
 from __future__ import annotations
 

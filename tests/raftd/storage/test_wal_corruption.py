@@ -1,4 +1,4 @@
-"""Damage in the log: it is reported with file and offset, and never changes the recovered content."""
+"""WAL corruption is reported with its file and offset, and never alters the recovered contents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Crashes at every step of a workload, with every possible content of the disk: no acknowledged record is lost."""
+"""No acknowledged record is lost in a crash at any workload step, whichever sectors survive."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
 
 def crashed_disk(step: int | None) -> tuple[SimulatedDisk, list[Content], int]:
-    """Run the workload until the disk crashes before its operation number ``step``.
+    """Run the workload and crash before disk operation ``step``.
 
-    Return the disk, the acknowledged content, and the number of the disk's first operation in the workload.
+    Return the disk, the acknowledged contents and the number of the workload's first disk operation.
     """
     disk = SimulatedDisk()
     make_log(disk)

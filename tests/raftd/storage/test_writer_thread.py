@@ -1,4 +1,4 @@
-"""The storage thread: order, grouping, full disks, and failures."""
+"""Tests for the storage thread: ordering, group commit, full disks and failures."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.verification.sim.disk import SimulatedDisk
 
 
 class GatedLog(MemoryLog):
-    """A log whose writes wait for the test, like a slow disk."""
+    """A log whose writes block until the test releases them."""
 
     def __init__(self) -> None:
         super().__init__(FIRST, [GENESIS])
@@ -146,7 +146,7 @@ def test_a_broken_invariant_is_reported_as_a_failure() -> None:
 
 
 class FullLog(MemoryLog):
-    """A log without room until the test sets ``full`` to False."""
+    """A log whose disk is full until the test clears ``full``."""
 
     def __init__(self) -> None:
         super().__init__(FIRST, [GENESIS])
@@ -192,7 +192,7 @@ def test_the_thread_can_be_closed_while_the_disk_is_full() -> None:
 
 
 class FullFlush(FullLog):
-    """A log on a full disk. Only a commit index is still to be written, by ``flush``."""
+    """A log on a full disk, with only a commit index left to ``flush``."""
 
     @property
     def needs_flush(self) -> bool:
@@ -253,7 +253,7 @@ def test_a_compaction_runs_before_a_write_that_waits_for_room() -> None:
 
 
 class InstallableFile:
-    """The file of a snapshot. It records when it is published."""
+    """A snapshot file that records when it is published."""
 
     def __init__(self, log: GatedLog) -> None:
         self._log = log

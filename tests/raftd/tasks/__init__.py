@@ -1,1 +1,1 @@
-"""Tests of the built-in kinds of task."""
+"""Tests for the built-in task kinds."""

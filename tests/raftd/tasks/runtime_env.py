@@ -1,4 +1,4 @@
-"""Reads what a client has sent as the surroundings of a task."""
+"""Decodes the runtime environment that a client submitted."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftd.tasks.surroundings import Surroundings, read
 
 
 def decoded(variable: str, blob: bytes) -> Surroundings:
-    """Decrypt what a client has sent for a task, as a slot does it."""
+    """Decrypt a task's runtime environment as a slot would."""
     with NamedTemporaryFile() as file:
         Path(file.name).write_bytes(blob)
         found = read({SURROUNDINGS_VARIABLE: variable}, digest_of(blob), lambda _: Path(file.name))

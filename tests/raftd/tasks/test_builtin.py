@@ -1,4 +1,4 @@
-"""The built-in task kinds: their checks, their behaviour, and the cost of importing them."""
+"""Tests for the built-in task kinds: validation, behavior and import cost."""
 
 import os
 import re

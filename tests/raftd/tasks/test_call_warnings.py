@@ -1,4 +1,4 @@
-"""Warnings that travel with a result."""
+"""Tests for warnings returned with a call's result."""
 
 import pickle
 import warnings

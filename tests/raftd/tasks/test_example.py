@@ -1,4 +1,4 @@
-"""The example package of docs/writing-tasks.md: its own tests, its kinds, and the blocks of code on that page."""
+"""The example package of docs/writing-tasks.md: its own tests, its kinds, and the page's code blocks."""
 
 import os
 import re

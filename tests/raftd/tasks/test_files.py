@@ -1,4 +1,4 @@
-"""Tests of the files that tasks read and return: names, archives of directories, and patterns."""
+"""Tests for task input and output files: names, directory archives and glob patterns."""
 
 import os
 import shutil
@@ -178,7 +178,7 @@ def test_the_times_of_input_directories_do_not_change_the_archive(tmp_path: Path
 
 
 def files_of(slot: LocalSlot, files: dict[str, Path]) -> TaskFiles:
-    """Return the files of a task with these input files."""
+    """Return ``TaskFiles`` with these inputs."""
     digests = {name: slot.store_blob(path) for name, path in files.items()}
     return TaskContext(slot, task_id="t1", attempt=1, fencing_token="1.1", files=digests).files
 

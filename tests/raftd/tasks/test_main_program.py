@@ -1,4 +1,4 @@
-"""Functions of a main program run in another interpreter, and see there what they would see in a process pool.
+"""Functions defined in ``__main__`` behave in another interpreter as they would in a process pool.
 
 There is no cluster. One interpreter executes the program and writes a pickled call, like a client. Another one enters
 the program and runs the call, like a slot.
@@ -41,7 +41,7 @@ print(repr(function(*args, **named)))
 
 
 def result_of(directory: Path, program: str, *words: str) -> Any:
-    """Return the result of the function ``function`` of a program. `words` are the arguments of the program."""
+    """Run a program with these arguments and return the result of its ``function``."""
     (directory / "program.py").write_text(
         program + "\nif __name__ == '__main__':" + CLIENT.replace("\n", "\n    ")
     )

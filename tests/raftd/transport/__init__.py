@@ -1,1 +1,1 @@
-"""Tests of raftd.transport: real streams on loopback, and the table of partitions."""
+"""Tests for raftd.transport: real streams on loopback, and the partition table."""

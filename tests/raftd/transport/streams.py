@@ -1,4 +1,4 @@
-"""Both ends of Raft's streams for tests: the real sender and the real service, over a real connection."""
+"""Both ends of a Raft stream: the real sender and service over a real connection."""
 
 from __future__ import annotations
 
@@ -61,9 +61,9 @@ class CountingFaults(OwnFaults):
 
 
 class HeldIntake:
-    """A snapshot that is being received, and its outcome (``raftd.node.snapshots.IncomingSnapshot``).
+    """A fake ``raftd.node.snapshots.IncomingSnapshot`` that records its data and outcome.
 
-    `on_chunk` is called before each chunk is accepted. While `may_continue` is cleared, the transfer waits.
+    `on_chunk` is called before each chunk is accepted. Clearing `may_continue` pauses the transfer.
     """
 
     def __init__(self, announcement: InstallSnapshot, on_chunk: Callable[[int], None]) -> None:
@@ -98,10 +98,10 @@ def _is_past(at_s: float) -> bool:
 
 
 class Detour:
-    """A TCP proxy. It can stop forwarding on its open connections without closing them; later connections work.
+    """A TCP proxy that can blackhole its open connections without affecting later ones.
 
     Args:
-        bytes_per_s: highest rate in each direction.
+        bytes_per_s: the bandwidth limit in each direction.
     """
 
     def __init__(self, bytes_per_s: float = math.inf) -> None:
@@ -114,7 +114,7 @@ class Detour:
         self._server: asyncio.Server | None = None
 
     async def start(self, to_port: int) -> None:
-        """Start to forward to this port."""
+        """Start forwarding to this port."""
         self._to_port = to_port
         self._passing = asyncio.Event()
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
@@ -163,7 +163,7 @@ class Detour:
 
 
 class Receiver:
-    """Node n2, which receives. It records the messages, and the batches in which they arrived."""
+    """The receiving node, n2, which records incoming message batches."""
 
     def __init__(
         self,
@@ -185,17 +185,17 @@ class Receiver:
         self.on_chunk: Callable[[int], None] = lambda _: None
         self.taking_none: RaftdError | None = None
         self.batches: list[Sequence[Message]] = []
-        self.busy = asyncio.Lock()  # while a test holds it, this node reads no batches
+        self.busy = asyncio.Lock()  # hold this to stop the node from reading batches
         self._server: grpc.aio.Server | None = None
         self.ended: list[int] = []
         self.port = free_port()
-        self.at_port = 0  # the port in this node's address, if that is not `port`
+        self.at_port = 0  # overrides `port` in this node's address
         self.loop = self
 
     def deliver(self, messages: Sequence[Message]) -> None:
         self.batches.append(messages)
 
-    # What the Consensus service uses of ``Snapshots``, ``Node`` and ``Comparison``.
+    # Stand-ins for the Consensus service's snapshot manager, node and consistency checker.
 
     def begin(self, announcement: InstallSnapshot) -> HeldIntake:
         if self.taking_none is not None:
@@ -224,11 +224,11 @@ class Receiver:
 
     @property
     def remote(self) -> RemoteNode:
-        """The name, store id and address under which n1 connects to this node."""
+        """This node as n1 addresses it."""
         return RemoteNode("n2", 2, f"127.0.0.1:{self.at_port or self.port}")
 
     async def start(self) -> None:
-        """Start the server. After a restart, it has the same port."""
+        """Start the server, reusing its port after a restart."""
         self._server = grpc.aio.server(
             interceptors=(NodeInterceptor(self.local, self.faults, self.stores, CredentialVerifier()),),
             options=server_options(),
@@ -263,7 +263,7 @@ class Receiver:
         await serve(held(), context)
 
     async def reach_by(self, detour: Detour) -> None:
-        """Start a proxy in front of this node, and make it the address in `remote`."""
+        """Start a proxy in front of this node and advertise its address in `remote`."""
         await detour.start(node_port(self.port))
         self.at_port = detour.port - node_port(0)
 
@@ -275,7 +275,7 @@ class Receiver:
 
 
 class Sender:
-    """Node n1, which sends. It records which peers were reported as unreachable."""
+    """The sending node, n1, which records the peers reported as unreachable."""
 
     def __init__(
         self,
@@ -323,13 +323,13 @@ async def connected(sender: Sender, receiver: Receiver) -> AsyncIterator[None]:
 
 
 def channel_between(sender: Sender, receiver: Receiver) -> grpc.aio.Channel:
-    """Open a channel on which a test can make any call in the name of the sender."""
+    """Open a channel for arbitrary RPCs authenticated as the sender."""
     return open_channel(receiver.remote.address, sender.local.tls, receiver.remote.store_id)
 
 
 async def open_stream(
     channel: grpc.aio.Channel, sender: Sender, receiver: Receiver
 ) -> tuple[Stream[pb.RaftBatch, pb.Receipt], int]:
-    """Open a stream on which a test can send any batch. Return it, and the start that the receiver knows."""
+    """Open a raw Raft stream. Return it and the receiver's ``known_start``."""
     stream = Stream(ConsensusStub(channel).Stream(metadata=rpc_metadata(sender.local, receiver.remote)))
     return stream, (await stream.read()).known_start

@@ -27,7 +27,7 @@ def beat(sequence: int) -> AttachUp:
 
 
 class Leader(FakeScheduler):
-    """A fake leader. It answers every heartbeat with a renewed lease, or fails with ``error`` if that is set."""
+    """A fake leader that renews the lease on every heartbeat, or raises ``error`` if set."""
 
     error: RaftdError | None = None
     ended_count = 0

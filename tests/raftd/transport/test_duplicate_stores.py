@@ -1,4 +1,4 @@
-"""Detection of old copies of a data directory, and of two processes with the same store id."""
+"""Tests for detecting stale copies of a data directory, and two processes that share a store id."""
 
 from __future__ import annotations
 

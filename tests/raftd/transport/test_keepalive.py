@@ -39,7 +39,7 @@ async def test_a_silent_connection_is_replaced_soon(tmp_path: Path) -> None:
 
 
 class Endless(grpc.GenericRpcHandler):
-    """Answers every call with an endless stream."""
+    """Responds to every RPC with an endless stream."""
 
     def service(self, _: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[bytes, bytes]:
 

@@ -1,4 +1,4 @@
-"""How a worker, which has no log, finds the leader, and when it asks another member."""
+"""Tests for leader discovery and member failover on workers, which have no log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ A, B, C = (Member(name, store, f"h:{store}") for store, name in enumerate(("a", 
 
 
 class FakeSources:
-    """Members that give the answers set by the test. Members that are not in `up` do not answer."""
+    """Members with scripted reports. Only those in `up` respond."""
 
     def __init__(self, *up: Member) -> None:
         self.up = {member.address: member for member in up}
@@ -46,7 +46,7 @@ class FakeSources:
 
     @property
     def now(self) -> list[str]:
-        """The names of the members that the search listens to."""
+        """The names of the members being watched."""
         return [self.up[address].name for address in self.reports_of if address in self.up]
 
     def say(self, member: Member, leader: Member | None, term: int = 0, *members: Member) -> None:
@@ -62,7 +62,7 @@ class FakeSources:
 
 
 class DiscoveryWorld:
-    """A worker's search for the leader, with fake members."""
+    """A worker's leader discovery with fake members."""
 
     def __init__(self, sources: FakeSources, *join: str, known: Sequence[Member] = ()) -> None:
         self.sources = sources
@@ -72,7 +72,7 @@ class DiscoveryWorld:
         )
 
     async def listening(self, *to: Member, other_than: str = "") -> Member:
-        """Wait until the worker listens to only one member, which must be one of ``to``. Return this member."""
+        """Wait until the worker watches exactly one member, which must be in ``to``, and return it."""
         names = [member.name for member in to]
 
         def heard() -> bool:
@@ -88,7 +88,7 @@ class DiscoveryWorld:
 
 @asynccontextmanager
 async def searching(world: DiscoveryWorld) -> AsyncIterator[DiscoveryWorld]:
-    """Let the worker search for the leader until the block ends."""
+    """Run leader discovery for the duration of the block."""
     search = asyncio.create_task(world.found.run())
     try:
         yield world
@@ -99,7 +99,7 @@ async def searching(world: DiscoveryWorld) -> AsyncIterator[DiscoveryWorld]:
 
 @pytest.fixture
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A search with a very short timeout."""
+    """Make the discovery timeout very short."""
     monkeypatch.setattr(leader_discovery, "NO_LEADER_TIMEOUT_S", 0.05)
 
 

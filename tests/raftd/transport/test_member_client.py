@@ -1,4 +1,4 @@
-"""The identity of a node is checked before it becomes a member."""
+"""A node's identity is verified before it becomes a member."""
 
 from __future__ import annotations
 

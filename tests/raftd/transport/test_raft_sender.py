@@ -1,4 +1,4 @@
-"""Raft's streams end to end: order, batches, limits, refusals, partitions and restarts."""
+"""End-to-end tests for Raft streams: ordering, batching, limits, rejections, partitions and restarts."""
 
 from __future__ import annotations
 

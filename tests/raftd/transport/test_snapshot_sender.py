@@ -1,4 +1,4 @@
-"""Snapshot transfer to another node over a real connection: it arrives completely or not at all."""
+"""Snapshot transfers over a real connection are all-or-nothing."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def announcing(size_bytes: int) -> InstallSnapshot:
 
 
 class Ends:
-    """A sender of snapshots and the node that receives them."""
+    """A snapshot sender and its receiver."""
 
     def __init__(
         self, path: Path, sender: dict[str, Any], receiver: dict[str, Any], patience: dict[str, float]

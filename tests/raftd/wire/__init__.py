@@ -1,1 +1,1 @@
-"""Tests of raftd.wire."""
+"""Tests for raftd.wire."""

@@ -1,4 +1,4 @@
-"""Tests of the conversion between records and messages."""
+"""Tests for mapping between records and protobuf messages."""
 
 import importlib
 

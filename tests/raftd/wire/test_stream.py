@@ -1,4 +1,4 @@
-"""The caller's end of a long stream."""
+"""Tests for the client side of a long-lived stream."""
 
 import asyncio
 from typing import Any
@@ -10,7 +10,7 @@ from raftd.wire.stream import Stream
 
 
 class Swallowing:
-    """A call that drops a cancellation and reports its own failure instead, as gRPC does while a call starts."""
+    """An RPC that swallows cancellation and reports its own failure, as gRPC does while an RPC is starting."""
 
     def add_done_callback(self, _: object) -> None:
         """Never call back."""

@@ -15,25 +15,25 @@ from raftd.tasks.registry import Args, task
 
 @task("test-bytes")
 def give_bytes(ctx: TaskContext, args: Args) -> bytes:
-    """Return as many bytes as the argument says."""
+    """Return the requested number of bytes."""
     return b"x" * int(args[0])
 
 
 @task("test-blob")
 def give_blob(ctx: TaskContext, args: Args) -> bytes:
-    """Return the bytes of a blob."""
+    """Return a blob's contents."""
     return ctx.blobs.get(args[0]).read_bytes()
 
 
 @task("test-text")
 def give_text(ctx: TaskContext, args: Args) -> str:
-    """Return a string that cannot be encoded as UTF-8. Python returns such strings for file names with other bytes."""
+    """Return a string with a lone surrogate, as Python does for file names that are not UTF-8."""
     return "x\udce9"
 
 
 @task("test-isolated", isolated=True)
 def isolated(ctx: TaskContext, args: Args) -> str:
-    """Do what the argument says, in a separate process."""
+    """Perform the action named by the first argument, in a separate process."""
     if args[0] == "raise":
         raise ValueError("as asked")
     if args[0] == "thread":
@@ -60,7 +60,7 @@ def isolated(ctx: TaskContext, args: Args) -> str:
 
 @task("test-fails")
 def fails(ctx: TaskContext, args: Args) -> None:
-    """Fail with a result of as many bytes as the argument says."""
+    """Fail with a result of the requested size."""
     raise TaskFailed("as  asked", b"e" * int(args[0]))
 
 
@@ -85,7 +85,7 @@ def puts_isolated(ctx: TaskContext, args: Args) -> str:
 
 @task("test-who")
 def who(ctx: TaskContext, args: Args) -> str:
-    """Return what the context knows, and check that ``current_context`` finds it in another thread."""
+    """Return the context's fields, and check that ``current_context`` works in another thread."""
     found: list[object] = []
 
     def look() -> None:
@@ -107,12 +107,12 @@ def who(ctx: TaskContext, args: Args) -> str:
 
 
 def greedy(args: Args) -> None:
-    """Use too much of the resource that the first argument names, for example memory."""
+    """Overuse the resource named by the first argument, such as memory."""
     what, amount = args[0], int(args[1])
     if what == "cpu":
         while True:
             sum(range(1000))
-    elif what == "deaf":  # catches all exceptions, also those that stop the task
+    elif what == "deaf":  # swallows every exception, including cancellation
         while True:
             with suppress(BaseException):
                 while True:
@@ -136,7 +136,7 @@ def greedy(args: Args) -> None:
 
 @task("test-greedy")
 def greedy_here(ctx: TaskContext, args: Args) -> bytes | None:
-    """Call `greedy` in the slot's process. Return or store a large result if the arguments say so."""
+    """Call `exhaust_resource` in the slot process, and optionally return or store a large result."""
     greedy(args)
     if args[0] == "result":
         return b"x" * int(args[1])
@@ -145,5 +145,5 @@ def greedy_here(ctx: TaskContext, args: Args) -> bytes | None:
 
 @task("test-greedy-isolated", isolated=True)
 def greedy_isolated(ctx: TaskContext, args: Args) -> None:
-    """Call `greedy` in a separate process."""
+    """Call `exhaust_resource` in a separate process."""
     greedy(args)

@@ -1,1 +1,1 @@
-"""Tests of raftd.leader.attach."""
+"""Tests for raftd.leader.attach."""

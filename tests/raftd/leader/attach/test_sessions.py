@@ -1,4 +1,4 @@
-"""The streams between the leader and executors: refused executors, limits for all messages, and errors."""
+"""Tests for the leader's Attach sessions: rejected executors, message limits and errors."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ HELLO = Hello(1, "n1", 1, "voter", 1, {}, ("noop",), "127.0.0.1:1", (), 1)
 
 
 async def refusal(member: Member, hello: Hello) -> RaftdError | None:
-    """Return the error that a Hello causes, or None if the stream continues."""
+    """Return the error that rejects a Hello, or None if it is accepted."""
     executor = FakeExecutor("n1", 1)
     executor.hello = hello
     executor.attach(member)

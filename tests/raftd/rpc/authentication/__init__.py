@@ -1,1 +1,1 @@
-"""Tests of raftd.rpc.authentication."""
+"""Tests for raftd.rpc.authentication."""

@@ -1,4 +1,4 @@
-"""The token of an attempt: what it allows, and how long it is valid."""
+"""Tests for the scope and lifetime of attempt tokens."""
 
 from __future__ import annotations
 

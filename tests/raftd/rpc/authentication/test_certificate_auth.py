@@ -1,4 +1,4 @@
-"""An encrypted node: which calls clients, workers and members may make."""
+"""Tests for TLS certificate authentication: which RPCs clients, workers and members may make."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tests of raftd.scheduler.planning."""
+"""Tests for raftd.scheduler.planning."""

@@ -10,7 +10,7 @@ from tests.raftd.scheduler.world import SchedulerWorld
 
 
 def calls_of(function: Callable[[], Any]) -> int:
-    """Return how many Python and C functions a call enters. This measures its cost without a clock."""
+    """Count the Python and C function calls that ``function`` makes, as a clock-free measure of cost."""
     count = 0
 
     def note(frame: FrameType, event: str, argument: object) -> None:
@@ -27,5 +27,5 @@ def calls_of(function: Callable[[], Any]) -> int:
 
 
 def apply_unchecked(world: SchedulerWorld, *commands: Command) -> None:
-    """Apply an entry without the checks of the invariants, which would walk over 100,000 records."""
+    """Apply an entry without the invariant checks, which would scan 100,000 records."""
     world.machine.apply(world.state.applied_index + 1, Batch(Header(world.now_ms, 0), commands))

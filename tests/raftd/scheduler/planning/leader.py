@@ -40,7 +40,7 @@ class Leader:
             self.applied(*commands)
 
     def seen(self, kind: str, *run_ms: int) -> None:
-        """Run tasks of this kind with these run times, so that the planner learns how long they take."""
+        """Run tasks of this kind for these durations, to train the planner's run time estimate."""
         for each_ms in run_ms:
             task_id = self.world.submit(kind)
             self.world.occupy(task_id)
@@ -53,7 +53,7 @@ class Leader:
         self.learn(self.world.effects)
 
     def withdrawals(self) -> list[int]:
-        """Return the ids of the reserved tasks that the leader would return to the queue now."""
+        """Return the ids of the prefetched tasks that the leader would retract now."""
         found = plan_retractions(
             self.world.state,
             self.lines.run_times,

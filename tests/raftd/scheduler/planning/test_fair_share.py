@@ -1,4 +1,4 @@
-"""Fair turns: which owner gets the next slot or GPU."""
+"""Tests for fair share scheduling of slots and GPUs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls on nodes that differ in their version of Python, or that lack a module."""
+"""Tests for placing Python calls on nodes with different Python versions or missing modules."""
 
 from msgspec.structs import replace
 
@@ -29,7 +29,7 @@ def call(world: SchedulerWorld, spec: TaskSpec = CALL) -> int:
 
 
 def lacks(world: SchedulerWorld, task_id: int, node: str, module: str = "numpy") -> Task:
-    """Start a call on a node that lacks a module, and wait until the call may start again."""
+    """Start a call on a node that is missing a module, and wait until it is runnable again."""
     placed = world.occupy(task_id, node)
     end = AttemptEnded(
         task_id, placed.attempt, placed.token, AttemptOutcome.FAILED, f"no {module}", None, (), 0, 0

@@ -1,4 +1,4 @@
-"""Tests of tasks that require labels or several slots, of both placement policies, and of draining nodes."""
+"""Tests for label constraints, multi-slot tasks, both placement policies and draining nodes."""
 
 import pytest
 from hypothesis import given, settings

@@ -1,4 +1,4 @@
-"""The work of a plan has limits: with many nodes, with many classes, and if the leader is late."""
+"""Planning work stays bounded with many nodes, many task classes or a lagging leader."""
 
 from __future__ import annotations
 

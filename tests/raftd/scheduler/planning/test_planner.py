@@ -1,4 +1,4 @@
-"""Tests of the leader's plans: their commands, their order and their cost."""
+"""Tests for the planner's commands, their order and their cost."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""Tests of reservations in the planner: which tasks are reserved where, and when they are withdrawn."""
+"""Tests for the planner's prefetch and retraction decisions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the queue: order, ageing, delays and queue timeouts."""
+"""Tests for the queue: order, ageing, delays and queue timeouts."""
 
 import pytest
 

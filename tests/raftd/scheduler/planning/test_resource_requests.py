@@ -1,4 +1,4 @@
-"""Tasks that need memory, GPUs or named limits: where and when they start, and what is kept free for them."""
+"""Tests for scheduling tasks that request memory, GPUs or named limits, and for reserving capacity for them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.raftd.scheduler.world import (
 
 
 def started(world: SchedulerWorld, *all_needs: Needs | None) -> list[int]:
-    """Submit tasks, let the planner start those that it can, and return the ids of all."""
+    """Submit tasks, start those that fit, and return all their ids."""
     task_ids = [world.submit(needs=one) for one in all_needs]
     world.place()
     return task_ids

@@ -1,4 +1,4 @@
-"""In random mixes of owners and needs, a task starts although later ones keep coming."""
+"""No task starves under a continuous random mix of owners and resource requests."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def submit(world: SchedulerWorld, spec: TaskSpec) -> int:
 
 
 def start_tasks(world: SchedulerWorld) -> list[Task]:
-    """Start and return the tasks that can start. Submit an equal one for each, so that the queue stays as long."""
+    """Start and return the runnable tasks, resubmitting each to keep the queue length constant."""
     started = []
     while commands := world.plan():
         apply_unchecked(world, *commands)

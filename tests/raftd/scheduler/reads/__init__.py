@@ -1,1 +1,1 @@
-"""Tests of raftd.scheduler.reads."""
+"""Tests for raftd.scheduler.reads."""

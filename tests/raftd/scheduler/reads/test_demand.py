@@ -1,4 +1,4 @@
-"""How many more workers the waiting tasks would fill."""
+"""Tests for estimating how many more workers the pending tasks would fill."""
 
 from typing import Any
 

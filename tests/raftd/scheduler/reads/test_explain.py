@@ -1,4 +1,4 @@
-"""Tests of the explanations why a task is not running."""
+"""Tests for explaining why a task is not running."""
 
 from msgspec.structs import replace
 

@@ -1,4 +1,4 @@
-"""The unfinished jobs, and the estimate of the time that they still need."""
+"""Tests for listing unfinished jobs and estimating their remaining time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the queries: executing tasks, free nodes, pages, counts and assignments."""
+"""Tests for the queries: executing tasks, free nodes, pages, counts and assignments."""
 
 import pytest
 from hypothesis import given

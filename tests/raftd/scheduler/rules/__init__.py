@@ -1,1 +1,1 @@
-"""Tests of raftd.scheduler.rules."""
+"""Tests for raftd.scheduler.rules."""

@@ -1,4 +1,4 @@
-"""``--after-each``, ``--after :failed``, and retries that bring back what was cancelled because of a failure."""
+"""Tests for ``--after-each``, ``--after :failed``, and retries that requeue cancelled dependents."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Pipeline(SchedulerWorld):
             self.add(each(job_id), array=SAMPLES)
 
     def succeed(self, *task_ids: int) -> None:
-        """Let tasks succeed. Each returns the file `out`, whose digest begins with its id."""
+        """Run tasks successfully. Each outputs the file `out`, whose digest starts with the task id."""
         for task_id in task_ids:
             self.occupy(task_id)
             ref = BlobRef(f"{task_id:03}".ljust(64, "0"), 1)
@@ -265,7 +265,7 @@ def test_tasks_that_come_back_keep_the_limit_of_their_array(world: Pipeline) -> 
 
 
 def resumed(values: str, **reused: int) -> ArraySpec:
-    """Return the array for these samples, without those for which an earlier task is given."""
+    """Return the array for these samples, omitting those that reuse an earlier task."""
     missing = [index for index, sample in enumerate(values) if sample not in reused]
     earlier = tuple(ReusedTask(task_id, values.index(sample)) for sample, task_id in reused.items())
     return replace(ArraySpec.each({"sample": list(values)}).only(missing), reused=earlier)

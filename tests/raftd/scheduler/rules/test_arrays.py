@@ -1,4 +1,4 @@
-"""Arrays: their indexes, how many of their tasks run at the same time, and submitting their failed tasks again."""
+"""Tests for job arrays: indexes, concurrency limits and retrying failed tasks."""
 
 from __future__ import annotations
 

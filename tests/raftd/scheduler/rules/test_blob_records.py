@@ -1,4 +1,4 @@
-"""Tests of the blob directory (which nodes have which blob): names, references, and when a blob can be deleted."""
+"""Tests for blob records: holders, names, references and eligibility for garbage collection."""
 
 import pytest
 from msgspec.structs import replace

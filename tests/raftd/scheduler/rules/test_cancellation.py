@@ -1,4 +1,4 @@
-"""Tests of Cancel and timeouts: the request is recorded at once, the slot becomes free when the attempt ends."""
+"""Tests for cancellation and timeouts: the request is recorded immediately, but frees no slot until Vacate."""
 
 from raftd.scheduler.state.commands import Cancel, MarkStopping, Occupy
 from raftd.scheduler.state.model import AttemptOutcome, Dependency, FencingToken, StopReason, TaskState

@@ -1,4 +1,4 @@
-"""Tests of tasks that depend on others: they wait, and are released or cancelled."""
+"""Tests for task dependencies: dependents wait until they are released or cancelled."""
 
 import pytest
 

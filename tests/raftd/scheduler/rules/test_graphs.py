@@ -1,4 +1,4 @@
-"""Tests of graphs: one job of tasks that depend on each other."""
+"""Tests for task graphs (DAGs)."""
 
 import re
 from itertools import pairwise

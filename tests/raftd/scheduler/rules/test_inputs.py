@@ -1,4 +1,4 @@
-"""The inputs of tasks: their total size is limited, and payloads that are blobs are kept as long as necessary."""
+"""Tests for task inputs: the total size limit, and retention of payload blobs."""
 
 from __future__ import annotations
 

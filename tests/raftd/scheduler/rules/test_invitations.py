@@ -1,4 +1,4 @@
-"""Invitations: tokens that are accepted until they end or are withdrawn."""
+"""Tests for invitations, which are valid until they expire or are revoked."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def worker(name: str, incarnation: int = 1, digest: bytes = DIGEST) -> RegisterN
 
 
 def farm(duration_ms: int = 0) -> SchedulerWorld:
-    """Return a cluster in which the worker w7 of the invitation ``farm`` runs the task 1."""
+    """Return a cluster in which worker w7, invited as ``farm``, runs task 1."""
     world = SchedulerWorld()
     world.do(Invite("farm", "worker", DIGEST, duration_ms))
     world.do(worker("w7"))

@@ -1,4 +1,4 @@
-"""The steps in which a new key replaces the key that signs certificates."""
+"""Tests for the steps of signing key rotation."""
 
 import pytest
 

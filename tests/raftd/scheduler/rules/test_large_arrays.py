@@ -1,4 +1,4 @@
-"""Arrays of which only the first tasks have records: the others get theirs when some have ended."""
+"""Tests for large job arrays, whose task records are created lazily as earlier tasks finish."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""Tests of membership changes: names, stores and addresses are unique, and removed stores do not come back."""
+"""Tests for membership changes: names, stores and addresses are unique, and removed stores cannot rejoin."""
 
 import pytest
 from msgspec.structs import replace
@@ -44,7 +44,7 @@ def removal(store_id: int) -> MembershipChange:
 
 
 class Members:
-    """A world whose membership changes as the consensus core would change it."""
+    """A world that applies membership changes as the Raft core would."""
 
     def __init__(self, *nodes: str) -> None:
         self.world = SchedulerWorld(list(nodes))

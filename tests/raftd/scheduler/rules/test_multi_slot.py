@@ -1,4 +1,4 @@
-"""Tests of tasks that occupy several slots of a node."""
+"""Tests for tasks that occupy several slots of a node."""
 
 import pytest
 

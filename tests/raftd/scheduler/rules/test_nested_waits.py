@@ -1,4 +1,4 @@
-"""Tasks that wait for other tasks. While a task waits, its node has an added slot, on which another task can run."""
+"""Tests for nested waits: while a task waits for others, its node gains an extra slot."""
 
 from __future__ import annotations
 

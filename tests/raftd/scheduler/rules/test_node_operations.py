@@ -1,4 +1,4 @@
-"""Tests of the commands of operators: cordon, drain, labels and forgetting a node."""
+"""Tests for cordoning, draining, labelling and deleting nodes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Tests of the registration, loss and restart of nodes."""
+"""Tests for node registration, loss and restart."""
 
 from typing import Any
 
@@ -120,7 +120,7 @@ def test_the_second_loss_of_an_incarnation_is_refused() -> None:
 
 
 def unreachable() -> tuple[SchedulerWorld, int, int]:
-    """Return a world whose node n1 is unreachable, the task that it keeps, and one that it had to give up."""
+    """Return a world in which n1 is unreachable, the task that n1 keeps, and the one that it lost."""
     world = SchedulerWorld(["n1"], slots=3)
     kept, ended = world.submit(slots=2), world.submit()
     world.occupy(kept, "n1", 0, 1)

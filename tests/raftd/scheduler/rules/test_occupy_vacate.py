@@ -1,4 +1,4 @@
-"""Tests of the start and the end of attempts: one current attempt for each task, growing tokens, and outcomes."""
+"""Tests for Occupy and Vacate: one current attempt per task, increasing fencing tokens, and outcomes."""
 
 import pytest
 

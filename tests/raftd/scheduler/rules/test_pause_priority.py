@@ -1,4 +1,4 @@
-"""A job includes its retries, and work can be paused."""
+"""Tests for pausing and reprioritizing work, including a job's retries."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def retried() -> SchedulerWorld:
 
 
 def revived(max_failures: int = 0) -> SchedulerWorld:
-    """Return a world in which the retry t5 has brought back the tasks of j1 as t6 to t8."""
+    """Return a world in which the retry t5 has requeued j1's tasks as t6 to t8."""
     world = SchedulerWorld(["n1"])
     world.submit_after(Dependency(world.submit(), False, Condition.OK), count=3, max_failures=max_failures)
     world.run(1, FAILED)

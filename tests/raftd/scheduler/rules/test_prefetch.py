@@ -1,4 +1,4 @@
-"""Tests of reservations in the state machine: attempts that wait for their turn on an occupied slot."""
+"""Tests for prefetching in the state machine: attempts queued on an occupied slot."""
 
 import pytest
 
@@ -28,7 +28,7 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
 def world_with_line(length: int = 3, reserve_depth: int = 8) -> tuple[SchedulerWorld, list[int]]:
-    """Return a world with one slot, a running task, and further tasks that are reserved on the slot."""
+    """Return a world with one slot, a running task and prefetched tasks behind it."""
     world = SchedulerWorld(["n1"], settings=Settings(reserve_depth=reserve_depth))
     tasks = [world.submit() for _ in range(length)]
     world.occupy(tasks[0])

@@ -1,4 +1,4 @@
-"""Tests of deleting the records of ended tasks (Purge), and of submitting failed tasks again (Retry)."""
+"""Tests for deleting finished tasks (Purge) and resubmitting failed ones (Retry)."""
 
 import pytest
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ S, F, C = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 
 
 def purged(world: SchedulerWorld, command: Purge) -> tuple[int, dict[str, str]]:
-    """Return how many records a purge has deleted, and the codes of its refusals by id."""
+    """Apply a purge. Return the number of deleted records, and the rejection codes by id."""
     reply = world.do(command)
     assert isinstance(reply, Purged), reply
     return reply.count, {name: refusal.code for name, refusal in reply.refused}

@@ -1,4 +1,4 @@
-"""Tests of the table of request ids."""
+"""Tests for the request id table."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The first state of a cluster that is made from a backup."""
+"""Tests for the initial state of a cluster restored from a backup."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NEW = Genesis(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
 
 
 def restore(world: SchedulerWorld, stored_blobs: tuple[str, ...] = ()) -> SchedulerWorld:
-    """Turn the state of the world into that of a new cluster, through a snapshot as in a backup."""
+    """Restore the world's state into a new cluster through a snapshot, as a backup would."""
     state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.machine.state = state
     world.machine.apply_restore(state.applied_index + 1, NEW, stored_blobs)

@@ -1,4 +1,4 @@
-"""Tests of the limits for ended tasks and request ids."""
+"""Tests for the retention limits on finished tasks and request ids."""
 
 from typing import Any
 

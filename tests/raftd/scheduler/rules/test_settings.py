@@ -1,4 +1,4 @@
-"""Tests of replicated settings and their limits."""
+"""Tests for replicated settings and their limits."""
 
 import pytest
 from msgspec.structs import fields

@@ -1,4 +1,4 @@
-"""Tests of submissions: repeated requests, limits and refusals."""
+"""Tests for submissions: idempotency, limits and rejections."""
 
 import pickle
 

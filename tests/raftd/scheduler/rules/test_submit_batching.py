@@ -1,4 +1,4 @@
-"""Merged submissions are one command, and have the same result as the same submissions one after the other."""
+"""A batch of submissions is one command, equivalent to applying them sequentially."""
 
 from typing import Any
 

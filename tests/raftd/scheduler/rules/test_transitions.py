@@ -1,4 +1,4 @@
-"""Tests of the states of a task: which state follows the end of an attempt, and when it uses up a retry."""
+"""Tests for task state transitions when an attempt finishes, and which outcomes consume a retry."""
 
 import pytest
 from hypothesis import given

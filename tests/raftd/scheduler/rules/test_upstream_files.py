@@ -1,4 +1,4 @@
-"""Tests of files from one task to the next: what a later task gets, and for how long its files are kept."""
+"""Tests for passing files to downstream tasks, and for the retention of those files."""
 
 from collections.abc import Iterable
 from random import Random
@@ -35,7 +35,7 @@ def digest(number: int) -> str:
 
 
 def returning(world: SchedulerWorld, task_id: int, *names: str, first: int | None = None) -> None:
-    """Run a task that returns files. The digests are the numbers from ``first`` on; by default, from the task id on."""
+    """Run a task that outputs files. Their digests count up from ``first``, which defaults to the task id."""
     refs = [BlobRef(digest((task_id if first is None else first) + at), 7) for at in range(len(names))]
     for ref in refs:
         world.do(RecordBlob(ref, ("n1",)))
@@ -51,14 +51,14 @@ def submit(
     after: tuple[Dependency, ...] = (),
     **spec: object,
 ) -> Accepted:
-    """Submit a task that gets these files, or an array if there are indexes."""
+    """Submit a task with these input files, or an array if indexes are given."""
     array = ArraySpec.of(found) if (found := tuple(indexes)) else None
     wanted = replace(TaskSpec("noop", inputs=inputs), **spec)
     return world.accept(submission(world.new_request_id(), wanted, array, after))
 
 
 def files(world: SchedulerWorld, task_id: int) -> dict[str, int]:
-    """Return the files that a pending task will get, as numbers of their blobs."""
+    """Return a pending task's input files as blob numbers."""
     world.occupy(task_id)
     found = {name: int(one, 16) for name, one in build_assignment(world.task(task_id)).files.items()}
     world.end(task_id, AttemptOutcome.WITHDRAWN)
@@ -66,7 +66,7 @@ def files(world: SchedulerWorld, task_id: int) -> dict[str, int]:
 
 
 def reloaded(world: SchedulerWorld) -> None:
-    """Replace the state by one that was decoded from a snapshot of it."""
+    """Round-trip the state through a snapshot."""
     world.machine = StateMachine(decode_snapshot([*encode_snapshot(world.state.freeze())]))
 
 
@@ -264,7 +264,7 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_waits_for_them_any_more() ->
 
 
 def kept_files(world: SchedulerWorld, job_id: int | None) -> int:
-    """Return how many files are kept for a job although the records of their tasks were deleted."""
+    """Count the files that a job retains for its evicted tasks."""
     return len(world.state.jobs[job_id or 0].returned)
 
 
@@ -436,9 +436,9 @@ def test_files_of_earlier_tasks_count_as_inputs_in_memory() -> None:
 
 
 class Pipelines:
-    """Random tasks that return a file, and others that take the files of earlier ones.
+    """Random pipelines of tasks that produce and consume files.
 
-    The content of each file is the id of its task. So it is known which files a later task must get.
+    Each file contains its producer's task id, which identifies the inputs that a downstream task must receive.
     """
 
     def __init__(self, seed: int) -> None:

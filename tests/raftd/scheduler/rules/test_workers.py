@@ -1,4 +1,4 @@
-"""Workers that come and go: their end in good order, temporary ones, and time limits."""
+"""Tests for the worker lifecycle: graceful shutdown, temporary workers and time limits."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def with_worker(command: RegisterNode) -> SchedulerWorld:
 
 
 def timed(world: SchedulerWorld, run_timeout_ms: int, grace_ms: int = 0) -> int:
-    """Submit a task with these times, and return its id."""
+    """Submit a task with this timeout and grace period, and return its id."""
     spec = TaskSpec("noop", run_timeout_ms=run_timeout_ms, grace_ms=grace_ms)
     return world.accept(submission(world.new_request_id(), spec)).first_task_id
 

@@ -1,1 +1,1 @@
-"""Tests of raftd.scheduler.state."""
+"""Tests for raftd.scheduler.state."""

@@ -1,4 +1,4 @@
-"""Measurement of the memory that a task needs, including its indexes and its request record."""
+"""Measures memory per task, including its indexes and request record."""
 
 import gc
 import tracemalloc

@@ -1,4 +1,4 @@
-"""Tests of the encoding of ended tasks and of the table of tasks."""
+"""Tests for packed task records and the task table."""
 
 import pytest
 from hypothesis import given, settings

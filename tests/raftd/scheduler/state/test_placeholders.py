@@ -1,4 +1,4 @@
-"""Arrays with one task for each value, and how tasks are shown."""
+"""Tests for parameter sweeps and how their tasks are displayed."""
 
 from itertools import product
 

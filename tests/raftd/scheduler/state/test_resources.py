@@ -1,4 +1,4 @@
-"""Sizes, GPUs and limits as people write them, and the values that the state machine refuses."""
+"""Tests for parsing and validating sizes, GPU counts and named limits."""
 
 import pytest
 from hypothesis import example, given

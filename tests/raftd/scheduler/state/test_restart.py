@@ -1,4 +1,4 @@
-"""A node that restarts reads many similar pending tasks with little work, and gets the same state."""
+"""A restarting node loads many similar pending tasks cheaply and reaches the same state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of Table and OrderedKeys against simple models."""
+"""Model-based tests for Table and OrderedKeys."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Tests of dates for users: they are correct after downtime, and after a wrong clock was corrected."""
+"""Wall-clock times stay correct after downtime and clock corrections."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 HOUR = 3_600_000
 NOON = 1_800_000_000_000
-"""A date in Unix milliseconds. In these tests, the cluster time is 1_000 at this date."""
+"""The Unix time in milliseconds that corresponds to cluster time 1_000 in these tests."""
 
 
 def dates(*readings: tuple[int, int]) -> Dates:
-    """Return dates with these readings, each a cluster time and the date at that time."""
+    """Build ``Dates`` from (cluster time, wall-clock time) readings."""
     found = Dates()
     for time_ms, date_ms in readings:
         found = found.with_reading(time_ms, date_ms)

@@ -1,1 +1,1 @@
-"""Tests of raftd.services.admin."""
+"""Tests for raftd.services.admin."""

@@ -1,4 +1,4 @@
-"""Invitations on a member: their tokens, what these allow, and which workers may join."""
+"""Tests for invitations: their tokens, their permissions and worker admission."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.raftd.services.servers import channel_to
 
 
 async def code_of(served: ServedMember, token: str) -> str:
-    """Return the code of the error with which a member refuses a token; empty if it accepts it."""
+    """Return the error code with which a member rejects a token, or "" if it is accepted."""
     async with channel_to(served.address, token) as channel:
         try:
             await AdminStub(channel).NodeInfo(pb.NodeInfoRequest())

@@ -38,7 +38,7 @@ from tests.support.waiting import eventually
 
 
 async def add_lost_worker(leader: ServedMember) -> None:
-    """Let the cluster use the newest format, and give it the lost worker w9."""
+    """Upgrade the cluster to the newest format and add the lost worker w9."""
     worker = structs.replace(registration("n9"), name="w9", store_id=99, role=NodeRole.WORKER)
     await leader.member.node.propose([worker, NodeLost("w9", worker.incarnation)], timeout=20)
 

@@ -1,1 +1,1 @@
-"""Tests of raftd.services.scheduler."""
+"""Tests for raftd.services.scheduler."""

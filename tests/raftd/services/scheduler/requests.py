@@ -11,7 +11,7 @@ STALE = pb.ReadOptions(stale=True)
 
 
 async def ready(served: ServedCluster, *, slots: int = 1) -> tuple[ServedMember, FakeExecutor]:
-    """Wait until the leader knows the task kinds of an executor."""
+    """Attach an executor and wait until the leader knows its task kinds."""
     leader = await served.leader()
     executor = FakeExecutor(leader.member.name, leader.member.store_id, slots=slots)
     executor.keeps_beating = True  # on a busy machine, a test can take longer than the lease

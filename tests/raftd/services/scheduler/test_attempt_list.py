@@ -1,4 +1,4 @@
-"""The compact list of all attempts."""
+"""Tests for the compact attempt listing."""
 
 from __future__ import annotations
 

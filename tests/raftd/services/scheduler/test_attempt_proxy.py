@@ -1,4 +1,4 @@
-"""Calls about an attempt reach the node that runs it, and the node knows whether a client reads."""
+"""RPCs about an attempt are proxied to its node, which tracks whether a client is reading."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes with wrong wall clocks: no request is refused, no timer fires early, and tasks get correct times."""
+"""Tests for clock skew: no request is rejected, no timer fires early, and task timestamps stay correct."""
 
 from __future__ import annotations
 

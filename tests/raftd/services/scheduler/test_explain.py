@@ -1,4 +1,4 @@
-"""Scheduling requirements in the answers of Explain and Status, from leaders and followers."""
+"""Tests for scheduling constraints in Explain and Status responses, from leaders and followers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads that a follower answers from its own state, after it has asked the leader for a read index."""
+"""Tests for follower reads, which are served locally after obtaining a read index from the leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The output of attempts on other nodes: how it is copied, and how it is found after nodes were lost."""
+"""Tests for replicating task output and locating it after node loss."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from tests.support.waiting import eventually
 
 
 class Net:
-    """Nodes that call each other without a network.
+    """Nodes connected by direct calls.
 
     Attributes:
-        down: nodes that cannot be reached.
-        frozen: nodes that never answer.
-        calls: how often each node was called.
-        catch_up: applies the entries that the nodes lack.
+        down: unreachable nodes.
+        frozen: nodes that never respond.
+        calls: the RPC count per node.
+        catch_up: applies the entries that the nodes are missing.
     """
 
     def __init__(self, path: Path, *names: str) -> None:
@@ -70,7 +70,7 @@ class Net:
         self.catch_up()
 
     async def reach(self, node: str) -> LogsHandler:
-        """Return the service of a node."""
+        """Return a node's service."""
         self.calls[node] += 1
         if node in self.down:
             raise PeerUnreachable(f"{node} cannot be reached")
@@ -80,7 +80,7 @@ class Net:
 
 
 class NetMembers(MemberDirectory):
-    """The members of a ``Net``."""
+    """The member directory of a ``LogNetwork``."""
 
     def __init__(self, net: Net) -> None:
         super().__init__(StateMachine(net.world.state), 0)
@@ -94,7 +94,7 @@ class NetMembers(MemberDirectory):
 
 
 class NetCaller:
-    """Calls the nodes of a ``Net`` (``raftd.transport.peer_client.PeerClient``)."""
+    """A ``raftd.transport.peer_client.PeerClient`` for a ``LogNetwork``."""
 
     def __init__(self, net: Net, name: str) -> None:
         self._net = net
@@ -120,7 +120,7 @@ class NetCaller:
 
 
 class OneNode:
-    """A node with its output, its copies and its services."""
+    """A node with its task output, output replicas and services."""
 
     def __init__(self, net: Net, path: Path, name: str) -> None:
         self.own = OutputStore(path / "own", 2048)
@@ -147,12 +147,12 @@ class OneNode:
         )
 
     async def hand_over(self, *voters: str) -> int:
-        """Hand over all output to two of these voters. Return how many outputs lack copies."""
+        """Hand off all output to two of these voters. Return the number of under-replicated outputs."""
         request = pb.HandOverLogsRequest(voters=voters, wanted_count=2, is_repeated=True)
         return [answer async for answer in self.control.hand_off(request)][-1].lacking_count
 
     def has_copy(self, task_id: int) -> bool:
-        """Return whether this node has a copy of a task's output."""
+        """Return whether this node has a replica of a task's output."""
         try:
             self.copies.open(task_id, 1)
         except LogsGone:
@@ -160,7 +160,7 @@ class OneNode:
         return True
 
     async def read(self, task_id: int, *, follow: bool = False) -> bytes:
-        """Return the output of a task, as a client gets it from this node."""
+        """Read a task's output from this node as a client would."""
         asked = pb.LogsRequest(task_id=f"t{task_id}", follow=follow)
         return b"".join(
             [piece.data async for piece in self.control.read(asked, cast("Any", LocalContext(20)))]
@@ -169,7 +169,7 @@ class OneNode:
 
 @asynccontextmanager
 async def copying(node: OneNode) -> AsyncIterator[None]:
-    """Run a node's copier."""
+    """Run a node's output replicator."""
     task = asyncio.create_task(node.copier.run())
     try:
         yield

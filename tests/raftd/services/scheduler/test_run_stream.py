@@ -38,7 +38,7 @@ CERTIFICATES = signer_of(CLUSTER_ID).certificate.decode()
 
 
 class Client:
-    """Opens a Run stream, and keeps everything that the node sends."""
+    """Opens a Run stream and records every response."""
 
     def __init__(self, node: ServedMember) -> None:
         self.call = node.stub.Run()
@@ -63,16 +63,16 @@ class Client:
         return [reply for response in self.responses for reply in response.replies]
 
     def answers(self) -> list[pb.SubmitResponse]:
-        """Return the answers to requests that had a number (``RunRequest.number``)."""
+        """Return the responses to numbered requests (``RunRequest.number``)."""
         return [answer for response in self.responses for answer in response.answers]
 
     async def failure(self) -> dict[str, str]:
-        """Wait until the call has failed; return the trailing metadata."""
+        """Wait for the RPC to fail and return its trailing metadata."""
         return (await asyncio.wait_for(self._reading, 20))[1]
 
 
 def end_all(executor: FakeExecutor) -> None:
-    """End every task that has started."""
+    """Finish every started task."""
     for assignment in executor.started.values():
         executor.end(assignment, AttemptOutcome.SUCCEEDED, b"done")
 
@@ -279,7 +279,7 @@ async def test_a_stream_ends_when_the_client_closes_its_side(tmp_path: Path) -> 
 
 
 async def is_held_back(stream: Stream[pb.RunRequest, pb.RunResponse], request: pb.RunRequest) -> bool:
-    """Send a request again and again, up to 40 MB. Return whether a write has then not returned for half a second."""
+    """Resend a request, up to 40 MB in total. Return whether a write blocked for half a second."""
     for _ in range(40_000_000 // request.ByteSize()):
         writing = asyncio.create_task(stream.write(request))
         if not (await asyncio.wait((writing,), timeout=0.5))[0]:

@@ -1,4 +1,4 @@
-"""The Scheduler service: clients get a correct answer or an error with a code, and no answer is too large."""
+"""Tests for the Scheduler service: correct responses, coded errors and bounded response sizes."""
 
 from __future__ import annotations
 
@@ -445,7 +445,7 @@ async def test_a_dead_voter_is_shown_before_its_lease_ends(tmp_path: Path) -> No
 async def changes_of(
     call: grpc.aio.UnaryStreamCall[pb.WatchRequest, pb.WatchResponse], count: int
 ) -> list[pb.WatchResponse]:
-    """Read responses until they contain this many changes of tasks."""
+    """Read responses until they contain this many task changes."""
     responses: list[pb.WatchResponse] = []
     while sum(1 for response in responses for change in response.changes if change.HasField("task")) < count:
         response = await asyncio.wait_for(call.read(), 30)

@@ -1,4 +1,4 @@
-"""The leader merges similar submissions. Clients see no difference."""
+"""The leader batches similar submissions, transparently to clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Python imports this module at its start if the directory is in PYTHONPATH: the machine then seems to lack memory."""
+"""Simulates low memory in any interpreter that has this directory on its PYTHONPATH."""
 
 from raftd.slot import syscalls
 

@@ -1,1 +1,1 @@
-"""Tests of raftd.tasks.render."""
+"""Tests for raftd.tasks.render."""

@@ -1,4 +1,4 @@
-"""Scenes of users, as files for tests: a small one, and one that uses files of every format."""
+"""Sample user scenes: a small one, and one that uses every file format."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ f 1/1 4/4 3/3 2/2
 
 
 def write_scene(directory: Path) -> Path:
-    """Write the scene and all files that it uses. Return its XML file."""
+    """Write the scene and its assets, and return the XML file."""
     for name, text in {
         "scene.xml": SCENE,
         "parts/camera.xml": CAMERA,
@@ -83,7 +83,7 @@ def write_scene(directory: Path) -> Path:
 
 
 def checks_png(side: int) -> bytes:
-    """Return a chessboard as an 8-bit RGB PNG."""
+    """Return a checkerboard as an 8-bit RGB PNG."""
 
     def chunk(kind: bytes, data: bytes) -> bytes:
         return struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
@@ -129,7 +129,7 @@ TEXTURED_SPHERE = """
 
 
 def write_formats_scene(directory: Path) -> Path:
-    """Write a scene that uses many small files, each in another format. Return its XML file."""
+    """Write a scene with one small asset per file format, and return the XML file."""
     directory.mkdir(parents=True, exist_ok=True)
     colours = bytes(range(40, 64))  # 4 x 2 pixels of three bytes
     textures = {
@@ -161,7 +161,7 @@ def write_formats_scene(directory: Path) -> Path:
 
 
 def exr(width: int, height: int) -> bytes:
-    """Return an OpenEXR file without compression: three channels of float32."""
+    """Return an uncompressed OpenEXR image with three float32 channels."""
 
     def attribute(name: str, kind: str, value: bytes) -> bytes:
         return f"{name}\0{kind}\0".encode() + struct.pack("<i", len(value)) + value

@@ -1,4 +1,4 @@
-"""Scene bundles: what raftctl packs, and what a node refuses to unpack."""
+"""Tests for packing scene bundles and validating them when unpacking."""
 
 import io
 import shutil

@@ -1,4 +1,4 @@
-"""The division of a frame into tiles, and the arguments of ``render-tile``."""
+"""Tests for splitting a frame into tiles, and for ``render-tile`` arguments."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Rendering of tiles: the bytes of a tile depend only on its request, not on the process or on earlier tiles."""
+"""Tile rendering is deterministic: it depends only on the request, not on the process or earlier tiles."""
 
 import hashlib
 import os
@@ -136,7 +136,7 @@ def test_a_tile_is_rendered_by_one_thread() -> None:
 
 @dataclass
 class FakeBlobs:
-    """Blobs in a directory. Counts how often each one was requested."""
+    """A directory of blobs that counts the requests for each."""
 
     directory: Path
     asked: list[str] = field(default_factory=list)
