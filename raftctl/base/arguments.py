@@ -103,12 +103,8 @@ def coerce_argument(function: str, name: str, value: object, expected: Any) -> A
         return _coerce(value, expected)
     except _TypeMismatch as mismatch:
         [actual] = mismatch.args
-    ids = (
-        [attr for attr in ("task_id", "job_id") if getattr(actual, attr, None)]
-        if "str" in _format_type(expected)
-        else []
-    )
-    hint = f"its {' or '.join(ids)}" if ids else _EXAMPLES.get(name)
+    ids = [attr for attr in ("task_id", "job_id") if getattr(actual, attr, None)]
+    hint = f"its {' or '.join(ids)}" if ids and "str" in _format_type(expected) else _EXAMPLES.get(name)
     raise TypeError(
         f"{function}: {name} must be {_format_type(expected)}, {'not' if actual is value else 'but it contains'} "
         f"{_format_type(type(actual))}{f'; try: {hint}' if hint else ''}"

@@ -192,17 +192,11 @@ class _LineParser:
         if self.option is not None:
             return self.complete_value()
         if prefix.startswith("-") and not self.after_separator:
-            visible = {
-                name: _first_line(param.help)
-                for name, param in self._options_by_flag().items()
-                if not param.hidden
+            flags = {
+                flag: param for flag, param in self._options_by_flag().items() if flag.startswith(prefix)
             }
-            hidden = {
-                name: _first_line(param.help)
-                for name, param in self._options_by_flag().items()
-                if param.hidden
-            }
-            return visible if _filter_prefix(visible, prefix) else hidden
+            visible = {flag: param for flag, param in flags.items() if not param.hidden}
+            return {flag: _first_line(param.help) for flag, param in (visible or flags).items()}
         if hasattr(self.command, "list_commands"):
             return self._complete_subcommand()
         return self.complete_value()
@@ -219,12 +213,8 @@ class _LineParser:
         return {} if completer is None else completer(self.options)
 
     def _options_by_flag(self) -> dict[str, Any]:
-        return {
-            name: param
-            for param in self.command.params
-            if param.param_type_name == "option"
-            for name in param.opts
-        }
+        options = [param for param in self.command.params if param.param_type_name == "option"]
+        return {flag: option for option in options for flag in option.opts}
 
     def _complete_subcommand(self) -> Candidates:
         if not self.path:

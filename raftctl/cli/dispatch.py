@@ -73,11 +73,8 @@ def _report_error(error: Exception, options: GlobalOptions) -> int:
     elif isinstance(error, OSError):
         message, hint, code = format_os_error(error), hint_for_os_error(error), ExitCode.ERROR
     else:
-        message, hint, code = (
-            f"this is a bug in raftctl: {type(error).__name__}: {error}",
-            "run it again with -v, and report what it prints",
-            ExitCode.ERROR,
-        )
+        message = f"this is a bug in raftctl: {type(error).__name__}: {error}"
+        hint, code = "run it again with -v, and report what it prints", ExitCode.ERROR
     if options.verbose:
         output.print_error("".join(traceback.format_exception(error)).rstrip())
     output.print_error(" ".join(message.split()), title="error:")

@@ -190,9 +190,10 @@ def _declare_option(
     """Return a global option's type and typer declaration. Without `metavar`, it is a boolean flag."""
     annotation = bool if metavar is None else list[str] if multiple else str
     default = False if metavar is None else None
-    return annotation, typer.Option(
+    option = typer.Option(
         default, *names, help=help, metavar=metavar, callback=_store_option, expose_value=False
     )
+    return annotation, option
 
 
 def build_global_parameters() -> list[Any]:

@@ -181,12 +181,9 @@ def _correct_command(unknown: str, rest: list[str]) -> list[list[str]]:
         and (matches := _correct_subcommand(resource, unknown, rest))
     ):
         return matches  # stop t3
-    if groups := [
-        name
-        for name in root.COMMANDS
-        if unknown in _list_subcommands(name) and not root.COMMANDS[name].command
-    ]:
-        return [[name, unknown, *rest] for name in groups]
+    groups = [name for name, entry in root.COMMANDS.items() if not entry.command]
+    if matches := [[name, unknown, *rest] for name in groups if unknown in _list_subcommands(name)]:
+        return matches
     if similar := _correct_typo(unknown, root.COMMANDS):
         return [[*similar, *rest]]
     return [["run", *program]] if (program := guess_argv([unknown, *rest])) else []

@@ -227,9 +227,5 @@ def _print_ref(options: GlobalOptions, ref: BlobRef) -> None:
 def _print_stats(options: GlobalOptions, stats: list[BlobStat], *, single: bool = False) -> None:
 
     rows = [views.data.dump_blob(blob) for blob in stats]
-    output.emit(
-        options,
-        rows[0] if single else rows,
-        [blob.blob.digest for blob in stats],
-        lambda: views.tasks.render_blobs(stats),
-    )
+    digests = [blob.blob.digest for blob in stats]
+    output.emit(options, rows[0] if single else rows, digests, lambda: views.tasks.render_blobs(stats))

@@ -321,11 +321,8 @@ def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[
         yield Finding(OK, "only you can read the token of the cluster")
     unavailable = directory.unavailable_nodes()
     for node in record.nodes:
-        if (
-            unavailable.get(node.name) == "down"
-            and not node.ssh
-            and (port := ports.find_port_conflict(node.port))
-        ):
+        is_stopped = unavailable.get(node.name) == "down" and not node.ssh
+        if is_stopped and (port := ports.find_port_conflict(node.port)):
             yield Finding(
                 WARNING,
                 f"another program uses port {port} of {node.name}",

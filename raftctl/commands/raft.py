@@ -79,12 +79,8 @@ async def timeline(
         warn_about_gaps(options, initial, events)
         if not follow:
             payload = [views.data.dump_raft_event(event) for event in events]
-            output.emit(
-                options,
-                payload,
-                [event.message for event in events],
-                lambda: views.raft_events.render_events(events),
-            )
+            messages = [event.message for event in events]
+            output.emit(options, payload, messages, lambda: views.raft_events.render_events(events))
             return
         print_events(options, events)
         async with stop_when_stdout_closes():

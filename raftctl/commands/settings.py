@@ -37,12 +37,8 @@ async def settings(
     """
     updates = dict(_parse_assignment(text) for text in changes or ())
     current = await client.admin.set_settings(updates) if updates else await client.admin.settings()
-    output.emit(
-        options,
-        [views.data.dump_setting(setting) for setting in current],
-        [setting.name for setting in current],
-        lambda: _render_table(current),
-    )
+    rows = [views.data.dump_setting(setting) for setting in current]
+    output.emit(options, rows, [setting.name for setting in current], lambda: _render_table(current))
 
 
 def _parse_assignment(text: str) -> tuple[str, int]:

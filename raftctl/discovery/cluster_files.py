@@ -447,10 +447,11 @@ class ClusterDirectory:
         """Raise CliError (exit code 6) if any of these nodes is running on another host or in another container."""
         remote = [name for name in names if self.state(name) is ProcessState.ELSEWHERE]
         if remote:
-            stale_hint = f". If the nodes have ended, or this is that machine: rm {shlex.quote(str(self.path))}/*/pid.json"
-            raise self._wrong_host_error(
-                remote, WRONG_HOST_HINT + ("" if any(map(self._is_locked, remote)) else stale_hint)
-            )
+            hint = WRONG_HOST_HINT
+            if not any(map(self._is_locked, remote)):
+                path = shlex.quote(str(self.path))
+                hint += f". If the nodes have ended, or this is that machine: rm {path}/*/pid.json"
+            raise self._wrong_host_error(remote, hint)
 
     def _wrong_host_error(self, names: list[str], hint: str) -> CliError:
         location = f"cluster {self.name!r} is {self.describe_location(names[0])}"
@@ -483,11 +484,8 @@ class ClusterDirectory:
 
     def failed_entries(self) -> dict[str, str]:
         """Map each unavailable node that failed to apply a log entry to its error message."""
-        errors = {
-            name: last_error.read(self.error_file(name))
-            for name in self.unavailable_nodes()
-            if self.has_store(name)
-        }
+        nodes = filter(self.has_store, self.unavailable_nodes())
+        errors = {name: last_error.read(self.error_file(name)) for name in nodes}
         return {
             name: error.message for name, error in errors.items() if error and error.remedy is Remedy.RECOVER
         }

@@ -26,6 +26,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import socket
 from collections import Counter
 from collections.abc import Sequence
@@ -119,7 +120,8 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             return {**common, "name": _worker_name(), "temporary": True, "any_host": True, "any_port": True}
         raise ConfigError(
             f"{path} is for a person, not for a node: its role is {self.role}",
-            try_=f"raftctl --join-file {path} status. For workers: raftctl cluster invite NAME --role worker",
+            try_=f"raftctl --join-file {shlex.quote(str(path))} status. "
+            "For workers: raftctl cluster invite NAME --role worker",
         )
 
     def _member_settings(self) -> dict[str, Any]:
@@ -160,8 +162,8 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def command(self, path: str) -> str:
         """Return the command that uses this file."""
         if self.role in (MEMBER, WORKER):
-            return f"raftd run --join-file {path}"
-        return f"raftctl --join-file {path} status"
+            return f"raftd run --join-file {shlex.quote(path)}"
+        return f"raftctl --join-file {shlex.quote(path)} status"
 
     @property
     def addresses(self) -> tuple[tuple[str, str], ...]:

@@ -57,7 +57,7 @@ def test_an_import_is_completed_before_the_command_ends(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_right_before_the_command_begins_prints_no_traceback(tmp_path: Path) -> None:
-    before = "from raftctl.cli import dispatch; dispatch.Invocation = lambda arguments: press()"
+    before = "from raftctl.cli import dispatch; dispatch.GlobalOptions = lambda arguments: press()"
     assert outcome(tmp_path, "print('too-far')", before) == (ExitCode.INTERRUPTED, [])
 
 
