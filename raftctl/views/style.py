@@ -76,8 +76,10 @@ def render_staleness(read: ReadInfo | None, reason: str = "") -> Text | None:
 
 def render_log_loss(names: Iterable[str]) -> list[Text]:
     """Render a warning and a replacement hint for each node that lost acknowledged log entries."""
-    message = "has lost log entries that it had acknowledged; try: raftctl node replace"
-    return [Text(qualify(f"{name} {message} {name}"), style="bold red") for name in names]
+    message = "has lost log entries that it had acknowledged"
+    return [
+        Text(qualify(f"{name} {message}; try: raftctl node replace {name}"), "bold red") for name in names
+    ]
 
 
 def colorize(state: str) -> Text:

@@ -576,7 +576,7 @@ def _warn_kept_files(options: GlobalOptions, name: str, kept_dir: Path | None, b
         output.suggest(
             options,
             f"note: {blob_count} of the blobs of {name} have too few copies elsewhere; keep its files until "
-            f"raftctl doctor finds no such blobs",
+            "`raftctl doctor` finds no such blobs",
         )
     if kept_dir is not None:
         notify(

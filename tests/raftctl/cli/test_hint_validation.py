@@ -18,15 +18,10 @@ NOT_SUGGESTED = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete"
 """Words after ``raftctl`` in sentences about raftctl, and in the scripts for completion."""
 
 BUILT = {
-    "raftctl/discovery/endpoints.py",
     "raftctl/commands/node/members.py",
     "raftctl/discovery/locks.py",
 }
-"""Modules that put command lines together.
-
-The first two have a function ``command``, whose arguments are checked where it is called. The last one writes down what
-was typed.
-"""
+"""Modules that interpolate the command name at run time."""
 
 
 def texts(node: ast.expr) -> list[str]:
@@ -66,6 +61,7 @@ def suggestions() -> Iterator[tuple[str, list[str]]]:
     for path in repository_files("raftctl/**/*.py", "raftd/**/*.py"):
         name = path.relative_to(ROOT).as_posix()
         if name.startswith("raftd/pb/") or name in (
+            "raftctl/cli/hint_target.py",
             "raftctl/cli/hint_validation.py",
             "raftctl/cli/suggestions.py",
         ):

@@ -87,7 +87,7 @@ def test_messages_with_commands_use_suggest_instead_of_notify() -> None:
         ast.unparse(node)
         for path in Path(raftctl.__file__).parent.rglob("*.py")
         for node in ast.walk(ast.parse(path.read_bytes()))
-        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("notify")
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("notify", "output.notify")
     ]
     assert calls
     assert [call for call in calls if add_target(call, Target("lab")) != call] == []

@@ -38,7 +38,7 @@ def test_a_node_is_added_once_although_the_answer_is_lost(shell: Shell, cluster:
     cluster.nodes["n1"].failures["AddMember"] = [LOST_ANSWER]
     ran = shell("node", "add", "n2", "--at", node.address)
     assert (ran.code, "raftd run" in ran.err) == (ExitCode.UNAVAILABLE, False), "it need not be started"
-    assert f"try: raftctl node add n2 --at {node.address} " in ran.err
+    assert f"try: raftctl node add n2 --at {node.address}\n" in ran.err
     again = shell("node", "add", "n2", "--at", node.address, "-o", "json").value
     assert (again["store_id"], again["index"], again["voters"]) == (node.store_id, None, ["n1", "n2"])
     assert cluster.asked("AddMember") == 1
