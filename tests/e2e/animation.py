@@ -1,6 +1,6 @@
-"""Records the animation of the README from a real cluster. ``scripts/record`` runs this module.
+"""Records the README animation from a real cluster. Run it with ``scripts/record``.
 
-The animation is an SVG file without scripts, so GitHub plays it. Its frames lie side by side, and CSS moves them.
+The output is a script-free SVG, so GitHub plays it. The frames sit side by side and are scrolled with CSS.
 """
 
 import re
@@ -46,7 +46,7 @@ _STROKES = {
 _BARS = {"─": (9, 1), "━": (7, 5), "╸": (7, 5), "╺": (7, 5)} | {
     block: (15 - 2 * level, 2 + 2 * level) for level, block in enumerate(_BLOCKS)
 }
-"""The top and the height of characters that are rectangles."""
+"""Top offset and height of each character that is drawn as a rectangle."""
 _WORD = f"[^ {''.join((*_BARS, *_STROKES))}]+"
 _PIECE = re.compile(rf"([{''.join(_BARS)}])\1*|{_WORD}(?: {_WORD})*|\S")
 
@@ -73,7 +73,7 @@ def _shapes(line: Text, theme: TerminalTheme) -> Iterator[str]:
 
 
 def as_svg(frames: Sequence[Sequence[Text]], theme: TerminalTheme = THEME) -> str:
-    """Return a picture that plays these frames in a loop. A line that repeats is stored once."""
+    """Render the frames as a looping SVG animation. Repeated lines are stored once."""
     width = max(line.cell_len for line in frames[0]) * _CELL_WIDTH + 2 * _MARGIN
     height = len(frames[0]) * _CELL_HEIGHT + 2 * _MARGIN
     numbers: dict[str, int] = {}
@@ -110,7 +110,7 @@ def _pause(seconds: float) -> None:
 
 
 def _kill_the_leader(cluster: ProcessCluster, typed: list[str]) -> None:
-    """Type the commands of the animation, with pauses for the viewer, and note each in `typed`."""
+    """Run the demo commands, pausing for the viewer, and append each to `typed`."""
     _pause(3)
     for command, seconds in (("kill leader", 13), ("cluster start", 6)):
         typed.append(f"raftctl {command}")
@@ -119,7 +119,7 @@ def _kill_the_leader(cluster: ProcessCluster, typed: list[str]) -> None:
 
 
 def record() -> list[list[Text]]:
-    """Return frames at their real speed. The last line of each is the command that was typed last."""
+    """Capture frames in real time. The last line of each shows the most recent command."""
     frames, typed = [], ["raftctl status --watch"]
     with new_home() as home:
         cluster = ProcessCluster("default", home)

@@ -13,7 +13,7 @@ TIMEOUT_S = 60.0
 
 @contextmanager
 def kill_on_exit(process: subprocess.Popen[str]) -> Iterator[None]:
-    """Kill a process also if a test fails. Otherwise the test would wait for it."""
+    """Kill the process on exit, so that a failing test does not hang waiting for it."""
     try:
         yield
     finally:
@@ -21,7 +21,7 @@ def kill_on_exit(process: subprocess.Popen[str]) -> Iterator[None]:
 
 
 def loaded_files(page: Page) -> list[int]:
-    """Return the sizes of all files that belong to the page. Messages and details of tasks do not count."""
+    """Return the sizes of the dashboard's static assets, excluding the feed and task details."""
     found = page.run(
         "performance.getEntries().filter(one => one.encodedBodySize && /\\/(page\\/.*|#.*)?$/.test(one.name))"
         ".map(one => one.encodedBodySize)"

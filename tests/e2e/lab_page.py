@@ -1,4 +1,4 @@
-"""The Raft lab in Chromium, from a plain web server. ``scripts/record lab`` runs this module to take its picture."""
+"""Drives the Raft lab in Chromium. ``scripts/record lab`` runs this module to take the screenshot."""
 
 import json
 import subprocess
@@ -27,25 +27,25 @@ KEY_CODES = {"Tab": 9, "Enter": 13, "Escape": 27}
 
 @dataclass(frozen=True, slots=True)
 class LabPage:
-    """A browser, and the address and the files of the lab."""
+    """A browser page with the lab's URL and build directory."""
 
     page: Page
     url: str
     folder: Path
 
     def start_loading(self, url: str) -> None:
-        """Open an address in a new document."""
+        """Open a URL in a fresh document."""
         self.page.open("about:blank")
         self.page.wait("location.href == 'about:blank'", TIMEOUT_S)
         self.page.open(url)
 
     def load(self, address: str = "") -> None:
-        """Load the lab and Python anew. The address is the part after "#"."""
+        """Reload the lab and its Python runtime. `address` is the URL fragment."""
         self.start_loading(f"{self.url}#{address}")
         self.page.wait("document.querySelector('#lab')?.hidden === false", TIMEOUT_S)
 
     def open(self, address: str = "") -> None:
-        """Go to an address in the loaded lab, also if it is the current one."""
+        """Navigate to a URL fragment without reloading, even if it is the current one."""
         self.page.run(
             f"history.replaceState(null, '', {json.dumps('#' + address)}); dispatchEvent(new Event('hashchange'))"
         )
@@ -71,13 +71,12 @@ class LabPage:
             self.page.send("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **place)
 
     def press(self, key: str) -> None:
-        """Press a key."""
         event = {"key": key, "windowsVirtualKeyCode": KEY_CODES.get(key, 0)}
         self.page.send("Input.dispatchKeyEvent", type="keyDown", text="\r" if key == "Enter" else "", **event)
         self.page.send("Input.dispatchKeyEvent", type="keyUp", **event)
 
     def set_preferences(self, *, dark: bool = False, motion: bool = False) -> None:
-        """Change the settings of the user's system."""
+        """Emulate the system's colour scheme and reduced-motion preferences."""
         features = [
             {"name": "prefers-color-scheme", "value": "dark" if dark else "light"},
             {"name": "prefers-reduced-motion", "value": "no-preference" if motion else "reduce"},
@@ -86,7 +85,7 @@ class LabPage:
 
 
 class PlainHandler(SimpleHTTPRequestHandler):
-    """A web server that knows only the oldest types of files."""
+    """A static file server that knows only the basic MIME types."""
 
     def guess_type(self, path: str | PathLike[str]) -> str:
         is_known = Path(path).suffix in (".html", ".css", ".js")
@@ -119,9 +118,9 @@ def served_lab() -> Iterator[LabPage]:
 
 
 def take_picture() -> None:
-    """Write the picture of docs/learn-raft.md."""
+    """Write the screenshot for docs/learn-raft.md."""
     with served_lab() as lab:
-        lab.page.resize(*PROJECTOR, scale=1.5)  # this also switches animations on
+        lab.page.resize(*PROJECTOR, scale=1.5)  # also enables animations
         lab.open(PICTURE_ADDRESS)
         assert not lab.text("#notice"), "choose another PICTURE_ADDRESS"
         lab.page.wait("!document.getAnimations().length", TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Runs ``raftctl status --watch`` on a pseudo-terminal, for tests and for the animation of the README."""
+"""Runs ``raftctl status --watch`` on a pseudo-terminal, for tests and the README animation."""
 
 import re
 import subprocess
@@ -27,9 +27,9 @@ class LiveScreen:
     rows: int
 
     def frames(self) -> list[list[str]]:
-        """Return the lines of all frames so far, with their colours, and even if they are too long for the terminal.
+        """Return the lines of every frame so far, unclipped and with ANSI colours.
 
-        The command begins each frame at the top, and skips the lines that have not changed.
+        The command redraws each frame from the top and skips unchanged lines.
         """
         written, has_ended, _ = self.terminal.text().partition(_RESTORE)
         updates = [update.replace("\r", "").split("\n") for update in written.split(_HOME)[1:]]
@@ -39,22 +39,20 @@ class LiveScreen:
         for update in updates:
             pairs = zip(update, frames[-1], strict=True)
             frames.append([new.removeprefix(_ERASE_LINE) if new else old for new, old in pairs])
-        return list(
-            dropwhile(lambda frame: not frame[-1], frames)
-        )  # until the first status, there is only a message
+        return list(dropwhile(lambda frame: not frame[-1], frames))  # skip the startup message
 
     def _is_complete(self, update: list[str]) -> bool:
         return len(update) >= self.rows and (not update[-1] or len(plain(update[-1:])) >= self.columns)
 
 
 def plain(frame: list[str]) -> str:
-    """Return the text of a frame without its colours."""
+    """Return a frame's text without ANSI colours."""
     return re.sub(r"\x1b\[[\d;]*m", "", "\n".join(frame))
 
 
 @contextmanager
 def watching(cluster: ProcessCluster, columns: int, rows: int, **variables: str) -> Iterator[LiveScreen]:
-    """Show the live screen until the block ends. Then press ``q``, and check that the terminal is as it was."""
+    """Run the live screen during the block. Then press ``q`` and assert that the terminal was restored."""
     environment = cluster.environment
     for name in ("NO_COLOR", "COLORTERM", "COLUMNS", "LINES"):
         environment.pop(name, None)

@@ -1,6 +1,6 @@
-"""Runs the same small programs with ``ProcessPoolExecutor`` and with ``RaftExecutor``, and compares what happens.
+"""Compares small programs under ``ProcessPoolExecutor`` and ``RaftExecutor``.
 
-``python -m tests.e2e.pools`` prints rows of the table in docs/rules/sdk.md. It finds its cluster as `raftctl` does.
+``python -m tests.e2e.pools`` prints the table rows for docs/rules/sdk.md. It discovers the cluster as `raftctl` does.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 CALLS = 40
 WORKERS = 2
 LARGE = "an argument of 100 MB"
-"""Name of the program that passes an argument of 100 MB. Tests do not run it, because its result is a duration."""
+"""Tests skip this case, because its result is a duration."""
 DEADLINE_S = 100.0
 MODEL = """
 def version(number):
@@ -39,7 +39,7 @@ POOLS: dict[str, Callable[[], Executor]] = {
 }
 
 
-# --- the programs: each gets an executor, and returns what happened ---------------------------------------------------
+# --- programs: each takes an executor and describes the outcome -------------------------------------------------------
 
 
 def module(executor: Executor) -> str:
@@ -112,12 +112,12 @@ def many(executor: Executor) -> str:
     return ""
 
 
-# --- running them -----------------------------------------------------------------------------------------------------
+# --- runners ----------------------------------------------------------------------------------------------------------
 
 
 @contextmanager
 def program(directory: Path, case: str, pool: str) -> Iterator[subprocess.Popen[str]]:
-    """Start a program as from a shell: in its directory, and in a process group that gets Ctrl-C."""
+    """Start a program as a shell would: in its directory, with its own process group for Ctrl-C."""
     shutil.copy(__file__, directory / "program.py")
     with subprocess.Popen(
         [sys.executable, "program.py", case, pool],
@@ -136,13 +136,13 @@ def program(directory: Path, case: str, pool: str) -> Iterator[subprocess.Popen[
 
 
 def said(directory: Path, case: str, pool: str) -> str:
-    """Run a program to its end, and return what it printed."""
+    """Run a program to completion and return its stdout."""
     with program(directory, case, pool) as running:
         return running.communicate(timeout=DEADLINE_S)[0].strip()
 
 
 def edited(directory: Path, pool: str) -> str:
-    """Run a program, edit a module that it imports, and run it again. Return what it prints then."""
+    """Run a program, edit a module that it imports, and return the output of a second run."""
     said(directory, "module", pool)
     (directory / "model.py").write_text("def version(number): return 'the new version is used'")
     return said(directory, "module", pool)
@@ -153,7 +153,7 @@ def count(directory: Path, what: str) -> int:
 
 
 def ctrl_c(directory: Path, pool: str) -> str:
-    """Press Ctrl-C while calls run. Return what the program does then."""
+    """Send Ctrl-C while calls are running, and describe how the program reacts."""
     with program(directory, "many", pool) as running:
         wait_until(lambda: count(directory, "began") >= WORKERS, DEADLINE_S, "calls run")
         os.killpg(running.pid, signal.SIGINT)
@@ -172,14 +172,14 @@ def ctrl_c(directory: Path, pool: str) -> str:
 
 
 def unended() -> int:
-    """Return how many tasks of the cluster have not ended."""
+    """Return the number of pending and running tasks."""
     with Client() as client:
         status = client.status()
         return status.pending + status.running
 
 
 def killed(directory: Path, pool: str) -> str:
-    """Kill the program that has submitted calls while the calls run. Return what happens to the calls."""
+    """Kill the client while its calls are running, and describe what happens to them."""
     with program(directory, "many", pool) as running:
         wait_until(lambda: count(directory, "began"), DEADLINE_S, "calls run")
         if pool != "ProcessPoolExecutor":
@@ -190,7 +190,7 @@ def killed(directory: Path, pool: str) -> str:
             (directory / "end").touch()
         if pool == "ProcessPoolExecutor":
             wait_until(lambda: count(directory, "began") == count(directory, "ended"), DEADLINE_S, "they end")
-            os.killpg(running.pid, signal.SIGKILL)  # raises an error if no process is left
+            os.killpg(running.pid, signal.SIGKILL)  # raises if no process survived
             return "its processes are left, and wait forever"
     wait_until(lambda: not unended(), DEADLINE_S, "all end")
     return "its calls run to their end" if count(directory, "ended") == CALLS else "its calls are cancelled"
@@ -214,7 +214,7 @@ CASES: dict[str, Callable[[Path, str], str]] = {
 
 
 def table() -> Iterator[str]:
-    """Run all cases with ``ProcessPoolExecutor`` and ``RaftExecutor``, and yield the lines of the table."""
+    """Run every case under both executors and yield a Markdown table line by line."""
     yield "| | `ProcessPoolExecutor` | `RaftExecutor` |"
     yield "|---|---|---|"
     for title, run in CASES.items():

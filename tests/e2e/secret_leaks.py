@@ -14,11 +14,11 @@ with open("capture", "wb", buffering=0) as file:
     while True:
         file.write(card.recv(65536))
 '"""
-"""Writes all that the network card of a host sends and receives to a file."""
+"""Shell command that captures all of a host's network traffic to a file."""
 
 
 def files_that_contain(text: str, directory: Path) -> set[Path]:
-    """Search the directory of a cluster, whose nodes may delete files and directories meanwhile."""
+    """Search a cluster directory for `text`, tolerating concurrent deletions by the nodes."""
     found = set()
     for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
         with suppress(FileNotFoundError):

@@ -1,4 +1,4 @@
-"""A new cluster that is made from a backup has every task that the old one had accepted."""
+"""A cluster restored from a backup has every task that the original had accepted."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Files survive changes of the members, damaged copies, full disks and slow connections."""
+"""Blobs survive membership changes, corrupt replicas, full disks and slow connections."""
 
 import os
 import shutil
@@ -22,14 +22,14 @@ SIZE_BYTES = 300_000
 
 
 def copies_of(made: ProcessCluster, digest: str) -> dict[str, Path]:
-    """Return the pinned files of a blob that are intact, by the name of the node."""
+    """Return a blob's intact pinned replicas by node name."""
     paths = [path for node in made.directory.glob("n[0-9]") for path in node.glob(f"*/blobs/pinned/{digest}")]
     return {path.parents[3].name: path for path in paths if digest_of(path.read_bytes()) == digest}
 
 
 @contextmanager
 def storing(made: ProcessCluster) -> Iterator[list[str]]:
-    """Store one blob after the other within the block. Yield the digests of the acknowledged ones."""
+    """Upload blobs continuously during the block. Yield the acknowledged digests."""
     digests: list[str] = []
     stop = threading.Event()
 

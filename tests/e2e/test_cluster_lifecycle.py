@@ -24,20 +24,20 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def shared_three() -> Iterator[ProcessCluster]:
-    """Three nodes for all tests of this file that leave them unchanged."""
+    """Three nodes shared by the tests that do not modify them."""
     with patient_cluster(3) as made:
         yield made
 
 
 @pytest.fixture
 def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Iterator[ProcessCluster]:
-    """The shared three nodes; they are repaired after the test."""
+    """The shared cluster, restored after each test."""
     yield from lend(request, shared_three)
 
 
 @contextmanager
 def swapped(one: Path, other: Path) -> Iterator[None]:
-    """Exchange the names of two directories until the block ends."""
+    """Swap two directories during the block."""
     kept = one.with_name("kept")
 
     def swap() -> None:
@@ -110,7 +110,7 @@ def test_stop_and_start_keep_tasks_and_results(three: ProcessCluster) -> None:
 def check_events_of_election(
     cluster: ProcessCluster, victim: str, leader: str, killed_after: datetime
 ) -> None:
-    """Check that `events` shows the killed leader, the votes and the new leader, in this order and with true times."""
+    """Assert that `events` shows the killed leader, the votes and the new leader in order, with correct times."""
     shown = [
         json.loads(line)
         for line in cluster.run("events", "-o", "json", "--timeout", "20s").stdout.splitlines()

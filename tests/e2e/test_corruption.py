@@ -1,7 +1,7 @@
-"""Damaged logs and states.
+"""Log and state corruption.
 
-A node removes a last record that is incomplete, and refuses to start if there is other damage. If its state was
-changed, it ends when the nodes compare their states.
+A node truncates a torn final record and refuses to start on any other corruption. A node whose state has diverged exits
+at the next state comparison.
 """
 
 from pathlib import Path
@@ -17,12 +17,12 @@ SECTOR_BYTES = 512
 
 
 def segments(cluster: ProcessCluster, node: str) -> list[Path]:
-    """Return the files of a node's log, oldest first."""
+    """Return a node's log segments, oldest first."""
     return sorted((cluster.directory / node / "data").rglob("*.wal"))
 
 
 def used_bytes(segment: Path) -> int:
-    """Return how much of a segment has been written. The rest of the file is zeros."""
+    """Return a segment's length without its zero padding."""
     return len(segment.read_bytes().rstrip(b"\0"))
 
 
@@ -106,7 +106,7 @@ def test_a_node_that_lost_acknowledged_entries_is_refused_and_replaced(
 
 
 def change_state(cluster: ProcessCluster, node: str) -> None:
-    """Change the state in the snapshot of a stopped node. All checksums stay valid."""
+    """Alter the state in a stopped node's snapshot, keeping all checksums valid."""
     cluster_id = int(cluster.status()["cluster_id"], 16)
     files = open_snapshots(RealFileSystem(), str(cluster.directory / node / "data" / "snapshots"), cluster_id)
     snapshot = files.newest

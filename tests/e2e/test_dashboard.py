@@ -1,4 +1,4 @@
-"""The web page of a real cluster, in a real browser."""
+"""The dashboard in a real browser, against a real cluster."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def three() -> Iterator[ProcessCluster]:
 
 @contextmanager
 def noting_browser(home: Path) -> Iterator[Path]:
-    """Let ``--open`` use a program that writes its arguments to a file. Yield this file."""
+    """Point ``--open`` at a fake browser. Yield the file in which it records its arguments."""
     program, arguments = home / "browser", home / "arguments"
     program.write_text(f'#!/bin/sh\necho "$@" >{arguments}.new\nmv {arguments}.new {arguments}\n')
     program.chmod(0o700)
@@ -51,16 +51,15 @@ def noting_browser(home: Path) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def page(three: ProcessCluster) -> Iterator[Page]:
-    """The page of the cluster."""
     with page_of(three) as opened:
         yield opened
 
 
 @contextmanager
 def page_of(cluster: ProcessCluster) -> Iterator[Page]:
-    """Open the page of a cluster, as ``--open`` opens it.
+    """Open a cluster's dashboard as ``--open`` does.
 
-    Afterwards, Ctrl-C ends the server, although the page is still open.
+    On exit, Ctrl-C must stop the server even though the page is still open.
     """
     program = find_chromium()
     assert program is not None
@@ -89,20 +88,20 @@ def page_of(cluster: ProcessCluster) -> Iterator[Page]:
 
 
 def wait_for_text(page: Page, selector: str, text: str) -> None:
-    """Wait until an element is visible, and contains a text."""
+    """Wait until an element is visible and contains `text`."""
     check = f"(one => one?.checkVisibility() && one.innerText.includes({json.dumps(text)}))"
     page.wait(f"{check}(document.querySelector({json.dumps(selector)}))", TIMEOUT_S)
 
 
 def fill_in(page: Page, selector: str, text: str) -> None:
-    """Change a filter, and wait until the list of tasks has its answer."""
+    """Set a filter and wait for the task list to update."""
     change = f"(one => {{ one.value = {json.dumps(text)}; one.dispatchEvent(new Event('input')) }})"
     page.run(f"{change}(document.querySelector('{selector}'))")
     page.wait("document.querySelector('#tasks').ariaBusy === 'false'", TIMEOUT_S)
 
 
 def confirm(page: Page) -> str:
-    """Wait for a question, and agree. Return the text of the button."""
+    """Accept the next confirmation dialog and return its button label."""
     page.wait("document.querySelector('#confirm').open", TIMEOUT_S)
     return page.press("#yes")
 
@@ -141,7 +140,7 @@ ENTRIES = """Object.fromEntries([...document.querySelectorAll('#logs tr')].map(r
         block.dispatchEvent(new PointerEvent('pointerover', { bubbles: true }))
         return block.title
     }).filter(Boolean)]))"""
-"""What the page says about the entries of each log, for example ``Entry 12, term 3, not committed``."""
+"""Extracts the entry labels of each log, such as ``Entry 12, term 3, not committed``."""
 
 
 def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
@@ -182,11 +181,11 @@ SHOWN_WORK = (
     "...[...document.querySelectorAll('#task-rows tr')].map(row => row.innerText).filter(text => /script/.test(text))"
     "].join()"
 )
-"""The texts about jobs, the counts of tasks, and the task with a strange name."""
+"""Extracts the job labels, the task counts and the task with an unusual name."""
 
 
 def recorded(path: Path) -> tuple[list[int], set[int]]:
-    """Return what a recording has so far: the counts of succeeded tasks, and the tasks whose end was reported."""
+    """Return the succeeded-task counts and the finished tasks recorded so far."""
     try:
         messages = [json.loads(line) for line in read_messages(path)]
     except (FileNotFoundError, CliError):
@@ -439,7 +438,7 @@ def test_a_removed_node_has_no_details(page: Page) -> None:
 
 
 def event(at_ms: int, node: str, what: str, *peers: str, term: int = 2) -> dict[str, Any]:
-    """Return a Raft event, as the server sends it."""
+    """Build a Raft event in the server's format."""
     return {"at_ms": at_ms, "node": node, "event": what, "peers": peers, "term": term}
 
 

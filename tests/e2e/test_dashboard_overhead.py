@@ -1,7 +1,7 @@
-"""What the web page costs, and the limits for it. docs/performance.md has the figures.
+"""Dashboard overhead and its limits. The figures are in docs/performance.md.
 
-``scripts/nightly page`` prints them. Except for the first load, they are processor times, because other programs change
-these less than durations.
+``scripts/nightly page`` prints them. All but the initial load are CPU times, which are less sensitive to machine load
+than wall-clock times.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ WINDOW_S = 20.0
 ALL_UP = "/All 5 nodes are up/.test(document.querySelector('#headline')?.textContent)"
 ROUNDS = 15
 ROUND_WINDOW_S = 4.0
-"""Short, because the speed of a machine changes more within a minute than pages change the load of the leader."""
+"""Kept short: within a minute, machine speed drifts by more than the dashboard adds to the leader's load."""
 PICTURES = 50
 
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """The page of a cluster, and the processes of its browser."""
+    """An open dashboard and its browser processes."""
 
     cluster: ProcessCluster
     address: str
@@ -44,18 +44,18 @@ class Opened:
 
     @property
     def server(self) -> str:
-        """The address without the token."""
+        """The URL without the token."""
         return self.address.partition("/#")[0]
 
     @property
     def headers(self) -> dict[str, str]:
-        """What requests of a page contain."""
+        """The request headers that the dashboard sends."""
         return {TOKEN_HEADER: self.address.partition("#")[2]}
 
 
 @pytest.fixture(scope="module")
 def opened() -> Iterator[Opened]:
-    """The page of an idle cluster with five nodes."""
+    """The dashboard of an idle five-node cluster."""
     program = find_chromium()
     assert program is not None
     with (
@@ -73,7 +73,7 @@ def opened() -> Iterator[Opened]:
 
 
 def check(what: str, value: float, most: float, unit: str) -> None:
-    """Print a figure, and compare it with its limit."""
+    """Print a measurement and assert that it is within its limit."""
     print(f"\n{what}: {value:.1f} {unit}, at most {most:.1f}")
     assert value <= most
 
@@ -157,12 +157,12 @@ def test_the_leader_with_ten_pages(opened: Opened) -> None:
 
 
 def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
-    """Let some time pass. The page does nothing for this."""
+    """Let time pass without causing work in the page."""
     page.run(f"new Promise(resolve => setTimeout(resolve, {1000 * window_s}))")
 
 
 def share_of_core(page: Page, pids: list[int], window_s: float = WINDOW_S) -> float:
-    """Return how much processor time some processes use, in percent of a core."""
+    """Return the processes' CPU usage as a percentage of one core."""
     before_ms, began_s = cpu_ms(pids), time.monotonic()
     wait_idle(page, window_s)
     return (cpu_ms(pids) - before_ms) / (time.monotonic() - began_s) / 10

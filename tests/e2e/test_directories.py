@@ -1,7 +1,7 @@
 """Nodes with unusual data directories or addresses.
 
-Raftd must refuse the directory of a removed node, and an old copy of a node's directory. A node with a new address or
-disk must still work.
+raftd must reject a removed node's directory and a stale copy of a directory. A node with a new address or disk must
+still work.
 """
 
 import shutil
@@ -72,7 +72,7 @@ def test_a_cluster_that_was_moved_to_another_disk_starts_with_moved(cluster: Clu
 
 
 def put_copy_back(made: ProcessCluster, node: str) -> None:
-    """Replace a node's data directory by the copy that was made beside it."""
+    """Replace a node's data directory with the copy saved next to it."""
     data = files(made, node)
     shutil.rmtree(data)
     data.with_name("copy").rename(data)

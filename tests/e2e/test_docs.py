@@ -1,4 +1,4 @@
-"""Pages of the documentation, followed as a reader does: create the files, type the commands, compare the output."""
+"""Replays the documentation examples and compares their output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client that opens connections until no more are accepted must not stop a node from writing its log."""
+"""A client that exhausts a node's connections must not prevent log writes."""
 
 import socket
 import subprocess

@@ -1,4 +1,4 @@
-"""How much time its tasks get when a node is stopped."""
+"""The grace period that tasks get when their node shuts down."""
 
 import os
 import select

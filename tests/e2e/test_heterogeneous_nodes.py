@@ -1,4 +1,4 @@
-"""Functions on real nodes that lack a module, or whose label says that they have another Python."""
+"""Function calls on nodes that are missing a module or are labelled with a different Python version."""
 
 import os
 from concurrent.futures import BrokenExecutor
@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 
 
 class MissingOn:
-    """Is unpickled as the name of the node. On the given nodes, this imports a module that does not exist."""
+    """Unpickles to the node name, or fails with a missing module on the given nodes."""
 
     def __init__(self, *nodes: str) -> None:
         self._nodes = nodes

@@ -1,4 +1,4 @@
-"""A cluster that starts from join files, as on several machines: its first start, a restart, and the loss of a disk."""
+"""A multi-host style deployment from join files: bootstrap, restart and disk loss."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Start = Callable[..., tuple["subprocess.Popen[bytes]", Path]]
 
 @pytest.fixture
 def farm(home: Path) -> ProcessCluster:
-    """Commands in a directory for join files."""
+    """Runs commands in the directory that holds the join files."""
     return ProcessCluster("farm", home)
 
 
@@ -40,7 +40,7 @@ def wait_until_ready(farm: ProcessCluster, file: str) -> None:
 
 @pytest.fixture
 def start(farm: ProcessCluster) -> Iterator[Start]:
-    """Starts a node with its join file. Returns its process, and a file with what it prints."""
+    """Yield a function that starts a node from its join file and returns the process and its output file."""
     started: list[subprocess.Popen[bytes]] = []
 
     def run(name: str, *options: str) -> tuple[subprocess.Popen[bytes], Path]:

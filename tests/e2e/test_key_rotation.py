@@ -1,4 +1,4 @@
-"""The signing key is replaced on a real cluster, while tasks run and its leader is killed at each step."""
+"""Signing key rotation under load, with the leader killed at every step."""
 
 from __future__ import annotations
 

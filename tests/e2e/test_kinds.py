@@ -1,4 +1,4 @@
-"""Task kinds of other packages, Python functions as tasks, and resource limits.
+"""Third-party task kinds, Python function tasks and resource limits.
 
 The nodes are started with ``raftctl cluster up``, as users start them.
 """

@@ -32,7 +32,7 @@ def loaded() -> Iterator[LabPage]:
 
 @pytest.fixture
 def lab(loaded: LabPage) -> Iterator[LabPage]:
-    """Yield the lab in free play. No test may cause an error in the page, or a request outside of its folder."""
+    """Yield the lab in free play. Fail on any page error or request outside the lab's directory."""
     loaded.page.errors.clear()
     loaded.set_preferences()
     loaded.press("Escape")
@@ -45,7 +45,7 @@ def lab(loaded: LabPage) -> Iterator[LabPage]:
 
 
 def state(lab: LabPage) -> list[str]:
-    """Return what the page shows of the cluster."""
+    """Return the cluster state as displayed."""
     timers = "[...document.querySelectorAll('.node')].map(node => node.style.getPropertyValue('--timer'))"
     return [
         lab.text("#nodes, #messages, #sentence, #narration, #tables, #proof, #properties"),
@@ -65,7 +65,7 @@ def node(number: int) -> str:
 
 
 def settle(lab: LabPage) -> None:
-    """Take steps until no message is on its way."""
+    """Step until no message is in flight."""
     while lab.text(ON_THEIR_WAY):
         lab.press("ArrowRight")
         assert not lab.text("#notice")

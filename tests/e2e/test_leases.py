@@ -1,6 +1,6 @@
-"""Leases: while a node's lease is valid, its attempts continue.
+"""Attempts keep running while their node's lease is valid.
 
-When the lease has expired, the processes of these attempts must have ended before the tasks run on other nodes.
+Once it expires, their processes must exit before the tasks start on other nodes.
 """
 
 import os
@@ -38,7 +38,7 @@ def attempt_pid(directory: Path, attempt: int) -> int:
 
 
 def slots_of(cluster: ProcessCluster, node: str) -> tuple[ProcessIdentity, ...]:
-    """Return the processes of a node's slots and their supervisor. An environment variable marks all of them."""
+    """Return a node's slot and supervisor processes, identified by an environment variable."""
     marked = find_by_marker("RAFTD_SLOT_OF", [cluster.of_raft()[node]["store_id"]])
     return tuple(
         one for one in marked if b"raftd.slot.main\0" in Path(f"/proc/{one.pid}/cmdline").read_bytes()

@@ -1,4 +1,4 @@
-"""Each frame of ``raftctl status --watch``, on terminals of three sizes, while the nodes of a real cluster fail."""
+"""Every frame of ``raftctl status --watch`` during node failures, at three terminal sizes."""
 
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -23,19 +23,19 @@ Condition = Callable[[str], object]
 
 
 def node_rows(frame: str) -> dict[str, str]:
-    """Return the rows of *Nodes*, by their first word. That of the row that counts the other nodes is ``and``."""
+    """Return the *Nodes* rows keyed by their first word. The overflow row has the key ``and``."""
     return dict(re.findall(r"^│ (\S+) +(.*)│$", frame.partition("╰")[0], re.MULTILINE))
 
 
 def count_nodes(frame: str, states: str) -> int:
-    """Return how many nodes with one of these states a frame names or counts."""
+    """Count the nodes in these states, whether the frame lists or summarizes them."""
     rows = node_rows(frame)
     counted = re.findall(rf"(\d+) (?:{states})", rows.pop("and", ""))
     return sum(map(int, counted)) + sum(bool(re.match(states, row)) for row in rows.values())
 
 
 def check_layout(screen: LiveScreen, nodes: int) -> None:
-    """Check what holds for every frame, whatever happens to the cluster."""
+    """Assert the layout invariants on every frame."""
     places = set()
     for frame in map(plain, screen.frames()):
         lines, rows = frame.split("\n"), node_rows(frame)
@@ -51,7 +51,7 @@ def check_layout(screen: LiveScreen, nodes: int) -> None:
 
 @contextmanager
 def checked_screens(cluster: ProcessCluster, nodes: int) -> Iterator[list[LiveScreen]]:
-    """Watch a cluster in all sizes, and check the layout of all frames at the end."""
+    """Watch a cluster at every terminal size, and check all frame layouts on exit."""
     with ExitStack() as stack:
         screens = [stack.enter_context(watching(cluster, *size)) for size in SIZES]
         yield screens
@@ -60,7 +60,7 @@ def checked_screens(cluster: ProcessCluster, nodes: int) -> Iterator[list[LiveSc
 
 
 def wait_for(screens: Sequence[LiveScreen], condition: Condition) -> list[int]:
-    """Wait until the latest frame of each screen meets a condition, and return the positions of these frames."""
+    """Wait until each screen's latest frame satisfies `condition`, and return the frame indexes."""
 
     def frame_count(screen: LiveScreen) -> int:
         frames = screen.frames()
@@ -73,7 +73,7 @@ def wait_for(screens: Sequence[LiveScreen], condition: Condition) -> list[int]:
 
 
 def check_since(screens: Sequence[LiveScreen], positions: Sequence[int], condition: Condition) -> None:
-    """Check that all frames from these positions on meet a condition."""
+    """Assert `condition` on every frame from these indexes onwards."""
     for screen, position in zip(screens, positions, strict=True):
         for frame in map(plain, screen.frames()[position:]):
             assert condition(frame), frame

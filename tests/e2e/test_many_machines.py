@@ -1,4 +1,4 @@
-"""``docs/many-machines.md``, typed on several hosts as the document says."""
+"""Replays ``docs/many-machines.md`` on several hosts."""
 
 import asyncio
 import re
@@ -18,7 +18,7 @@ OPERATIONS = ROOT / "docs" / "operations.md"
 
 
 def join(hosts: dict[str, Host], command: str, new: str) -> str:
-    """Type a command on m1 that adds a machine, and what it says on the new one. Return its output."""
+    """Run a command on m1 that adds a host, follow its instructions on that host, and return its output."""
     adding = hosts["m1"].start(command)
     printed = wait_until(
         lambda: re.findall(r"^  (raftd .*)$", adding.text(), re.MULTILINE), 60, "the command"

@@ -1,4 +1,4 @@
-"""Changes of the membership while a client writes, and transfers of the leadership."""
+"""Membership changes under write load, and leadership transfers."""
 
 import json
 from pathlib import Path
@@ -25,7 +25,7 @@ trace = "{TRACE}"  # each node runs in a directory of its own
 
 @pytest.fixture
 def settings(tmp_path: Path) -> str:
-    """A settings file: nodes write a trace, and a slow machine does not cause an election."""
+    """A config file that enables tracing and prevents spurious elections on a slow machine."""
     file = tmp_path / "settings.toml"
     file.write_text(SETTINGS)
     return str(file)
@@ -96,7 +96,7 @@ def test_blobs_of_removed_nodes_are_copied_to_the_remaining_ones(
 
 
 def run_on(cluster: ProcessCluster, node: str) -> str:
-    """Run a task on this node, wait until another node has a copy of its output, and return its id."""
+    """Run a task on this node, wait until its output is replicated, and return its id."""
     cluster.run("node", "label", node, "place=here")
     task = cluster.submit("--require", "place=here", *shell("echo one >&2; echo two >&2"))
     cluster.run("task", "wait", task)

@@ -1,4 +1,4 @@
-"""The metrics and the JSON logs of a cluster."""
+"""Metrics and JSON logs."""
 
 import json
 import re

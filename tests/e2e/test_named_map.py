@@ -1,4 +1,4 @@
-"""A named ``map`` on a real cluster survives its program and the leader."""
+"""A named ``map`` survives the loss of its client and of the leader."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Tasks that use the cluster in which they run."""
+"""Tasks that act as clients of their own cluster."""
 
 import os
 import subprocess
@@ -13,7 +13,7 @@ from raftd.errors import Unauthenticated
 from tests.support.process_cluster import ProcessCluster, new_home, shell
 
 ELSEWHERE = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ '{sys.executable}' -m raftctl"
-"""``raftctl`` without the files of the local cluster, as on another machine."""
+"""Runs ``raftctl`` without access to the local cluster files, as on a remote host."""
 
 
 @pytest.fixture(scope="module")

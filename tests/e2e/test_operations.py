@@ -1,4 +1,4 @@
-"""Rows of the table in ``docs/operations.md`` whose commands no other test types."""
+"""The runbook entries in ``docs/operations.md`` that no other test covers."""
 
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.runbook import rows
@@ -6,7 +6,7 @@ from tests.support.waiting import wait_until
 
 
 def type_row(cluster: ProcessCluster, situation: str, node: str) -> None:
-    """Type the commands of a row, for this node."""
+    """Run a runbook entry's commands against this node."""
     for command in rows()[situation].commands:
         program, *words = command.replace("n2", node).split()
         assert program == "raftctl"

@@ -1,4 +1,4 @@
-"""A local cluster on a machine with other users, who can listen on its free ports and perhaps read its traffic."""
+"""A local cluster on a multi-user machine, where others can bind its unused ports and may sniff its traffic."""
 
 import socket
 import socketserver
@@ -25,14 +25,14 @@ from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
 SETTINGS = b"\0\0\0\4\0\0\0\0\0"
-"""The first frame of a server of HTTP/2. A client without encryption answers it with its call."""
+"""An HTTP/2 server's first frame. A plaintext client responds by sending its RPC."""
 
 
 class Impostor(socketserver.ThreadingTCPServer):
-    """A program of another user that listens on a free port of a node.
+    """Another user's server, listening on a node's unused port.
 
     Attributes:
-        received: what each caller has sent. With TLS, only what came after the handshake.
+        received: the data from each connection, excluding any TLS handshake.
     """
 
     allow_reuse_address = True
@@ -66,7 +66,7 @@ def impostors(*ports: int, tls: ssl.SSLContext | None = None) -> Iterator[list[I
 
 
 def forged(cluster: ProcessCluster, node: str, directory: Path) -> ssl.SSLContext:
-    """Return TLS with a certificate that has all the names of a member, but was signed with another key."""
+    """Return a TLS context whose certificate has a member's names but is signed by another key."""
     cluster_id = int(join_file.read(cluster.join_file).cluster_id, 16)
     owner = CertificateSubject(int(cluster.nodes()[node]["store_id"], 16), cluster_id)
     (directory / "forged.pem").write_bytes(certified(owner, create_signer(cluster_id)).identity)

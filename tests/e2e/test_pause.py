@@ -1,4 +1,4 @@
-"""A pause on a real cluster."""
+"""Pausing work on a real cluster."""
 
 from pathlib import Path
 

@@ -38,7 +38,7 @@ def single() -> Iterator[ProcessCluster]:
 
 @pytest.fixture
 def run(single: ProcessCluster, tmp_path: Path) -> Run:
-    """Runs a program, which must succeed. `words` are the arguments of Python."""
+    """Return a function that runs a program with the given interpreter arguments and asserts success."""
 
     def run(
         program: str, *words: str, kind: str = "cluster", is_local: bool = True

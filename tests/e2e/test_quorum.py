@@ -1,4 +1,4 @@
-"""Clusters of five without a quorum, and their state after the nodes are back."""
+"""Quorum loss and recovery in five-node clusters."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -12,13 +12,13 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def shared_five() -> Iterator[ProcessCluster]:
-    """The cluster for the fixture `five`. Its leader stays leader when the machine is busy."""
+    """Backs the `five` fixture with a cluster whose leader is stable on a busy machine."""
     with patient_cluster(5) as made:
         yield made
 
 
 def has_tasks(cluster: ProcessCluster, name: str, count: int) -> bool:
-    """Return whether one node knows of this many tasks. It answers from its own state, without asking the leader."""
+    """Return whether a node has this many tasks, using a stale read that bypasses the leader."""
     status = cluster.status("--stale", "--address", cluster.nodes()[name]["address"])
     return bool(status["pending"] + status["running"] + status["succeeded"] == count)
 

@@ -1,4 +1,4 @@
-"""If two of three disks are lost, a new cluster gets all tasks and results that the third one has."""
+"""After losing two of three disks, all tasks and results on the third can be recovered into a new cluster."""
 
 import shutil
 

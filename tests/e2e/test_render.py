@@ -1,4 +1,4 @@
-"""Rendering with faults: the picture equals that of a single process, despite a killed leader and a partition."""
+"""A distributed render matches a single-process one despite a killed leader and a partition."""
 
 import subprocess
 import sys

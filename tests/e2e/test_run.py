@@ -86,7 +86,7 @@ def start(cluster: ProcessCluster, *words: str) -> "subprocess.Popen[bytes]":
 
 
 def end(running: "subprocess.Popen[bytes]") -> tuple[int, bytes, str]:
-    """Wait for the end. Return the exit status, the rest of stdout, and stderr."""
+    """Wait for the process. Return its exit status, remaining stdout and stderr."""
     out, err = running.communicate(timeout=COMMAND_TIMEOUT_S)
     return running.returncode, out, err.decode()
 

@@ -1,4 +1,4 @@
-"""A task runs as if it ran in the shell or program that submitted it: its directory, environment and modules."""
+"""Tasks inherit the submitter's runtime environment: working directory, variables and modules."""
 
 import json
 import os
@@ -204,11 +204,11 @@ def test_functions_see_the_main_program_as_in_a_process_pool(
 
 VISIBLE = "visible-argument"
 CHECK = '[ "$OWN" = "$INHERITED" ] && [ -n "$OWN" ]'
-"""A program that succeeds if it has got both variables."""
+"""Succeeds if both variables reached the task."""
 
 
 def submit_in_every_way(client: Client, raftctl: Callable[..., None], directory: Path) -> list[str]:
-    """Submit tasks that need a secret from `Submission.env`, and the same one from the environment of this process."""
+    """Submit tasks that need the same secret from `Submission.env` and from the inherited environment."""
     secret = os.environ["INHERITED"]
     program = Submission("shell", ("sh", "-c", CHECK), env={"OWN": secret}, inherit_env=("INHERITED",))
     single = client.submit(replace(program, args=(*program.args, VISIBLE)))

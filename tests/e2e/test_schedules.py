@@ -1,4 +1,4 @@
-"""A named limit and a schedule, while one leader after the other is killed."""
+"""A named limit and a schedule across repeated leader failures."""
 
 import json
 import re

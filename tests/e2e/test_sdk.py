@@ -1,4 +1,4 @@
-"""The SDK on real clusters: the programs in its documentation, and calls that survive the loss of nodes."""
+"""The SDK on real clusters: documentation examples, and calls that survive node failures."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def client(shared: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 
 
 def sections() -> list[str]:
-    """Return the sections of the documentation that have programs. Each begins with its heading."""
+    """Return the documentation sections that contain programs, including their headings."""
     parts = (part for page in DOCUMENTS for part in page.read_text(encoding="utf-8").split("\n## "))
     return [part for part in parts if "```python\n" in part]
 
@@ -236,10 +236,10 @@ sys.stderr.write(sent.hexdigest())
 
 
 def read_output(client: Client, task_id: str, after_megabyte: Callable[[int], None]) -> int:
-    """Read the complete output of ``RANDOM_OUTPUT``, check stdout, and return its size.
+    """Read all output of ``RANDOM_OUTPUT``, verify stdout and return its size.
 
     Args:
-        after_megabyte: is called after each megabyte with their number.
+        after_megabyte: called with the running count after each megabyte.
     """
     got, size, told = hashlib.sha256(), 0, ""
     for chunk in client.logs(task_id, attempt=1, follow=True, consume=True):

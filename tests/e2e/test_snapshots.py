@@ -19,7 +19,7 @@ NAMES = ("n1", "n2", "n3")
 
 @pytest.fixture
 def settings(tmp_path: Path) -> str:
-    """A settings file for nodes that take snapshots often, and keep no log entries up to the snapshot's index."""
+    """A config file for frequent snapshots and full log compaction."""
     file = tmp_path / "settings.toml"
     file.write_text(SETTINGS)
     return str(file)

@@ -1,4 +1,4 @@
-"""Tasks and files from a user's view: submission, retries, cancellation, output, and refused input."""
+"""Tasks and files from the user's perspective: submission, retries, cancellation, output and invalid input."""
 
 import json
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ def shared_three() -> Iterator[ProcessCluster]:
 
 @pytest.fixture
 def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Iterator[ProcessCluster]:
-    """The three nodes; they are restored after the test."""
+    """The shared cluster, restored after each test."""
     yield from lend(request, shared_three)
 
 

@@ -1,4 +1,4 @@
-"""A cluster on several hosts that was started with join files: what its network shows, and renewed certificates."""
+"""TLS in a multi-host cluster: what is visible on the wire, and certificate renewal."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ CERTIFICATE_S = 20
 SEND_PLAIN = 'import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b"plain-text", ("m1", 9))'
 
 CUT = "ss --kill --tcp state established dst 10.77.0.0/24 >/dev/null"
-"""Ends all connections of a host to others."""
+"""Resets all of a host's connections to other hosts."""
 
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Host]]:
-    """Three members and a worker, which were started with join files."""
+    """Three members and a worker, started from join files."""
     with network(*MEMBERS, "w1", directory=tmp_path_factory.mktemp("hosts")) as found:
         first, worker = found["m1"], found["w1"]
         first.run("raftctl cluster prepare farm m1:7411 m2:7411 m3:7411")

@@ -1,4 +1,4 @@
-"""Workers on real clusters. They continue after the loss of the leader, of another worker, or of all known members."""
+"""Workers survive the loss of the leader, of another worker, or of all members they know."""
 
 import subprocess
 import sys
@@ -43,7 +43,7 @@ def drain_members(cluster: ProcessCluster) -> list[str]:
 
 
 def until(cluster: ProcessCluster, name: str) -> tuple[str, ...]:
-    """Return the arguments that submit a task which runs until the test creates a file with this name."""
+    """Return submit arguments for a task that blocks until the named file exists."""
     return shell(f"while [ ! -e '{cluster.home}/{name}' ]; do sleep 0.1; done; echo done")
 
 

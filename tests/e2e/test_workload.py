@@ -12,9 +12,9 @@ from tests.verification.workload.job import Sizes, run_job
 from tests.verification.workload.run import PLUGIN, Plan, run
 
 SEED = 22
-"""With this seed, the faults are: kill, cut one direction of a connection, pause, cut, stop, partition.
+"""This seed injects: kill, one-way cut, pause, cut, stop, partition.
 
-A run injects as many of them as its time allows.
+A run gets through as many as its duration allows.
 """
 
 

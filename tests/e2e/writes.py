@@ -1,7 +1,6 @@
-"""Clients that submit while a test injects a fault, and then check that nothing acknowledged was lost.
+"""Clients that submit during fault injection and verify that no acknowledged write is lost.
 
-They use gRPC connections that are already open, because an isolated leader may step down before a raftctl command has
-started.
+They reuse open gRPC connections, because an isolated leader may step down before a raftctl command has started.
 """
 
 import asyncio
@@ -28,17 +27,14 @@ ACKNOWLEDGED = ""
 CALL_S = 5.0
 LANES = 2
 PAUSE_S = 0.15
-"""Pause between two submissions, because this is not a load test."""
+"""Delay between submissions; this is not a load test."""
 
 
 class Writer:
-    """A client that submits one task after another until it is stopped, whatever happens to the cluster.
+    """A background client that submits tasks until it is stopped.
 
-    It retries under the same request id until the task is acknowledged, like a user's program. It knows only the
-    nodes that exist when it starts, and must find new nodes by itself.
-
-    Args:
-        cluster: the cluster to which it submits.
+    Like a user's program, it retries with the same request id until the task is acknowledged. It starts with the
+    current nodes and must discover new ones itself.
     """
 
     def __init__(self, cluster: ProcessCluster) -> None:
@@ -78,7 +74,7 @@ class Writer:
             raise AssertionError("the writer has failed") from self._failure
 
     def check_kept(self) -> None:
-        """Check that no acknowledged task is lost or duplicated, and that all of them have ended."""
+        """Assert that no acknowledged task was lost or duplicated, and that all succeeded."""
         self._cluster.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
         tasks = self._cluster.tasks()
         kept = {task["request_id"]: task["task_id"] for task in tasks}
@@ -94,7 +90,7 @@ class Writer:
         try:
             asyncio.run(self._write())
         except BaseException as failure:
-            self._failure = failure  # `go_on` and `stop` raise an error with this cause
+            self._failure = failure  # reported by `go_on` and `stop`
 
     async def _write(self) -> None:
         async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
@@ -126,13 +122,12 @@ def writing(cluster: ProcessCluster) -> Iterator[Writer]:
 
 @dataclasses.dataclass(frozen=True)
 class WritesAmidCut:
-    """Request ids of tasks that were submitted to a leader, one by one, while it was being isolated.
+    """Request ids submitted to a leader while it was being isolated.
 
     Attributes:
-        acknowledged: the leader reported these as accepted.
-        after_isolation: these were sent after the leader had been isolated.
-        appended_alone: the part of `after_isolation` that the leader wrote to its log before it stepped down. Never
-            empty.
+        acknowledged: accepted by the leader.
+        after_isolation: sent after the leader was isolated.
+        appended_alone: the subset of `after_isolation` that the leader appended before stepping down. Never empty.
     """
 
     acknowledged: frozenset[str]
@@ -141,7 +136,7 @@ class WritesAmidCut:
 
 
 def isolate_amid_writes(cluster: ProcessCluster, leader: str, payload: bytes = b"") -> WritesAmidCut:
-    """Submit tasks with `payload` to a leader, isolate it meanwhile, and stop when it refuses a submission."""
+    """Isolate a leader while submitting tasks to it, until it rejects one."""
     address = cluster.nodes()[leader]["address"]
     isolating = cluster.start("isolate", leader)
     after_isolation, outcomes = asyncio.run(_write_until_refused(cluster, address, payload))
@@ -159,10 +154,10 @@ def isolate_amid_writes(cluster: ProcessCluster, leader: str, payload: bytes = b
 async def _write_until_refused(
     cluster: ProcessCluster, address: str, payload: bytes
 ) -> tuple[set[str], dict[str, str]]:
-    """Submit tasks to a node until it is isolated and refuses one.
+    """Submit tasks to a node until it is isolated and rejects one.
 
-    Return the ids of the requests that were sent after the isolation, and the outcome of every request: ACKNOWLEDGED,
-    or the code of the error (raftd/errors/__init__.py).
+    Return the request ids sent after isolation, and each request's outcome: ACKNOWLEDGED or an error code from
+    `raftd.errors`.
     """
     signed = (("authorization", f"Bearer {cluster.token}"),)
     after_isolation: set[str] = set()

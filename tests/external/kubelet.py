@@ -41,16 +41,16 @@ exec kube-controller-manager --kubeconfig=.kube/config --leader-elect=false --se
 
 
 def until_succeeds(host: Host, line: str) -> None:
-    """Repeat a line of bash until it succeeds."""
+    """Retry a bash command until it succeeds."""
     wait_until(lambda: host.run(f"({line}) &>/dev/null; echo $?") == "0\n", DEADLINE_S, line)
 
 
 @contextmanager
 def control_plane(directory: Path) -> Iterator[dict[str, Host]]:
-    """Start Kubernetes without a kubelet on the host "node". The host "laptop" can also use kubectl.
+    """Start the Kubernetes control plane on the host "node". The host "laptop" also has kubectl access.
 
     Args:
-        directory: an empty directory, which then has the output of each program.
+        directory: an empty directory that receives each program's output.
     """
     with network("node", "laptop", directory=directory) as hosts:
         for host in hosts.values():
@@ -65,7 +65,7 @@ def control_plane(directory: Path) -> Iterator[dict[str, Host]]:
 
 @contextmanager
 def kubernetes(directory: Path) -> Iterator[dict[str, Host]]:
-    """Like `control_plane`, with a kubelet that has `IMAGE`. Only "node" reaches the pods and knows their names."""
+    """Like `control_plane`, plus a kubelet that has `IMAGE`. Only "node" can resolve and reach the pods."""
     with _cgroups() as groups, control_plane(directory) as hosts:
         node = hosts["node"]
         (node.home / "resolv.conf").write_text(f"nameserver {GATEWAY}\nsearch default.svc.cluster.local\n")
@@ -84,7 +84,7 @@ def kubernetes(directory: Path) -> Iterator[dict[str, Host]]:
 
 
 def add_volume(node: Host, claim: str) -> None:
-    """Create the persistent volume for a claim, as a directory with its name in the node's home."""
+    """Create a claim's persistent volume, backed by a directory of the same name in the node's home."""
     (node.home / claim).mkdir()
     anywhere = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
     spec = {
@@ -100,12 +100,12 @@ def add_volume(node: Host, claim: str) -> None:
 
 @contextmanager
 def _cgroups() -> Iterator[list[Path]]:
-    """Create cgroups of version 1 below those of this process, so that its limits also hold for the pods."""
+    """Create v1 cgroups nested in those of this process, so that its limits also apply to the pods."""
     groups = []
     with ExitStack() as stack:
         for line in Path("/proc/self/cgroup").read_text().splitlines():
             _, controllers, own = line.split(":", 2)
-            if not controllers:  # version 2
+            if not controllers:  # cgroup v2
                 continue
             group = Path(
                 f"/sys/fs/cgroup/{controllers.removeprefix('name=')}{own}/raft-kubelet-{os.getpid()}"
@@ -113,7 +113,7 @@ def _cgroups() -> Iterator[list[Path]]:
             group.mkdir()
             stack.callback(_remove_cgroup, group)
             groups.append(group)
-            if controllers == "cpuset":  # it takes no process while these are empty
+            if controllers == "cpuset":  # no process can join while these are empty
                 for name in ("cpuset.cpus", "cpuset.mems"):
                     (group / name).write_text((group.parent / name).read_text())
         yield groups

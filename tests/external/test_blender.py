@@ -58,7 +58,7 @@ def run(directory: Path, *words: str) -> str:
 
 
 def pixels(directory: Path, name: str) -> list[str]:
-    """Return a digest of each frame. The files themselves differ, because they contain the time of the rendering."""
+    """Return a pixel digest per frame. The files themselves differ, because they embed the render time."""
     lines = run(directory, "ffmpeg", "-v", "error", "-i", name, "-f", "framemd5", "-").splitlines()
     return [line.split()[-1] for line in lines if not line.startswith("#")]
 

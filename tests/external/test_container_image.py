@@ -19,7 +19,7 @@ pytestmark = [
 
 @pytest.fixture
 def buildah(tmp_path: Path) -> Iterator[Callable[..., str]]:
-    """Runs buildah with a store of its own, and returns what it has printed."""
+    """Yield a function that runs buildah with private storage and returns its output."""
     store = tmp_path / "store"
 
     def run(*words: str) -> str:

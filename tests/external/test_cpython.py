@@ -1,9 +1,7 @@
-"""CPython's own tests of executors and futures, run with `RaftExecutor` on a real cluster.
+"""CPython's executor and future tests, run against `RaftExecutor` on a real cluster.
 
-They are in the package ``test.test_concurrent_futures`` of the standard library. Some distributions put this package
-into an extra package, which a developer may not have installed. So only ``scripts/nightly`` runs this file, and not
-``scripts/test``. Cases that do not apply are listed below with the reason. All others must pass, including those that
-later versions of Python add.
+Only ``scripts/nightly`` runs this file, because some distributions package ``test.test_concurrent_futures`` separately.
+Inapplicable cases are listed below with a reason. All others must pass, including any that later Python versions add.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ NOT_APPLICABLE = {
 
 @cache
 def cpython(module: str) -> ModuleType:
-    """Import a module of CPython's tests: since 3.12 they are a package, before that a single module."""
+    """Import a CPython test module. The suite is a package since 3.12 and a single module before."""
     try:
         return importlib.import_module(f"{PACKAGE}.{module}")
     except ModuleNotFoundError as missing:
@@ -62,10 +60,10 @@ def _on_a_cluster() -> Iterator[None]:
 
 
 class ForgetsEndedThreads:
-    """Removes ended threads from the set that CPython's tests compare before and after each test.
+    """Hides finished threads from CPython's thread leak check.
 
-    gRPC keeps a reference to the object of its last thread, although that thread has ended. The tests would wait 10 s
-    or more for its deletion, and call the garbage collector again and again.
+    gRPC keeps a reference to its last thread after it exits. The check would spend 10 s or more running the garbage
+    collector while waiting for it.
     """
 
     def tearDown(self) -> None:
@@ -76,7 +74,7 @@ class ForgetsEndedThreads:
 
 
 def cases(name: str, *mixins: type, **members: Any) -> type[unittest.TestCase]:
-    """Return a class that runs the tests in these mixins of CPython with `RaftExecutor`, if they apply to it."""
+    """Build a test case that runs the applicable tests of these CPython mixins with `RaftExecutor`."""
     util = cpython("util")
     left_out = {case: None for case in NOT_APPLICABLE if any(hasattr(mixin, case) for mixin in mixins)}
     members = {"executor_type": RaftExecutor, "__module__": __name__, **left_out, **members}
@@ -84,7 +82,7 @@ def cases(name: str, *mixins: type, **members: Any) -> type[unittest.TestCase]:
 
 
 def _results_are_freed(self: Any) -> None:
-    """Do what CPython's test does, but wait: the thread that has delivered a result may still refer to it."""
+    """Like CPython's test, but polls: the thread that delivered a result may still reference it."""
     for result in self.executor.map(cpython("executor").make_dummy_object, range(10)):
         reference = weakref.ref(result)
         del result
@@ -129,7 +127,7 @@ def create_future(
 
 
 def converted(future: Any) -> Future[Any]:
-    """Convert a future of the standard library into one of this project, in the same state."""
+    """Convert a standard library future to an SDK future in the same state."""
     return create_future(future._state, future._exception, future._result)
 
 

@@ -1,6 +1,6 @@
-"""The commands of ``contrib/chart/README.md`` and ``raftctl pool kubernetes``, on a real Kubernetes.
+"""Runs the commands in ``contrib/chart/README.md`` and ``raftctl pool kubernetes`` on a real Kubernetes.
 
-Only ``scripts/nightly`` runs this file, because it needs the programs of Kubernetes.
+Only ``scripts/nightly`` runs this file, because it needs the Kubernetes binaries.
 """
 
 import json
@@ -75,7 +75,7 @@ else:
 
 @pytest.fixture(scope="module", autouse=True)
 def without_own_kubernetes() -> Iterator[None]:
-    """Keeps kubectl and helm away from a Kubernetes that the developer uses."""
+    """Keep kubectl and helm away from the developer's own cluster."""
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("KUBECONFIG", raising=False)
         yield
@@ -105,7 +105,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Ho
 
 @pytest.fixture
 def node(installed: dict[str, Host]) -> Host:
-    """The machine of the kubelet, when the cluster is healthy."""
+    """The kubelet's host, once the cluster is healthy."""
     until_healthy(installed["node"])
     return installed["node"]
 
@@ -159,7 +159,7 @@ def scale_workers(node: Host, count: int) -> None:
 
 @contextmanager
 def tasks_with_files(node: Host) -> Iterator[None]:
-    """Keep some tasks running and others waiting during the block. Then check the files of all of them."""
+    """Keep some tasks running and others queued during the block, then verify their files."""
     scale_workers(node, 2)
     data = bytes(range(256)) * 8192
     (node.home / "input").write_bytes(data)

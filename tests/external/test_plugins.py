@@ -78,7 +78,7 @@ SWEEP = ("train.py", "-m", "hydra/launcher=raft", "hydra.sweep.dir=runs")
 
 
 class Program:
-    """Python with these arguments, in the background."""
+    """A background Python process."""
 
     def __init__(self, cluster: ProcessCluster, directory: Path, words: tuple[str, ...]) -> None:
         self._output = directory / "output"
@@ -95,7 +95,7 @@ class Program:
         return self._output.read_text()
 
     def end(self, code: int) -> str:
-        """Wait for the end, check the exit code, and return the output."""
+        """Wait for the process, check its exit code and return its output."""
         assert self.process.wait(DEADLINE_S) == code, self.text()
         return self.text()
 
@@ -121,7 +121,7 @@ def three(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[Pr
 
 @pytest.fixture
 def work(tmp_path: Path) -> Path:
-    """The directory of the workflow and the sweep."""
+    """The working directory for the workflow and the sweep."""
     (tmp_path / "Snakefile").write_text(SNAKEFILE)
     (tmp_path / "train.py").write_text(TRAIN)
     return tmp_path
@@ -147,7 +147,7 @@ def wait_started(work: Path, count: int) -> None:
 
 
 def kill_leader_with_a_job(cluster: ProcessCluster, work: Path) -> dict[str, Any]:
-    """Kill a node that leads and runs a task. Let all jobs end, and return that task."""
+    """Kill the leader while it runs a task. Let all jobs finish and return that task."""
     task = cluster.tasks("--state", "running", "--name", "part")[:1] or cluster.tasks("--state", "running")
     node = task[0]["attempts"][-1]["node"]
     if cluster.leader() != node:
@@ -159,7 +159,7 @@ def kill_leader_with_a_job(cluster: ProcessCluster, work: Path) -> dict[str, Any
 
 
 def logs_named_in(cluster: ProcessCluster, text: str) -> str:
-    """Run the command ``raftctl logs`` that a text suggests, and return its output."""
+    """Run the ``raftctl logs`` command suggested in `text` and return its output."""
     with cluster.start("logs", text.partition("try: raftctl logs ")[2].split()[0]) as command:
         return "".join(command.communicate())
 

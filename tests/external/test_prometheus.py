@@ -24,14 +24,14 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.check("prometheus"), pytest.mark.root, pytest.mark.requires("prometheus")]
 
 SMALL = "segment_bytes = 65536\n"
-"""With small log files, a node needs space for the next one soon."""
+"""Small segments make a node allocate disk space soon."""
 
 FULL = "n2"
 
 
 @contextmanager
 def small_disk(path: Path) -> Iterator[None]:
-    """Mount a disk of 8 MB on a directory until the block ends."""
+    """Mount an 8 MB file system during the block."""
     path.mkdir(parents=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", path], check=True)
     try:
@@ -41,11 +41,11 @@ def small_disk(path: Path) -> Iterator[None]:
 
 
 class Prometheus:
-    """A Prometheus that was set up as the page says, but that reads the metrics every second.
+    """A Prometheus server configured as documented, but with a one-second scrape interval.
 
     Args:
-        directory: for its files.
-        targets: the addresses of the nodes.
+        directory: holds its files.
+        targets: node addresses to scrape.
     """
 
     def __init__(self, directory: Path, targets: list[str]) -> None:
@@ -70,13 +70,13 @@ class Prometheus:
             )
 
     def ask(self, path: str, **query: str) -> Any:
-        """Return the answer to a call of Prometheus' HTTP API."""
+        """Call the Prometheus HTTP API."""
         answer = json.loads(read_url(f"http://{self.address}/api/v1/{path}?{urlencode(query)}"))
         assert answer["status"] == "success", answer
         return answer["data"]
 
     def firing(self) -> set[tuple[str, str]]:
-        """Return the alerts that fire, each with the address of its node."""
+        """Return the firing alerts, each with its node's address."""
         alerts = self.ask("alerts")["alerts"]
         return {
             (alert["labels"]["alertname"], alert["labels"].get("instance", ""))
@@ -85,7 +85,7 @@ class Prometheus:
         }
 
     def is_ready(self) -> bool:
-        """Return whether it has read the metrics of all nodes."""
+        """Return whether every node has been scraped."""
         assert self.process.poll() is None, "Prometheus has ended: its log says why"
         try:
             return all(target["health"] == "up" for target in self.ask("targets")["activeTargets"])
@@ -137,7 +137,7 @@ def test_alerts_fire_and_end_when_the_cluster_is_repaired(
 
 
 def check_dashboard(prometheus: Prometheus) -> None:
-    """Check that each query of the dashboard finds something."""
+    """Assert that every dashboard query returns data."""
     for query in dashboard_queries():
         found = prometheus.ask(
             "query", query=query.replace("$job", "raftd").replace("$__rate_interval", "1m")
@@ -147,7 +147,7 @@ def check_dashboard(prometheus: Prometheus) -> None:
 
 
 def check_alerts(made: ProcessCluster, prometheus: Prometheus) -> None:
-    """Fill a disk and kill the leader. Both alerts must fire, and end after the repair."""
+    """Fill a disk and kill the leader. Both alerts must fire, then resolve after recovery."""
     addresses = {name: url.split("/")[2] for name, url in metrics_urls(made).items()}
     disk_full = ("RaftdDiskFull", addresses[FULL])
 

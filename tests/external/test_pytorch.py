@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.check("libraries"), pytest.mark.requires(modules=["tor
 
 
 def train(seed: int) -> tuple[list[int], int]:
-    """Train a small model, with data that two further processes load. Return its shape and the number of threads."""
+    """Train a small model with two data loader processes. Return its shape and the thread count."""
     import torch  # type: ignore[import-not-found]  # only scripts/nightly installs it
 
     torch.manual_seed(seed)

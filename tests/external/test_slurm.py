@@ -1,6 +1,6 @@
-"""``raftctl pool slurm`` with a real Slurm on a host of its own.
+"""``raftctl pool slurm`` against a real Slurm on a separate host.
 
-Only ``scripts/nightly`` runs this file, because it needs the packages of Slurm.
+Only ``scripts/nightly`` runs this file, because it needs the Slurm packages.
 """
 
 import json
@@ -39,7 +39,7 @@ class Site:
         return json.loads(self.run(f"{line} -o json"))
 
     def busy_allocations(self) -> list[str]:
-        """Return Slurm's ids of the workers that run tasks."""
+        """Return the Slurm job ids of busy workers."""
         workers = [row for row in self.value("raftctl node list") if row["labels"].get("pool") == "cpu"]
         return [row["id"].removeprefix("c1-") for row in workers if row["slots_free"] < row["slots"]]
 

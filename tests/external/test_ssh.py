@@ -1,6 +1,6 @@
-"""``cluster up --hosts`` with a real ``sshd`` on each of several hosts: ``scripts/nightly ssh``.
+"""``cluster up --hosts`` with a real ``sshd`` on each host. Run it with ``scripts/nightly ssh``.
 
-tests/raftctl/cluster/test_hosts.py is faster, and has a stand-in for ssh.
+tests/raftctl/cluster/test_hosts.py is the faster variant with a fake ssh.
 """
 
 import json
@@ -32,7 +32,7 @@ pytestmark = [
 
 @contextmanager
 def with_sshd(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[..., str]]]:
-    """Yield the hosts, and a function that types a line on `desk`. w2 has no raftd, and m2 and m3 share their home."""
+    """Yield the hosts and a function that runs a command on `desk`. w2 has no raftd; m2 and m3 share a home."""
     for key in ("host-key", "user-key"):
         subprocess.run(["ssh-keygen", "-qN", "", "-t", "ed25519", "-f", directory / key], check=True)
     (directory / "ssh_config").write_text(

@@ -37,7 +37,7 @@ def changed(figures: dict[str, Any], factor: float) -> dict[str, Any]:
 
 @pytest.fixture
 def found() -> report.Comparison:
-    """Results of a benchmark: three rounds with two systems."""
+    """Sample benchmark results: three rounds on two systems."""
     rounds = {
         "ray": [changed(CALLS, factor) for factor in (1, 0.5, 2)],
         "etcd": [changed(COMMITS, factor) for factor in (1, 0.5, 2)],

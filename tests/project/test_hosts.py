@@ -1,4 +1,4 @@
-"""The hosts that other tests use (``tests/support/hosts.py``)."""
+"""The virtual hosts in ``tests/support/hosts.py``."""
 
 import os
 from pathlib import Path

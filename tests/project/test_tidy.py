@@ -1,7 +1,6 @@
-"""Checks of the project's style that ruff, mypy and import-linter do not have.
+"""Project conventions that ruff, mypy and import-linter cannot enforce.
 
-Each test names a rule and lists every place that breaks it. To allow an exception, change the rule here and give the
-reason.
+Each test states a rule and lists every violation. To allow an exception, amend the rule here and give the reason.
 """
 
 import ast
@@ -56,7 +55,7 @@ FORBIDDEN_MODULES = {"utils.py", "util.py", "helpers.py", "misc.py", "common.py"
 
 
 def contrib_files() -> list[Path]:
-    """Return the files in contrib/, except those that Python and pip leave there."""
+    """Return the files in contrib/, excluding Python and pip build artifacts."""
     generated = re.compile(r"/(build|__pycache__|[^/]+\.egg-info)/")
     files = repository_files("contrib/**/*")
     return sorted(path for path in files if not generated.search(name_of(path)))
@@ -74,7 +73,7 @@ def python_files() -> tuple[Path, ...]:
 
 @cache
 def text_files() -> tuple[Path, ...]:
-    """Return all texts except generated ones: code, scripts, protos, documents, settings."""
+    """Return all hand-written text files: code, scripts, protos, docs and configuration."""
     scripts = repository_files("scripts/*", "scripts/lib/*")
     documents = repository_files("*.md", "docs/**/*.md", "protos/**/*.proto")
     return (
@@ -105,14 +104,14 @@ def nodes_of(path: Path) -> tuple[ast.AST, ...]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _forget_trees() -> Iterator[None]:
-    """Free the syntax trees after these tests. With them, each later full garbage collection would take a second."""
+    """Free the cached ASTs afterwards, or every later full garbage collection would take a second."""
     yield
     nodes_of.cache_clear()
     tree_of.cache_clear()
 
 
 def count_code_lines(path: Path) -> int:
-    """Return how many lines of a module contain code. Comments, docstrings and blank lines do not count."""
+    """Count a module's lines, excluding comments, docstrings and blank lines."""
     docstrings = {
         line
         for node in nodes_of(path)
@@ -159,7 +158,7 @@ def test_modules_are_short() -> None:
 
 @cache
 def product_modules() -> dict[str, Path]:
-    """Return the modules of raftd and raftctl by the names under which they are imported."""
+    """Return the raftd and raftctl modules by import name."""
     return {
         name_of(path.with_suffix("")).replace("/", ".").removesuffix(".__init__"): path
         for path in python_files()
@@ -257,7 +256,7 @@ def test_nothing_imports_a_test_module_or_a_conftest() -> None:
 
 
 def types_commands(definition: ast.AST) -> bool:
-    """Return whether a test has one of the fixtures that run commands of raftctl in its own process."""
+    """Return whether a test uses a fixture that runs raftctl commands in-process."""
     return any(
         isinstance(node, ast.arg) and node.arg in ("shell", "raftctl") for node in ast.walk(definition)
     )
@@ -378,7 +377,7 @@ def test_scripts_are_plain_bash(script: Path) -> None:
 
 
 def is_there(directory: Path, link: str) -> bool:
-    """Return whether the file of a link exists, and the heading or the anchor after its ``#``."""
+    """Return whether a link's target file and ``#`` anchor exist."""
     name, _, anchor = link.partition("#")
     path = directory / name
     if not anchor or not path.exists():

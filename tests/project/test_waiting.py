@@ -1,4 +1,4 @@
-"""The wait functions of all tests: they return the value, or an error that says what did not happen."""
+"""The polling helpers return the predicate's value or raise a descriptive error."""
 
 import asyncio
 import socket

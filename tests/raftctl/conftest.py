@@ -1,4 +1,4 @@
-"""Fixtures for the tests of the client and the commands: a cluster in this process, and clients with short timeouts."""
+"""Fixtures for SDK and CLI tests: an in-process cluster and adjusted client timeouts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.raftctl.harness.shell import Shell
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest) -> Iterator[ThreadedCluster]:
-    """Return a cluster of one member, n1. For more members or other settings: ``@pytest.mark.cluster(3, slots=1)``."""
+    """Yield a cluster with the single member n1. Customize it with ``@pytest.mark.cluster(3, slots=1)``."""
     mark = request.node.get_closest_marker("cluster", pytest.mark.cluster.mark)
     with ThreadedCluster(*mark.args, **mark.kwargs) as made:
         yield made
@@ -27,7 +27,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[ThreadedCluster]:
 
 @pytest.fixture
 def slots(cluster: ThreadedCluster) -> Iterator[Functions]:
-    """Let the cluster run its tasks, until the test calls ``cluster.hold()``."""
+    """Run the cluster's tasks until the test calls ``cluster.hold()``."""
     with Functions(cluster) as made:
         yield made
 
@@ -36,7 +36,7 @@ def slots(cluster: ThreadedCluster) -> Iterator[Functions]:
 def joined(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> str:
-    """Choose the cluster with RAFTCTL_JOIN_FILE, also for child processes. Return the path of the file."""
+    """Select the cluster through RAFTCTL_JOIN_FILE, which subprocesses inherit. Return the file's path."""
     path = cluster.write_join_file(tmp_path_factory.mktemp("joined") / "n1.join")
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", path)
     return path
@@ -44,13 +44,13 @@ def joined(
 
 @pytest.fixture(autouse=True)
 def _session(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give this process a session. In a container it may have none, and ``last`` would then mean something else."""
+    """Fake a session id. A container may have none, which would change the meaning of ``last``."""
     monkeypatch.setattr(os, "getsid", lambda _: os.getpid())
 
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give nodes more time to answer: on a busy machine a slow node must not count as down."""
+    """Extend probe timeouts, so that a slow node on a busy machine is not considered down."""
     monkeypatch.setattr(timeouts, "INITIAL_PROBE_S", 5.0)
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 10.0)
     monkeypatch.setattr(messages, "EXPLAIN_TIMEOUT_S", 10.0)
@@ -59,14 +59,14 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def _hanging(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
-    """Use the client's own timeouts instead of the longer ones of `_patient`, for tests of nodes that hang."""
+    """Restore the default probe timeouts, for tests of hanging nodes."""
     monkeypatch.setattr(timeouts, "INITIAL_PROBE_S", 0.25)
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 1.0)
 
 
 @pytest.fixture
 def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
-    """Use shorter timeouts for nodes that hang and for silent watches."""
+    """Shorten the timeouts for hanging nodes and idle watches."""
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.2)
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.2)
     monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 0.05)
@@ -74,13 +74,13 @@ def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
 
 @pytest.fixture
 def shell(cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
-    """Return a shell for the fixture `cluster`."""
+    """Return a shell connected to the `cluster` fixture."""
     return Shell(cluster, capsys)
 
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterDirectory:
-    """Return the directory of the cluster `c`, which commands use. It does not exist yet."""
+    """Select the local cluster `c` and return its directory, which does not exist yet."""
     home = tmp_path / "with a space"
     home.mkdir()
     monkeypatch.setenv("XDG_STATE_HOME", str(home))

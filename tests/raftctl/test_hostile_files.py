@@ -1,4 +1,4 @@
-"""The client decides what is written on its machine, whatever the record of a task or an archive says."""
+"""A malicious task record or archive cannot control what the client writes to disk."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def archive(*entries: str | dict[str, Any]) -> bytes:
 
 
 def returning(cluster: ThreadedCluster, files: dict[str, bytes], values: dict[str, str] | None = None) -> str:
-    """Let a task with these values return these files. Return its id."""
+    """Finish a task with these values and output files, and return its id."""
     array = None if values is None else ArrayRange.each({name: [text] for name, text in values.items()})
     with Client(cluster.endpoints) as client:
         accepted = client.submit(Submission("noop", array=array))

@@ -1,4 +1,4 @@
-"""Every reader of files and requests either accepts its input, or refuses it with one short line."""
+"""Every file and request parser either accepts its input or rejects it with a short one-line error."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ JUNK = (
 
 @dataclass(frozen=True, slots=True)
 class Reader:
-    """A reader, and a valid input for it.
+    """A parser and a valid input for it.
 
     Attributes:
-        pack: turns an input into the file, for example by adding the right checksum.
-        in_node: whether raftd reads it. Then its errors need an exit code at which systemd does not restart it.
+        pack: converts an input to file contents, for example by adding a valid checksum.
+        in_node: whether it runs in raftd, where errors need an exit code that prevents a systemd restart.
     """
 
     file: str
@@ -138,7 +138,7 @@ def data_directory_readers() -> dict[str, Reader]:
 
 
 def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
-    """Return all readers. Their files are relative to one directory, which is also that of settings and clusters."""
+    """Return all readers. Their paths are relative to one directory, which also holds config and cluster files."""
 
     async def post(body: bytes) -> None:
         async with browser_of(cluster) as (browser, _):
@@ -215,7 +215,7 @@ def table(
 
 
 def refusal(reader: Reader, directory: Path, create: Callable[[Path], object]) -> str:
-    """Return the message with which the reader refuses a file; empty if it accepts it."""
+    """Return the reader's error message, or "" if it accepts the file."""
     path = directory / reader.file
     path.parent.mkdir(parents=True, exist_ok=True)
     create(path)

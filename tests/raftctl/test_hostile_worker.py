@@ -1,4 +1,4 @@
-"""A worker that lies harms only its own attempts: never the log, ``status``, ``backup`` or other tasks."""
+"""A malicious worker can harm only its own attempts, never the log, ``status``, ``backup`` or other tasks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support import EFFORT
 NOWHERE = pb.BlobRef(digest="ab" * 32, size_bytes=5)
 HELLO: dict[str, Any] = {"role": "worker", "slots": 4, "kinds": ["noop"], "address": "w:1", "format": FORMAT}
 LIES: list[Any] = []
-"""What the worker answers to the next ``NodeInfo`` or ``Logs``: a message, or a status and its metadata."""
+"""The worker's next ``NodeInfo`` or ``Logs`` responses: a message, or a status with metadata."""
 
 
 async def lie(self: object, request: object, context: Any) -> Any:
@@ -46,7 +46,7 @@ async def lie_in_stream(self: object, request: object, context: Any) -> AsyncIte
 
 
 class Liar:
-    """Makes calls with the certificate of the worker w1, whose own executor has stopped."""
+    """Sends RPCs with the certificate of worker w1, whose real executor is stopped."""
 
     def __init__(self, cluster: ThreadedCluster) -> None:
         self.cluster = cluster
@@ -59,7 +59,7 @@ class Liar:
         self.remote = RemoteNode("n1", int(leader.store_id, 16), leader.address)
 
     def call(self, method: str, request: Message) -> bytes:
-        """Make a call to the leader. Raises its error."""
+        """Send an RPC to the leader, raising on failure."""
         data = request.SerializeToString()
         try:
             return self.cluster.run(self.caller.unary(self.remote, f"/raftd.v1.{method}", data, 30))
@@ -67,7 +67,7 @@ class Liar:
             raise failed.error() from None
 
     def attach(self, *messages: pb.AttachUp, **hello: Any) -> str:
-        """Send a Hello, these messages and a heartbeat. Return the error that ends the stream, or else nothing."""
+        """Send a Hello, these messages and a heartbeat. Return the error that closes the stream, if any."""
         fields = {**HELLO, "incarnation": self.incarnation, "address": self.node.address, **hello}
         first, last = pb.AttachUp(hello=pb.Hello(**fields)), pb.AttachUp(heartbeat=pb.Heartbeat(sequence=77))
 
@@ -104,7 +104,7 @@ class Liar:
         assert self.attach() == ""
 
     def start(self) -> dict[str, Any]:
-        """Get a new task. Return the fields with which to report that it has succeeded."""
+        """Start a new task and return the fields of its success report."""
         self.restart()
         self.cluster.submit()
         number = self.leader.state.next_task_id - 1
@@ -123,7 +123,7 @@ class Liar:
         return pb.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
 
     def check_cluster(self) -> None:
-        """Check that status, a snapshot and a backup work, and that the worker appears as what it is."""
+        """Assert that status, snapshots and backups work, and that the worker is reported correctly."""
 
         async def check() -> None:
             async with AsyncClient(self.cluster.endpoints) as client:
@@ -291,7 +291,7 @@ TEXTS = st.sampled_from(
 
 
 def values(field: Any) -> st.SearchStrategy[Any]:
-    """Return typical and extreme values of a field."""
+    """Generate typical and extreme values for a field."""
     if field.message_type is not None:
         return messages(field.message_type)
     bits = 31 if field.cpp_type in (field.CPPTYPE_INT32, field.CPPTYPE_UINT32) else 63
@@ -305,7 +305,7 @@ def values(field: Any) -> st.SearchStrategy[Any]:
 
 
 def messages(descriptor: Any) -> st.SearchStrategy[Any]:
-    """Return messages of a type, in which any fields are set."""
+    """Generate messages of this type with arbitrary fields set."""
     fields: dict[str, st.SearchStrategy[Any]] = {}
     for field in descriptor.fields:
         if field.message_type is not None and field.message_type.GetOptions().map_entry:

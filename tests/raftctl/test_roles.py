@@ -1,4 +1,4 @@
-"""Each cell of the table of roles, on real nodes: at the leader, and at a follower that forwards calls."""
+"""The role permission matrix on real nodes, both at the leader and through a forwarding follower."""
 
 from __future__ import annotations
 
@@ -64,11 +64,11 @@ REQUESTS = {
     "Admin/TransferLeadership": admin_pb2.TransferLeadershipRequest(target="nobody").SerializeToString(),
     "Admin/RenewKey": admin_pb2.RenewKeyRequest(certificates="do not begin").SerializeToString(),
 }
-"""All other requests are empty. Most handlers refuse them as invalid, which shows that the gate has let them pass."""
+"""All other requests are empty. Most handlers reject them as invalid, which proves that they were authorized."""
 
 
 async def is_allowed(channel: grpc.aio.Channel, name: str, metadata: Metadata) -> bool:
-    """Make a call, and return whether it gets further than the gate."""
+    """Return whether an RPC passes authorization."""
     call: Any = channel.stream_stream(f"/raftd.v1.{name}")(metadata=metadata, timeout=30)
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the call has been refused already
         if not CALLS[name].client_streaming or name == "Blobs/Put":
@@ -83,7 +83,7 @@ async def is_allowed(channel: grpc.aio.Channel, name: str, metadata: Metadata) -
 
 
 async def allowed_calls(caller: str | LocalNode, node: RemoteNode) -> set[str]:
-    """Return the calls that a node accepts with a token, or from another node."""
+    """Return the RPCs that a node authorizes for a token or a peer."""
     if isinstance(caller, str):
         opened, metadata = channel_to(node.address, caller), {}
     else:

@@ -1,4 +1,4 @@
-"""Makes backups with the real code, from a state and blobs in one or more fake nodes."""
+"""Creates real backups from state and blobs held by fake nodes."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ NODES = ("n1", "n2", "n3")
 
 
 class Source:
-    """A cluster of which n1 makes backups.
+    """A fake cluster that is backed up through n1.
 
     Attributes:
-        late: commands that n1 has not applied yet when a backup begins.
+        late: commands that n1 has not yet applied when a backup starts.
     """
 
     def __init__(self, path: Path) -> None:
@@ -42,7 +42,7 @@ class Source:
         )
 
     async def _refresh(self) -> None:
-        if self.late:  # the node may get a snapshot, which replaces the object with the state
+        if self.late:  # installing a snapshot would replace the state object
             self.world.machine = StateMachine(State.thaw(self.world.state.freeze()))
         for command in self.late:
             self.world.do(command)

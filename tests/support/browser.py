@@ -1,6 +1,6 @@
-"""A browser without a window, for tests of web pages: Chromium, driven with its DevTools protocol.
+"""Drives headless Chromium through the DevTools protocol.
 
-The messages go through two pipes, so no port and no library is needed. They are JSON and end with a zero byte
+Messages are NUL-terminated JSON sent over two pipes, so no port or library is needed
 (https://chromedevtools.github.io/devtools-protocol/).
 """
 
@@ -24,15 +24,15 @@ EXIT_TIMEOUT_S = 10.0
 
 
 def find_chromium() -> str | None:
-    """Return the path of the browser; None if it is not installed."""
+    """Return the browser's path, or None if it is not installed."""
     return next(filter(None, map(shutil.which, PROGRAMS)), None)
 
 
 class Page:
-    """An open page.
+    """An open browser page.
 
     Attributes:
-        errors: exceptions in the scripts of the page, and messages that it has written as errors.
+        errors: uncaught script exceptions and logged errors.
     """
 
     def __init__(self, commands: int, answers: int) -> None:
@@ -49,7 +49,7 @@ class Page:
             self.send(f"{domain}.enable")
 
     def send(self, method: str, **parameters: Any) -> Any:
-        """Send a command of the DevTools protocol, and return its result."""
+        """Send a DevTools command and return its result."""
         self._count += 1
         command = {"id": self._count, "method": method, "params": parameters}
         if self._session:
@@ -76,7 +76,7 @@ class Page:
         return decoded
 
     def open(self, address: str) -> None:
-        """Open an address."""
+        """Navigate to a URL."""
         self.send("Page.navigate", url=address)
 
     def run(self, script: str) -> Any:
@@ -93,18 +93,18 @@ class Page:
             raise AssertionError(f"{error}\n{self.run('document.body.innerText')}\n{self.errors}") from None
 
     def press(self, selector: str) -> str:
-        """Click an element, and return the text that it had."""
+        """Click an element and return its text from before the click."""
         script = "(element => { const text = element.textContent; element.click(); return text })"
         return str(self.run(f"{script}(document.querySelector({json.dumps(selector)}))"))
 
     def picture(self, path: Path, width: int, height: int, *, dark: bool = False, scale: float = 1) -> None:
-        """Write a picture of the page."""
+        """Save a screenshot."""
         self.resize(width, height, dark=dark, scale=scale)
         self.run("new Promise(resolve => requestAnimationFrame(() => requestAnimationFrame(resolve)))")
         path.write_bytes(base64.b64decode(self.send("Page.captureScreenshot")["data"]))
 
     def resize(self, width: int, height: int, *, dark: bool = False, scale: float = 1) -> None:
-        """Change the size of the page, and whether it is dark."""
+        """Set the viewport size and colour scheme."""
         self.send(
             "Emulation.setDeviceMetricsOverride",
             width=width, height=height, deviceScaleFactor=scale, mobile=width < 500,
@@ -124,7 +124,7 @@ def browser(program: str) -> Iterator[Page]:
             "--disable-gpu", "--disable-dev-shm-usage", "--disable-background-networking", "--no-sandbox",
             "--window-size=1440,900", "about:blank",
         ]  # fmt: skip
-        # The browser reads commands from descriptor 3, and writes answers to descriptor 4.
+        # Chromium reads commands from descriptor 3 and writes responses to descriptor 4.
         shell = f'exec "$0" "$@" 3<&{for_browser} 4>&{from_browser}'
         process = subprocess.Popen(
             ["bash", "-c", shell, program, *options],

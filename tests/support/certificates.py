@@ -1,7 +1,7 @@
-"""Certificates for nodes and clients that run in the process of a test.
+"""Certificates for in-process nodes and clients.
 
-Each key and certificate is made once in a process. A test that calls ``TlsConfig.renew`` must use ``certified``, which
-returns an object that no other test has.
+Keys and certificates are cached per process. A test that calls ``TlsConfig.renew`` must use ``certified``, which
+returns an unshared object.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.transport.channels import LocalNode
 
 TOKEN = "open sesame"
-"""The token of each cluster of these tests."""
+"""The token of every test cluster."""
 
 
 @cache
@@ -30,7 +30,7 @@ def signer_of(cluster_id: int) -> Signer:
 
 
 def certified(owner: CertificateSubject, signer: Signer, now: datetime | None = None) -> TlsConfig:
-    """Return the encryption of a node with a new certificate, which was signed at the time ``now``."""
+    """Return a node's TLS config with a fresh certificate issued at ``now``."""
     key = create_key()
     certificate = issue(signer, public_key(key), owner, now or datetime.now(UTC))
     return TlsConfig(signer.certificate, key + certificate)
@@ -38,7 +38,7 @@ def certified(owner: CertificateSubject, signer: Signer, now: datetime | None = 
 
 @cache
 def client_encryption(cluster_id: int) -> TlsConfig:
-    """Return the encryption of a client, which checks certificates and has none of its own."""
+    """Return a client's TLS config, which verifies servers and has no certificate of its own."""
     return TlsConfig(signer_of(cluster_id).certificate)
 
 
@@ -62,7 +62,7 @@ def simulated_node(cluster_id: int, store_id: int, name: str, address: str = "")
 
 
 def member_file(cluster_id: int, name: str, members: Sequence[str]) -> JoinFile:
-    """Return the contents of the join file of a founding member, with ``signer_of`` and ``TOKEN``."""
+    """Return a bootstrap member's join file, using ``signer_of`` and ``TOKEN``."""
     signer = signer_of(cluster_id)
     return JoinFile(
         role=MEMBER,
@@ -77,7 +77,7 @@ def member_file(cluster_id: int, name: str, members: Sequence[str]) -> JoinFile:
 
 
 def write_join_file(path: Path, cluster_id: int, name: str, members: Sequence[str], **changes: str) -> Path:
-    """Write ``member_file`` with these changes of its fields, and return the path."""
+    """Write ``member_file`` with these field overrides and return the path."""
     path.parent.mkdir(parents=True, exist_ok=True)
     write(path, replace(member_file(cluster_id, name, members), **changes), replace=True)
     return path

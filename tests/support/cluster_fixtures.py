@@ -1,7 +1,7 @@
-"""Fixtures with real clusters: raftctl and raftd run as processes, in a separate state directory for each test.
+"""Fixtures that run raftctl and raftd as real processes, with a separate state directory per test.
 
-A test uses the `cluster` fixture and then works by command line, like a user. Clusters are always taken down after the
-test, which fails if one of their processes is left.
+Tests drive a cluster through the command line, as a user would. Teardown always stops the cluster and fails if any
+process leaks.
 """
 
 import json
@@ -29,14 +29,14 @@ _failed = pytest.StashKey[bool]()
 
 @pytest.fixture
 def home() -> Iterator[Path]:
-    """The state directory of a test."""
+    """The test's state directory."""
     with new_home() as made:
         yield made
 
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFactory]:
-    """Creates clusters: ``cluster()`` has three nodes, ``cluster(5, "--slots", "2")`` five, ``cluster(0)`` none yet."""
+    """A cluster factory: ``cluster()`` starts three nodes, ``cluster(5, "--slots", "2")`` five, ``cluster(0)`` none."""
 
     def make(
         size: int = 3, *options: str, name: str = "test", extra_path: tuple[Path, ...] = ()
@@ -53,7 +53,7 @@ def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFacto
 
 @pytest.fixture
 def patient(tmp_path: Path) -> tuple[str, str]:
-    """The arguments that start a cluster with the settings PATIENT."""
+    """The ``cluster up`` arguments that apply `PATIENT`."""
     file = tmp_path / "patient.toml"
     file.write_text(PATIENT)
     return "--config", str(file)
@@ -61,32 +61,32 @@ def patient(tmp_path: Path) -> tuple[str, str]:
 
 @pytest.fixture(scope="module")
 def shared_five() -> Iterator[ProcessCluster]:
-    """Five nodes for all tests of one file. Tests use them through `five`, which restores them after each test."""
+    """Five nodes shared by a test module. Use them through `five`, which restores them after each test."""
     with plain_cluster(5) as made:
         yield made
 
 
 @pytest.fixture
 def five(request: pytest.FixtureRequest, shared_five: ProcessCluster) -> Iterator[ProcessCluster]:
-    """Five running, idle nodes; they are restored after the test."""
+    """Five idle nodes, restored after the test."""
     yield from lend(request, shared_five)
 
 
 @pytest.fixture(scope="module")
 def shared_pair() -> Iterator[ProcessCluster]:
-    """Two nodes for all tests of one file. With more slots, each program would start more interpreters."""
+    """Two nodes shared by a test module. With more slots, each program would start more interpreters."""
     with plain_cluster(2) as made:
         yield made
 
 
 @pytest.fixture
 def pair(request: pytest.FixtureRequest, shared_pair: ProcessCluster) -> Iterator[ProcessCluster]:
-    """Two running, idle nodes; they are restored after the test."""
+    """Two idle nodes, restored after the test."""
     yield from lend(request, shared_pair)
 
 
 def lend(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:
-    """Give a shared cluster to one test; afterwards heal it, start its nodes and cancel its tasks."""
+    """Lend a shared cluster to one test, then heal partitions, restart nodes and cancel leftover tasks."""
     yield shared
     if request.node.stash.get(_failed, False):
         show_logs(shared.home)
@@ -116,7 +116,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.fixture
 def by_hand() -> Iterator[RunByHand]:
-    """Starts a member without raftctl, with its output in a file, and stops it after the test."""
+    """Yield a function that starts a member without raftctl, logging to a file. Stop the members on teardown."""
     started = []
 
     def run(cluster: ProcessCluster, data: Path, said: Path, address: str) -> "subprocess.Popen[bytes]":

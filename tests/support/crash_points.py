@@ -1,4 +1,4 @@
-"""Kills a function before each of its changes of the disk, to show that it can be repeated after a crash."""
+"""Crash injection before each file system mutation, to show that an operation is safe to rerun."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _CHANGES = ("ftruncate", "link", "mkdir", "open", "pwrite", "rename", "replace",
 
 
 def in_new_process(function: Callable[..., None], *arguments: object) -> None:
-    """Call a function of a test module in a new process, which has only one thread, so that it can fork."""
+    """Call a module-level function in a fresh single-threaded process, where it can fork safely."""
     process = get_context("spawn").Process(target=function, args=arguments)
     process.start()
     process.join()
@@ -26,9 +26,9 @@ def in_new_process(function: Callable[..., None], *arguments: object) -> None:
 
 
 def kill_before_each_change(act: Callable[[], None], is_complete: Callable[[], bool]) -> None:
-    """Repeat ``act``, and kill it after more changes of the disk each time, until ``is_complete`` returns True.
+    """Rerun ``act``, killing it at a later mutation each time, until ``is_complete`` returns True.
 
-    Call this with ``in_new_process``. The nightly tests do not skip any change.
+    Call this through ``in_new_process``. Nightly runs cover every crash point; other runs skip some.
     """
     for count in range(0, 1000, max(1, 4 // EFFORT)):
         process = os.fork()
@@ -43,7 +43,7 @@ def kill_before_each_change(act: Callable[[], None], is_complete: Callable[[], b
 
 
 def _run(act: Callable[[], None], count: int) -> NoReturn:
-    """Call ``act``, and end this process after this many changes."""
+    """Call ``act`` and exit the process after ``count`` mutations."""
 
     def watch(_frame: object, event: str, called: object) -> None:
         nonlocal count
@@ -52,7 +52,7 @@ def _run(act: Callable[[], None], count: int) -> NoReturn:
             if count < 0:
                 os._exit(_KILLED)
 
-    for name in ("fsync", "fdatasync"):  # slow, and a killed process loses nothing that it has written
+    for name in ("fsync", "fdatasync"):  # slow, and a process crash loses no written data
         pytest.MonkeyPatch().setattr(os, name, lambda _: None)
     threading.setprofile(watch)
     sys.setprofile(watch)

@@ -12,11 +12,11 @@ PAGE = ROOT / "docs" / "many-machines.md"
 FOUNDERS = ("m1", "m2", "m3")
 
 SCP = 'scp() { to="${@: -1}"; cp "${@:1:$#-1}" "../${to%:}/"; }'
-"""The hosts run no SSH server, but the test sees their home directories as neighbours."""
+"""A fake scp. The hosts run no SSH server, but their home directories are siblings."""
 
 
 def documented_commands(page: Path, section: str) -> Iterator[tuple[str, str]]:
-    """Yield the commands of a section, each with the name of the host on which the reader types it."""
+    """Yield ``(host, command)`` for each command in a section."""
     text = page.read_text(encoding="utf-8").split(f"# {section}\n")[1].split("\n## ")[0]
     for block in re.findall(r"^```console\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         for host, line in re.findall(r"^(\w+)\$ (.*)$", block, re.MULTILINE):
@@ -24,7 +24,7 @@ def documented_commands(page: Path, section: str) -> Iterator[tuple[str, str]]:
 
 
 def follow(hosts: dict[str, Host], commands: Iterable[tuple[str, str]]) -> tuple[str, str]:
-    """Type the commands that start a cluster. Return the settings of the shell on m1, and the last output."""
+    """Run the commands that start a cluster. Return m1's shell setup and the last output."""
     settings, output = SCP, ""
     for name, line in commands:
         if line.startswith("export "):

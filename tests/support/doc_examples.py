@@ -24,14 +24,14 @@ _VARYING = re.compile(
     r"|; it is unknown whether the request was accepted",
     re.MULTILINE,
 )
-"""What can be different in each run: times, names, and what depends on how busy the machine is."""
+"""Output that varies between runs: times, names and anything load-dependent."""
 
 
 @dataclass(frozen=True)
 class File:
-    """A file that a page of the documentation tells its readers to create.
+    """A file that the reader is told to create.
 
-    On the page, it is a code block. The paragraph before it ends with the name of the file and a colon.
+    It appears as a code block after a paragraph that ends with the file name and a colon.
     """
 
     name: str
@@ -40,14 +40,14 @@ class File:
 
 @dataclass(frozen=True)
 class Command:
-    """A line of a ``console`` block that begins with ``$``, and the output below it. ``...`` stands for any lines."""
+    """A ``$`` line in a ``console`` block and its expected output, in which ``...`` matches any lines."""
 
     line: str
     output: str
 
 
 def steps(page: Path, heading: str = "") -> Iterator[File | Command]:
-    """Yield what the reader of a page does, in order. With `heading`, read only that section."""
+    """Yield a page's files and commands in order, optionally only from the section `heading`."""
     text = page.read_text(encoding="utf-8")
     if heading:
         text = text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
@@ -66,19 +66,19 @@ def recipe(heading: str) -> Iterator[File | Command]:
 
 
 def without_varying(output: str) -> str:
-    """Replace what can be different in each run, also the widths of columns."""
+    """Mask everything that varies between runs, including column widths."""
     output = re.sub(r" +", " ", output)
     return _VARYING.sub(lambda found: "*" if found[1] else "", output)
 
 
 def pattern_of(output: str) -> re.Pattern[str]:
-    """Convert a documented output to a pattern for the real output. A line ``...`` matches any number of lines."""
+    """Compile documented output to a regex. A ``...`` line matches any number of lines."""
     parts = re.split(r"^\.\.\.\n", without_varying(output), flags=re.MULTILINE)
     return re.compile(r"(?:.*\n)*".join(map(re.escape, parts)))
 
 
 def follow(done: Iterable[File | Command], home: Path, directory: Path) -> None:
-    """Create the files and type the commands, and check what the commands print."""
+    """Create the files, run the commands and check their output."""
     environment = ProcessCluster("default", home).environment
     environment["PATH"] = os.pathsep.join((str(Path(sys.executable).parent), environment["PATH"]))
     for step in done:

@@ -1,7 +1,7 @@
-"""Runs raftctl commands quickly, for tests that need hundreds of them.
+"""Runs raftctl commands from a fork server, for tests that need hundreds of them.
 
-Each command is a separate process that runs the console script, as from a shell. It is forked from a process that has
-already loaded Python and raftctl, because loading takes most of the time of a short command.
+Each command still runs the console script in its own process. Forking skips interpreter startup and imports, which
+dominate a short command's run time.
 """
 
 import multiprocessing

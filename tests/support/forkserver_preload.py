@@ -1,4 +1,4 @@
-"""Imported by the process from which raftctl commands are forked. It loads everything that most commands need."""
+"""Preloads the fork server with the modules that most raftctl commands need."""
 
 import gc
 import importlib
@@ -17,6 +17,5 @@ for module in (
 for command in root.COMMANDS:
     root.get_root().get_command(None, command)
 proto_mapper.validate_mappers()  # otherwise each command would spend a fifth of its time building converters
-# Each command is a fork and shares the memory of this process. Without `freeze`, a garbage collection in the command
-# would write to all these objects, and the kernel would have to copy them.
+# Without `freeze`, garbage collection in a forked command would touch all these objects and trigger copy-on-write.
 gc.freeze()

@@ -13,7 +13,7 @@ from raftd.storage.identity import read_identity, read_incarnation, write_incarn
 
 @contextmanager
 def exhausted_descriptors() -> Iterator[None]:
-    """Use up all file descriptors of this process until the block ends."""
+    """Exhaust this process's file descriptors during the block."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     lowest_free = os.dup(0)
     os.close(lowest_free)

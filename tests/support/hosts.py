@@ -1,14 +1,14 @@
-"""Several hosts on one machine, for tests: network namespaces with a switch between them.
+"""Virtual hosts on one machine: network namespaces connected by a bridge.
 
-Each host has its own address, host name, processes and home directory, and knows the others by name. The files are
-shared. Example:
+Each host has its own address, hostname, processes and home directory, and resolves the others by name. The file system
+is shared. Example:
 
     with network("m1", "m2", directory=tmp_path) as hosts:
         server = hosts["m1"].start("python3 -m http.server")
         hosts["m2"].run("curl http://m1:8000")
         hosts["m1"].unplug()
 
-This needs root and the program `ip`. Mark the tests with `hosts`: they are left out on other machines.
+Requires root and `ip`. Mark tests with `hosts` to skip them where these are unavailable.
 """
 
 import os
@@ -27,8 +27,8 @@ FIRST_NUMBER = 11
 _NAMESPACES = ("--net", "--uts", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 _SIGNALS = "INT,TERM,QUIT"
 
-# Process 1 of a host. `cat` ends when the test closes the pipe or dies, and the kernel then kills all processes of the
-# host and removes its network. It ignores SIGCHLD, so that the kernel also removes ended processes without a parent.
+# A host's init process. `cat` exits when the test closes the pipe or dies, and the kernel then kills the host's
+# processes and removes its network. Ignoring SIGCHLD makes the kernel reap orphans.
 _FIRST_PROCESS = """
 set -e
 hostname "$1"
@@ -55,22 +55,22 @@ done
 
 @dataclass(frozen=True)
 class Program:
-    """A program that runs in the background on a host.
+    """A background process on a host.
 
     Attributes:
-        output: the file with everything that it has printed.
+        output: the file that captures its stdout and stderr.
     """
 
     process: "subprocess.Popen[bytes]"
     output: Path
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Send a signal, wait until the program has ended, and return its exit code."""
+        """Send a signal, wait for the process and return its exit code."""
         os.killpg(self.process.pid, number)
         return self.process.wait(COMMAND_TIMEOUT_S)
 
     def text(self) -> str:
-        """Return what the program has printed until now."""
+        """Return the output so far."""
         return self.output.read_text(errors="replace")
 
 
@@ -79,9 +79,9 @@ class Host:
     """One host of a `network`.
 
     Attributes:
-        home: the home directory, in which all commands start.
-        pid: a process in the namespaces of the host, as the test sees it.
-        programs: all that were started with `start`.
+        home: the home directory and every command's working directory.
+        pid: a process in the host's namespaces, as seen from the test.
+        programs: the processes launched with `start`.
     """
 
     name: str
@@ -91,7 +91,7 @@ class Host:
     programs: list[Program] = field(default_factory=list)
 
     def run(self, line: str, *, code: int = 0, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
-        """Run a line of bash, check its exit code, and return what it has printed to stdout and stderr."""
+        """Run a bash command, check its exit code, and return its combined stdout and stderr."""
         ended = subprocess.run(
             self._command(line),
             stdin=subprocess.DEVNULL,
@@ -106,7 +106,7 @@ class Host:
         return ended.stdout
 
     def start(self, line: str) -> Program:
-        """Start a line of bash in the background. It ends with the host at the latest."""
+        """Start a bash command in the background. It cannot outlive the host."""
         output = self.home.parent / f"{self.name}-output-{len(self.programs)}"
         with output.open("wb") as file:
             process = subprocess.Popen(
@@ -121,15 +121,15 @@ class Host:
         return self.programs[-1]
 
     def unplug(self) -> None:
-        """Pull out the network cable."""
+        """Take the network interface down."""
         self.run("ip link set eth0 down")
 
     def plug_in(self) -> None:
-        """Put the network cable in again."""
+        """Bring the network interface back up."""
         self.run("ip link set eth0 up")
 
     def crash(self) -> None:
-        """Kill all processes of the host at once, as a power failure does. New ones can be started."""
+        """Kill all of the host's processes, as in a power failure. The host remains usable."""
         self.run("kill -KILL -1; true")
 
     @property
@@ -137,12 +137,12 @@ class Host:
         foreign = ("RAFTCTL_", "RAFTD_", "XDG_")
         kept = {key: value for key, value in os.environ.items() if not key.startswith(foreign)}
         programs = os.pathsep.join((str(Path(sys.executable).parent), kept["PATH"]))
-        # All hosts are one machine, so their nodes must not have a slot for each core.
+        # The hosts share one machine, so override the default of one slot per core.
         return {**kept, "HOME": str(self.home), "PATH": programs, "NO_COLOR": "1", "RAFTD_SLOTS": "1"}
 
     def _command(self, line: str) -> list[str]:
-        # `nsenter` stays between the test and the program and returns its exit code. So it must ignore the signals
-        # that `Program.stop` sends to both.
+        # `nsenter` remains the program's parent and relays its exit code, so it must ignore the signals that
+        # `Program.stop` sends to the process group.
         spaces = ("--net", "--uts", "--mount", f"--pid=/proc/{self.pid}/ns/pid_for_children")
         enter = ["env", f"--ignore-signal={_SIGNALS}", "nsenter", f"--target={self.pid}", *spaces]
         return [*enter, "env", f"--default-signal={_SIGNALS}", f"--chdir={self.home}", "bash", "-c", line]
@@ -150,7 +150,7 @@ class Host:
 
 @contextmanager
 def network(*names: str, directory: Path) -> Iterator[dict[str, Host]]:
-    """Create hosts with these names. At the end, kill their processes and remove them.
+    """Create the named hosts. On exit, kill their processes and remove them.
 
     Args:
         directory: an empty directory for their homes.
@@ -183,13 +183,13 @@ def network(*names: str, directory: Path) -> Iterator[dict[str, Host]]:
 
 @contextmanager
 def _namespace(*kinds: str, script: str, words: tuple[str, ...] = ()) -> Iterator["subprocess.Popen[str]"]:
-    """Run a script in new namespaces. They disappear at the end, when its stdin is closed."""
+    """Run a script in new namespaces, which are destroyed when its stdin is closed on exit."""
     with subprocess.Popen(
         ["unshare", *kinds, "sh", "-c", script, "sh", *words],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
-        start_new_session=True,  # Ctrl-C must not end it before the programs of the test
+        start_new_session=True,  # Ctrl-C must not kill it before the test's programs
     ) as process:
         yield process
 

@@ -1,4 +1,4 @@
-"""What the tests of ``docs/monitoring.md`` read: its files, and the metrics of a cluster."""
+"""Reads ``docs/monitoring.md``, its alert and dashboard files, and a cluster's metrics."""
 
 import json
 import re
@@ -14,13 +14,13 @@ DASHBOARD = ROOT / "docs" / "monitoring" / "dashboard.json"
 
 
 def read_url(url: str) -> str:
-    """Return what a local server answers."""
+    """Fetch a URL and return the response body."""
     with urllib.request.urlopen(url, timeout=30) as answer:
         return str(answer.read().decode())
 
 
 def metrics_urls(cluster: ProcessCluster) -> dict[str, str]:
-    """Return the address of each node's metrics."""
+    """Return each node's metrics URL."""
     return {node["id"]: node["metrics"] for node in cluster.json("cluster", "info")["nodes"]}
 
 
@@ -31,6 +31,6 @@ def dashboard_queries() -> list[str]:
 
 
 def named_metrics() -> set[str]:
-    """Return all metrics that the page, the alerts and the dashboard name."""
+    """Return every metric referenced by the guide, the alerts or the dashboard."""
     text = "\n".join(path.read_text() for path in (PAGE, ALERTS, DASHBOARD))
     return set(re.findall(r"\b(?:raftd|process)_\w+", text))

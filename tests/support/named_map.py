@@ -29,7 +29,7 @@ with Client() as client:
 
 
 def wait_for_gate(made: ProcessCluster) -> None:
-    """Wait until the first calls of `FIRST` have ended, and the next ones wait for `SECOND`."""
+    """Wait until the initial calls of `FIRST` have finished and the next ones are blocked on `SECOND`."""
 
     def counts() -> list[tuple[str, int, int]]:
         return [(job["task"], job["succeeded"], job["running"]) for job in made.status()["jobs"]]

@@ -1,4 +1,4 @@
-"""The source code of old versions, and a way to see that their files stay unchanged."""
+"""Exports the source of older versions, and detects changes to their files."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support import ROOT
 
 
 def source_of(commit: str, directory: Path, *paths: str) -> Path:
-    """Write the source code of a commit, or only these paths of it, to a directory, and return that."""
+    """Export a commit, or only these paths, to `directory` and return it."""
     command = ["git", "archive", commit, *paths]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
     directory.mkdir()
@@ -29,7 +29,7 @@ def packages_of(code: str, directory: Path) -> Path:
 
 
 def tree_of(directory: Path) -> dict[Path, tuple[int, int, str]]:
-    """Return the inode, the time of the last change and a digest of everything in a directory, to find any change."""
+    """Return the inode, ctime and digest of every entry in a directory tree, to detect any change."""
     return {
         path: (
             path.stat().st_ino,

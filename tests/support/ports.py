@@ -11,10 +11,10 @@ PORTS_OF_ONE_PROCESS = 400
 
 @functools.cache
 def _own_ports() -> tuple[socket.socket, Iterator[int]]:
-    """Return the ports that only this process uses for its tests, and a socket at the first port of their range.
+    """Reserve a port range for this process. Return the socket that locks it and an iterator over its ports.
 
-    The socket keeps the range: other processes that run tests cannot bind it, and take another range. All ranges are
-    below the ports of local clusters, and below those that the system uses for outgoing connections.
+    The socket binds the first port, so other test processes move on to the next range. All ranges lie below the local
+    cluster ports and the ephemeral ports.
     """
     for first in range(2_000, 10_000, PORTS_OF_ONE_PROCESS):
         claim = socket.socket()
@@ -28,9 +28,9 @@ def _own_ports() -> tuple[socket.socket, Iterator[int]]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return distinct loopback ports for nodes, which are free now together with the next two: for nodes and metrics.
+    """Return distinct free loopback ports, each followed by two more free ports for peers and metrics.
 
-    No other test gets them before this process has used up its range.
+    A port is not reused until this process has cycled through its range.
     """
     _, own = _own_ports()
     found: list[int] = []
@@ -39,9 +39,7 @@ def free_ports(count: int) -> list[int]:
         with ExitStack() as stack, suppress(OSError):  # another program uses one of them
             for number in range(port, port + 3):
                 probe = stack.enter_context(socket.socket())
-                probe.setsockopt(
-                    socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
-                )  # as servers do: ignore closed connections
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore TIME_WAIT, as servers do
                 probe.bind(("127.0.0.1", number))
             found.append(port)
     return found

@@ -32,7 +32,7 @@ A busy machine can delay a process for a second, which causes an election if the
 
 @dataclasses.dataclass(frozen=True)
 class Outcome:
-    """Result of a command."""
+    """A command's exit code and output."""
 
     arguments: tuple[str, ...]
     code: int
@@ -40,7 +40,7 @@ class Outcome:
     stderr: str
 
     def json(self) -> Any:
-        """Return stdout, which must be one JSON value."""
+        """Parse stdout as one JSON value."""
         return json.loads(self.stdout)
 
     def __str__(self) -> str:
@@ -52,7 +52,7 @@ class ProcessCluster:
     """A local cluster that a test controls with ``raftctl`` commands.
 
     Attributes:
-        extra_path: directories in which its nodes find task kinds other than raftd's own.
+        extra_path: PYTHONPATH entries that provide additional task kinds.
     """
 
     name: str
@@ -75,21 +75,21 @@ class ProcessCluster:
             "RAFTCTL_CLUSTER": self.name,
             "PYTHONPATH": os.pathsep.join(map(str, (ROOT, *self.extra_path))),
             "NO_COLOR": "1",
-            "RAFTD_SLOTS": "1",  # for nodes that a test starts itself; they would have a slot for each core
+            "RAFTD_SLOTS": "1",  # manually started nodes would default to one slot per core
         }
 
     @property
     def join_file(self) -> Path:
-        """The join file of one of its members."""
+        """A member's join file."""
         return min(self.directory.glob("n*.join"))
 
     @property
     def token(self) -> str:
-        """The token of the cluster."""
+        """The cluster token."""
         return join_file.read(self.join_file).token
 
     def endpoints(self, *addresses: str) -> Endpoints:
-        """Return how a client on another machine reaches these nodes; by default all that ``node list`` shows."""
+        """Return a remote client's endpoints for these addresses (default: all in ``node list``)."""
         own = join_file.read(self.join_file)
         nodes = [("", one) for one in addresses] or [
             (name, row["address"]) for name, row in self.nodes().items()
@@ -97,11 +97,11 @@ class ProcessCluster:
         return Endpoints(tuple(nodes), own.token, own.signing_certificates, self.name)
 
     def encryption(self) -> TlsConfig:
-        """Return what a gRPC channel to a member needs."""
+        """Return the TLS config for connecting to a member."""
         return TlsConfig(join_file.read(self.join_file).signing_certificates.encode())
 
     def run(self, *arguments: str, code: int | None = 0, stdin: str = "") -> Outcome:
-        """Run a command to its end and check its exit code (None: any)."""
+        """Run a command to completion and check its exit code, unless `code` is None."""
         outcome = Outcome(
             arguments,
             *run_command(
@@ -117,7 +117,7 @@ class ProcessCluster:
         return outcome
 
     def start(self, *arguments: str) -> "subprocess.Popen[str]":
-        """Start a command in the background, in its own process; the caller must end it."""
+        """Start a command in a subprocess, which the caller must clean up."""
         return subprocess.Popen(
             [sys.executable, "-m", "raftctl", *arguments],
             stdin=subprocess.DEVNULL,
@@ -129,7 +129,7 @@ class ProcessCluster:
         )
 
     def json(self, *arguments: str, code: int | None = 0) -> Any:
-        """Return the value that a command prints with ``-o json``."""
+        """Run a command with ``-o json`` and parse its output."""
         return self.run(*arguments, "-o", "json", code=code).json()
 
     def status(self, *arguments: str) -> dict[str, Any]:
@@ -152,7 +152,7 @@ class ProcessCluster:
         return found
 
     def of_raft(self) -> dict[str, dict[str, Any]]:
-        """Return the output of ``raft status -o json``: the Raft state of each node that answers, by name."""
+        """Return each reachable node's state from ``raft status -o json``, by name."""
         return {node["id"]: node for node in self.json("raft", "status", "--timeout", "20s")["nodes"]}
 
     def submit(self, *words: str) -> str:
@@ -185,13 +185,13 @@ class ProcessCluster:
         return pid
 
     def process(self, node: str) -> ProcessIdentity | None:
-        """Return the process of a node, which may have ended. Return None if a command has stopped the node."""
+        """Return a node's process, which may have exited, or None if a command stopped the node."""
         file = self.directory / node / "pid.json"
         found = json.loads(file.read_text()) if file.exists() else None
         return None if found is None else ProcessIdentity(found["pid"], found["started"])
 
     def processes(self) -> tuple[ProcessIdentity, ...]:
-        """Return all running processes of the cluster: its nodes, and everything that they have started (Linux)."""
+        """Return the cluster's running nodes and all their descendants (Linux only)."""
         return find_by_marker("XDG_STATE_HOME", [str(self.home)])
 
 
@@ -199,13 +199,13 @@ ClusterFactory = Callable[..., ProcessCluster]
 
 
 def shell(body: str) -> tuple[str, ...]:
-    """Return the arguments that submit a shell script. They must be the last ones, after all options."""
+    """Return submit arguments for a shell script. They must follow all options."""
     return ("shell", "--", "sh", "-c", body)
 
 
 @contextlib.contextmanager
 def new_home() -> Iterator[Path]:
-    """Create a separate state directory, and take down its clusters at the end."""
+    """Create a temporary state directory, and tear down its clusters on exit."""
     with tempfile.TemporaryDirectory(prefix="raftctl-") as made:
         try:
             yield Path(made)
@@ -215,7 +215,7 @@ def new_home() -> Iterator[Path]:
 
 @contextlib.contextmanager
 def patient_cluster(size: int) -> Iterator[ProcessCluster]:
-    """A cluster with a long election timeout (``PATIENT``), for the tests of one file."""
+    """Run a cluster with a long election timeout (``PATIENT``) for one test module."""
     with new_home() as home:
         (home / "patient.toml").write_text(PATIENT)
         made = ProcessCluster("test", home)
@@ -225,9 +225,9 @@ def patient_cluster(size: int) -> Iterator[ProcessCluster]:
 
 @contextlib.contextmanager
 def plain_cluster(size: int) -> Iterator[ProcessCluster]:
-    """A cluster with the default settings, for the tests of one file.
+    """Run a cluster with default settings for one test module.
 
-    Each file starts its own nodes. That takes less CPU time than keeping an idle cluster until the last test.
+    Starting nodes per module costs less CPU time than keeping an idle cluster for the whole session.
     """
     with new_home() as home:
         made = ProcessCluster("test", home)
@@ -236,7 +236,7 @@ def plain_cluster(size: int) -> Iterator[ProcessCluster]:
 
 
 def take_down(home: Path) -> None:
-    """Take down every cluster of a state directory; fail if one of their processes is left."""
+    """Tear down every cluster in a state directory, and fail if a process leaks."""
     any_cluster = ProcessCluster("test", home)
     down = any_cluster.run("cluster", "down", "--all", "--purge", code=None)
     left = wait_for_exit(any_cluster.processes(), 5)
@@ -252,7 +252,7 @@ def _named(identity: ProcessIdentity) -> str:
 
 
 def show_logs(home: Path) -> None:
-    """Print the end of every log, for the report of a failure."""
+    """Print the tail of every log for the failure report."""
     for log in sorted(home.glob("raftctl/*/*/*.log")):
         lines = log.read_text(errors="replace").splitlines()[-LOG_LINES:]
         print(f"--- {log.relative_to(home)}", *lines, sep="\n")
@@ -267,6 +267,6 @@ def wait_for_log(file: Path, words: str) -> None:
 
 
 def fencing_token(attempt: dict[str, Any]) -> tuple[int, int]:
-    """Return the fencing token: its epoch and counter."""
+    """Return an attempt's fencing token as ``(epoch, counter)``."""
     epoch, counter = map(int, attempt["fencing_token"].split("."))
     return epoch, counter

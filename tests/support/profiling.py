@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 
 def count_calls(work: Callable[[], object]) -> int:
-    """Return how many calls of functions the work makes. Unlike its time, this is the same on a busy machine."""
+    """Return the number of function calls that `work` makes."""
     with cProfile.Profile() as profile:
         work()
     return sum(entry.callcount for entry in profile.getstats())

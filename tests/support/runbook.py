@@ -1,4 +1,4 @@
-"""Reads the table of situations in ``docs/operations.md``."""
+"""Parses the runbook table in ``docs/operations.md``."""
 
 import re
 from dataclasses import dataclass
@@ -9,11 +9,11 @@ PAGE = Path(__file__).parents[2] / "docs" / "operations.md"
 
 @dataclass(frozen=True)
 class Row:
-    """A situation.
+    """A runbook entry.
 
     Attributes:
-        messages: what ``raftctl doctor`` says, with # for each number.
-        commands: what to type.
+        messages: the ``raftctl doctor`` messages, with numbers replaced by #.
+        commands: the commands to run.
     """
 
     messages: tuple[str, ...]
@@ -21,12 +21,12 @@ class Row:
 
 
 def shape(message: str) -> str:
-    """Return a message with # for each number and version."""
+    """Replace every number and version with #."""
     return re.sub(r"\d+(\.\w+)*", "#", message)
 
 
 def rows() -> dict[str, Row]:
-    """Return the rows of the table by their anchors."""
+    """Return the runbook entries by anchor."""
     line = re.compile(r'^\| <a id="([\w-]+)"></a>[^|]*\|([^|]*)\|([^|]*)\|', re.MULTILINE)
     return {
         anchor: Row(tuple(map(shape, said.strip().split("; "))), tuple(re.findall(r"`([^`]+)`", typed)))

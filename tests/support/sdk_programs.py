@@ -28,7 +28,7 @@ def run_python(cluster: ProcessCluster, *arguments: str) -> str:
 
 
 def remote_environment(cluster: ProcessCluster, home: Path) -> dict[str, str]:
-    """Return the environment of a program on another machine: it knows only the join file of the cluster."""
+    """Return the environment of a remote client that has only the cluster's join file."""
     return {
         **cluster.environment,
         "XDG_STATE_HOME": str(home),

@@ -26,7 +26,7 @@ PartitionName=main Nodes=ALL Default=YES
 
 
 def start_slurm(host: Host) -> str:
-    """Start Slurm with one machine of 16 CPUs. Return the line of a shell with which any host can use it."""
+    """Start Slurm with one 16-CPU node. Return the shell setup that lets any host use it."""
     (host.home / "slurm.conf").write_text(_CONFIG.format(home=host.home, name=host.name))
     for name in ("state", "spool", "tmp"):
         (host.home / name).mkdir()

@@ -1,9 +1,9 @@
-"""An event loop whose time passes only while it has nothing to do. The mark ``steady_time`` selects it for a test.
+"""An event loop whose clock advances only while it is idle. Select it with the ``steady_time`` marker.
 
-Use it if one short timeout must pass, and the same timeout must not pass for another step of the test. Example: a node
-hangs and is given up, and the next node answers. On a busy machine, real time would end the wait for that node, too.
+Use it when a short timeout must expire in one step of a test but not in another: for example, one node hangs and the
+next responds. On a busy machine, a real clock would time out both.
 
-Only the timers of asyncio use this time. ``time.monotonic`` and the deadlines of gRPC do not.
+Only asyncio timers use this clock; ``time.monotonic`` and gRPC deadlines do not.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ import selectors
 from typing import Any
 
 STEP_S = 0.01
-"""A wait counts as at most this long, even if the process has not run for seconds."""
+"""Maximum clock advance per wait, even if the process was descheduled for seconds."""
 
 
 class _Selector(selectors.DefaultSelector):
@@ -29,7 +29,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 class SteadyLoop(asyncio.SelectorEventLoop):
-    """Its time stands still while it runs code, and while a function of ``run_in_executor`` runs."""
+    """An event loop whose clock stops while callbacks or ``run_in_executor`` functions run."""
 
     def __init__(self) -> None:
         self._steady = _Selector()

@@ -1,6 +1,6 @@
-"""A terminal for tests: commands that run in this process write to it, and the test reads its screen.
+"""A minimal terminal emulator for checking what commands display.
 
-The terminal understands the control sequences that rich sends to redraw a line. Any other sequence makes the test fail.
+It supports the control sequences that rich uses to redraw a line. Any other sequence fails the test.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _SEQUENCE = re.compile(r"\x1b\[\??(?P<number>\d*)(?:;\d+)*(?P<letter>[A-Za-z])")
 
 
 class Terminal:
-    """The two ends of a pseudo-terminal, and everything that was written to it."""
+    """A pseudo-terminal that captures its output."""
 
     def __init__(self, columns: int, rows: int = 50) -> None:
         self._columns = columns
@@ -45,7 +45,7 @@ class Terminal:
         os.close(self._read_end)
 
     def press(self, keys: str) -> None:
-        """Type on the keyboard."""
+        """Send keystrokes."""
         os.write(self._read_end, keys.encode())
 
     def text(self) -> str:
@@ -53,12 +53,12 @@ class Terminal:
         return self._written.decode(errors="replace")
 
     def screen(self) -> list[str]:
-        """Return the final lines on the screen, without trailing blanks."""
+        """Return the final screen contents, without trailing whitespace."""
         return render(self._written.decode(), self._columns)
 
 
 def render(written: str, columns: int) -> list[str]:
-    """Return the lines that a terminal of this width shows for a text, which may contain control sequences."""
+    """Interpret text and control sequences at this terminal width, and return the screen lines."""
     lines, row, column, position = [""], 0, 0, 0
     while position < len(written):
         character = written[position]
@@ -77,7 +77,7 @@ def render(written: str, columns: int) -> list[str]:
                 case "K":
                     lines[row] = "" if sequence["number"] == "2" else lines[row][:column]
                 case letter:
-                    # Ignore the visibility of the cursor (h, l) and colours (m).
+                    # Ignore cursor visibility (h, l) and colours (m).
                     assert letter in "hlm", f"not understood: {sequence[0]!r}"
         else:
             if column == columns:
@@ -91,10 +91,7 @@ def render(written: str, columns: int) -> list[str]:
 
 @contextmanager
 def on_terminal(patch: pytest.MonkeyPatch, columns: int = 80) -> Iterator[Terminal]:
-    """Connect stdout and stderr of this process to a terminal until the block ends.
-
-    Its screen can be read afterwards.
-    """
+    """Redirect stdout and stderr to a terminal during the block. Its screen stays readable afterwards."""
     terminal = Terminal(columns)
     patch.setenv("TERM", "xterm-256color")
     try:

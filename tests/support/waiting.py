@@ -11,12 +11,12 @@ POLL_S = 0.01
 
 
 def wait_until(predicate: Callable[[], T], timeout_s: float, what: str) -> T:
-    """Call `predicate` until it returns a true value, and return that.
+    """Poll `predicate` and return its first truthy value.
 
-    Many predicates run a command. The pause between two calls is twice as long as a call. Otherwise the predicates
-    would slow down the processes for which the test waits.
+    Many predicates run a command, so the delay between polls is twice the duration of the last one. Otherwise polling
+    would starve the processes under test.
 
-    Raises AssertionError with the text `what` after `timeout_s` seconds.
+    Raises AssertionError, mentioning `what`, after `timeout_s` seconds.
     """
     deadline = time.monotonic() + timeout_s
     while True:

@@ -1,1 +1,1 @@
-"""Programs that run both on a tool that we stand in for and on a cluster. See ``docs/differences.md``."""
+"""Differential tests against the tools that we replace. See ``docs/differences.md``."""

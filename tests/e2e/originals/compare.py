@@ -1,7 +1,7 @@
-"""Runs one program on an original and on a cluster, and returns what a user can observe of each.
+"""Runs a program on a reference tool and on a cluster, and compares the observable behaviour.
 
-The two runs differ only in their first lines. For example, these give the name ``Executor`` to a process pool or to
-``RaftExecutor``. A program prints its results, and anything else that should be compared.
+The runs differ only in their prelude, which for example binds ``Executor`` to a process pool or to ``RaftExecutor``. A
+program prints its results and anything else that should be compared.
 """
 
 import os
@@ -29,12 +29,12 @@ _WARNING = re.compile(r"^.+?:\d+: (\w*Warning: .*)", re.MULTILINE)
 
 @dataclass(frozen=True)
 class File:
-    """A file, a directory or a link.
+    """A file, directory or symlink.
 
     Attributes:
-        mode: its type and rights, as ``ls -l`` shows them.
-        content: its bytes, or the target of a link.
-        modified_s: its time, if the program has set one. None stands for any time during the run.
+        mode: file type and permissions in ``ls -l`` notation.
+        content: the contents, or the symlink target.
+        modified_s: the mtime if the program set one; None for any time during the run.
     """
 
     mode: str
@@ -44,12 +44,12 @@ class File:
 
 @dataclass(frozen=True)
 class Observed:
-    """What a program has done.
+    """The observable effects of a program run.
 
     Attributes:
-        exception: the type and message of the last traceback that it has printed.
-        processes_left: how many of its processes did not end with it.
-        stderr: not compared, because tracebacks have other frames.
+        exception: type and message from the last printed traceback.
+        processes_left: number of processes that outlived the program.
+        stderr: not compared, because traceback frames differ.
     """
 
     exit_code: int
@@ -63,12 +63,12 @@ class Observed:
 
 @dataclass(frozen=True)
 class Original:
-    """A tool that we stand in for.
+    """A tool that we replace.
 
     Attributes:
-        command: runs a program. Its last word is the program's file.
-        there: the first lines of a program that uses the original.
-        here: the first lines of a program that uses a cluster.
+        command: argv that runs a program. The last argument is the source file.
+        reference_prelude: code prepended to run the program on the reference tool.
+        cluster_prelude: code prepended to run it on a cluster.
     """
 
     command: tuple[str, ...]
@@ -76,11 +76,11 @@ class Original:
     here: str
 
     def run_both(self, cluster: ProcessCluster, program: str) -> tuple[Observed, Observed]:
-        """Return what a program does on the original, and on the cluster."""
+        """Run a program on the reference tool, then on the cluster."""
         return self._run(cluster, self.there, program), self._run(cluster, self.here, program)
 
     def assert_same(self, cluster: ProcessCluster, program: str, exit_code: int = 0) -> None:
-        """Fail if a user could see a difference. A broken program fails alike on both, so check its exit code, too."""
+        """Assert that both runs behave alike. Also check the exit code, since a broken program fails on both."""
         there, here = self.run_both(cluster, program)
         assert there.exit_code == exit_code, there.stderr
         assert here == there, f"\nthere: {there}\nhere:  {here}"
@@ -107,7 +107,7 @@ class Original:
             left = wait_for_exit(find_by_marker(_MARK, [str(directory)]), _EXIT_TIMEOUT_S)
             for process in left:
                 send_signal(process, signal.SIGKILL)
-        source.touch()  # the clock of files can be behind that of `time`
+        source.touch()  # file timestamps can lag behind `time`
         during = range(began_s, int(source.stat().st_mtime) + 1)
         stdout, stderr = (text.replace(str(directory), ".") for text in (ended.stdout, ended.stderr))
         return Observed(

@@ -46,7 +46,7 @@ SAME = [
     ("@hourly", AUTUMN, "2027-10-31 02:00 CEST, 2027-10-31 02:00 CET, 2027-10-31 03:00 CET"),
 ]
 
-# These end with our error. Cron never runs most of them.
+# The last field is our error message. Cron never fires most of these.
 REFUSED = [
     ("@reboot", WINTER, "2027-12-30 22:50 CET", "@reboot has no dates"),
     ("0 0 * * monday", WINTER, "", "bad day-of-week"),
@@ -59,7 +59,7 @@ REFUSED = [
     ("60 * * * *", WINTER, "", "bad minute"),
 ]
 
-# These end with our dates.
+# The last field lists our fire times.
 LISTED = [
     ("5/15 * * * *", WINTER, "", "2027-12-30 23:05 CET, 2027-12-30 23:20 CET, 2027-12-30 23:35 CET"),
     ("0 0 L * *", WINTER, "", "2027-12-31 00:00 CET, 2028-01-31 00:00 CET, 2028-02-29 00:00 CET"),

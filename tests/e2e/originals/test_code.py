@@ -1,4 +1,4 @@
-"""Calls use the modules, the classes and the locale of their caller. The original is a call in the program itself."""
+"""Remote calls see the caller's modules, classes and locale, just as local calls do."""
 
 from dataclasses import replace
 

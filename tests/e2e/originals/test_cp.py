@@ -1,4 +1,4 @@
-"""Files that travel with ``--in`` and ``--out``, compared with those that ``cp -a`` copies."""
+"""File transfer with ``--in`` and ``--out``, compared with ``cp -a``."""
 
 import os
 from collections.abc import Iterator

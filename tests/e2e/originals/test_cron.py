@@ -1,7 +1,7 @@
-"""The dates of schedules, compared with the recorded times at which Debian's cron 3.0pl1 has started a command.
+"""Schedule fire times, compared with times recorded from Debian's cron 3.0pl1.
 
-A case has the fields, the time at which cron starts, and its first runs. ``test_real_cron.py`` checks them with the
-real cron.
+Each case holds the expression, cron's start time and the first fire times. ``test_real_cron.py`` verifies the
+recordings.
 """
 
 from datetime import datetime

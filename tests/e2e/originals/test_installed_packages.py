@@ -102,7 +102,7 @@ def test_gevent_is_refused(shared_pair: ProcessCluster, options: str) -> None:
 
 @pytest.fixture(scope="module")
 def latin(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
-    """The beginning of a command that runs with a Latin-1 locale."""
+    """Return an argv prefix that selects a Latin-1 locale."""
     directory = tmp_path_factory.mktemp("locales")
     subprocess.run(["localedef", "-i", "C", "-f", "ISO-8859-1", directory / "latin"], check=True)
     return "env", f"LOCPATH={directory}", "LC_ALL=latin"

@@ -267,7 +267,7 @@ IN_CI = (
     "max_tasks_per_child is refused",
     "directory of an earlier call",
 )
-"""Each program costs about a second of CPU time, so the others run at night."""
+"""Each program costs about a second of CPU time, so the rest run nightly."""
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Checks that the times in ``test_cron.py`` are those at which Debian's cron starts a command.
+"""Verifies the fire times in ``cron_cases.py`` against Debian's cron.
 
 Only ``scripts/nightly`` runs this file, because it needs root, cron and a C compiler.
 """

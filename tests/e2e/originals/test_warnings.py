@@ -1,4 +1,4 @@
-"""The warnings of calls, and what else a forked pool inherits from its program."""
+"""Warnings from calls, and other state that a forked pool inherits from its parent."""
 
 import pytest
 

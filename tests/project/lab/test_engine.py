@@ -1,4 +1,4 @@
-"""The Python side of the Raft lab, through the calls that its page makes."""
+"""The Raft lab's Python engine, tested through the API that its front end calls."""
 
 import importlib
 import inspect

@@ -1,4 +1,4 @@
-"""Reading and formatting durations."""
+"""Parsing and formatting durations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Escaping control characters for people and programs."""
+"""Escaping control characters in human- and machine-readable output."""
 
 from __future__ import annotations
 

@@ -91,7 +91,7 @@ def test_every_source_belongs_to_a_parameter() -> None:
 
 
 def complete(*arguments: str) -> tuple[int, str, str]:
-    """Ask for the completions of a command line, as a shell does."""
+    """Request completions as a shell does."""
     ran = subprocess.run(
         [sys.executable, "-m", "raftctl", "__complete", *arguments],
         capture_output=True,
@@ -102,7 +102,7 @@ def complete(*arguments: str) -> tuple[int, str, str]:
 
 
 def answer(*arguments: str) -> tuple[int, str, str]:
-    """Ask until there is an answer. On a busy machine, the command can reach its time limit. Then it prints nothing."""
+    """Retry until there are completions. On a busy machine, the command may time out and print nothing."""
     nothing = (0, "", "")
     return (
         wait_until(

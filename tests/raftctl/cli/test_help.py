@@ -37,7 +37,7 @@ def every_command() -> Iterator[tuple[str, Any]]:
 
 
 def check_example(line: str) -> str:
-    """Parse an example, as if it was typed. Return the name of its command."""
+    """Parse an example command line and return the command name."""
     context = hint_validation.parse(shlex.split(line)[1:])  # raises the error that raftctl would report
     return str(context.command_path).removeprefix("raftctl ")
 

@@ -1,4 +1,4 @@
-"""Every command of ``raftctl`` that the code can suggest is one that ``raftctl`` accepts."""
+"""Every ``raftctl`` command line that a hint can suggest is valid."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support import repository_files
 ROOT = Path(__file__).parents[3]
 
 NOT_SUGGESTED = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete", "-f"}
-"""Words after ``raftctl`` in sentences about raftctl, and in the scripts for completion."""
+"""Words that follow ``raftctl`` in prose or completion scripts and are not commands."""
 
 BUILT = {
     "raftctl/commands/node/members.py",
@@ -25,7 +25,7 @@ BUILT = {
 
 
 def texts(node: ast.expr) -> list[str]:
-    """Return what an expression can be. The number 1 stands for parts that are only known when the program runs."""
+    """Return an expression's possible values, substituting 1 for parts known only at runtime."""
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         return [node.value]
     if isinstance(node, ast.FormattedValue):
@@ -40,7 +40,7 @@ def texts(node: ast.expr) -> list[str]:
 
 
 def strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
-    """Yield the strings of a module that are not docstrings, with their lines."""
+    """Yield a module's string literals with their line numbers, skipping docstrings."""
     skipped: set[int] = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Expr):  # a docstring

@@ -1,4 +1,4 @@
-"""Tests of reading pipes and terminals."""
+"""Reading input from pipes and terminals."""
 
 from __future__ import annotations
 

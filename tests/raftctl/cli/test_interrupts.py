@@ -1,4 +1,4 @@
-"""Tests of Ctrl-C at bad moments. Each runs in its own process, because it changes the handler of the signal."""
+"""Ctrl-C at awkward moments. Each case runs in a subprocess, because it replaces the signal handler."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ app.main()
 
 
 def outcome(directory: Path, body: str, before: str = "") -> tuple[int, list[str]]:
-    """Run a command whose code is `body`. Return its exit code and the words that it has printed."""
+    """Run a command implemented by `body`. Return its exit code and its output split into words."""
     program = before + PROGRAM.format(body=indent(dedent(body), "    "))
     ran = subprocess.run(
         [sys.executable, "-c", program],

@@ -1,4 +1,4 @@
-"""A name means the newest submission with it, and all older ones that have not ended."""
+"""A name selects the newest submission with that name, plus all older unfinished ones."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""The order of options, variables and the settings file."""
+"""Precedence of options, environment variables and the config file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What raftctl suggests for the words of other tools, and for its own commands in another order or spelling."""
+"""Suggestions for other tools' commands, and for misspelled or reordered raftctl commands."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ EXAMPLES = {
     "-c test get pods": "-c test task list",
     "hq job cat 3 stdout": "logs -f ID",
 }
-"""The example has nothing of what was typed."""
+"""The suggestion is an example that reuses none of the input."""
 
 CORRECTIONS = {
     "node ls": "node list",
@@ -52,18 +52,18 @@ CORRECTIONS = {
     "submit 'sort words | head'": "run -d 'sort words | head'",
     "-o json submit python train.py": "-o json run -d python train.py",
 }
-"""The correction does exactly what was meant."""
+"""The suggestion is an exact equivalent."""
 
 NOTHING = {
     "srun -N 2 ./prog": "run --help",
     "fill n1": "--help",
 }
-"""No command does this."""
+"""There is no equivalent command."""
 
 
 @pytest.fixture(autouse=True)
 def _programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the machine have these programs, and only these."""
+    """Make these the only installed programs."""
     (tmp_path / "bin").mkdir()
     for name in ("prog", "bin/python", "bin/make", "bin/cron"):
         (tmp_path / name).touch(mode=0o755)

@@ -76,7 +76,7 @@ def full_disk() -> TextIO:
 
 
 def closed_pipe() -> TextIO:
-    """Return a stream whose reader has ended, as stdout in ``| true``."""
+    """Return a pipe whose reader has exited, like stdout in ``| true``."""
     reader, writer = os.pipe()
     os.close(reader)
     return os.fdopen(writer, "w", encoding="utf-8")

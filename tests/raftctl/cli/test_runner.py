@@ -1,4 +1,4 @@
-"""Tests of the event loop of commands: Ctrl-C."""
+"""Ctrl-C handling in the command event loop."""
 
 from __future__ import annotations
 

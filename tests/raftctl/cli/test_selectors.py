@@ -1,4 +1,4 @@
-"""Every way to name tasks and jobs works in every command."""
+"""Every task and job selector works in every command."""
 
 import json
 from typing import Any, NamedTuple
@@ -10,7 +10,7 @@ from tests.raftctl.harness.shell import Shell
 
 
 class Meaning(NamedTuple):
-    """What a word means for a command about tasks, about tasks and jobs, and about jobs."""
+    """What a selector resolves to in commands that accept tasks, tasks and jobs, or jobs."""
 
     tasks: str
     both: str

@@ -1,4 +1,4 @@
-"""Changes of the membership and of the leadership while nodes fail."""
+"""Membership changes and leadership transfers during node failures."""
 
 from __future__ import annotations
 

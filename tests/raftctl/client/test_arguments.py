@@ -1,4 +1,4 @@
-"""The SDK takes what a Python user would write, or says what it wants. All of it is imported from `raftctl`."""
+"""The public SDK accepts idiomatic Python arguments, or explains what it expects."""
 
 import inspect
 import re
@@ -103,7 +103,7 @@ RIGHT: dict[str, object] = {
     "Callable": abs, "Mapping": {}, "Iterable|Sequence|tuple": (), "Submission": Submission("noop"), "str": "t1",
     "Graph": Graph(()), "int": 1, "bytes": b"", "bool": True,
 }  # fmt: skip
-"""A value for a required argument, by the first pattern that is found in its annotation."""
+"""Values for required arguments, chosen by the first pattern that matches the annotation."""
 
 WRONG: list[tuple[object, str]] = [
     (object(), "Any"),
@@ -114,13 +114,13 @@ WRONG: list[tuple[object, str]] = [
     (7, "Any|float|int|bool"),
     ("x", "Any|str|Condition|Dependency"),
 ]
-"""Values, each with the annotations for which it can be right."""
+"""Sample values, each with the annotations for which it may be valid."""
 
 
 def wrong_calls(
     function: Callable[..., Any], right: dict[str, object]
 ) -> Iterator[tuple[str, inspect.BoundArguments]]:
-    """Yield arguments of which one is wrong, with its name."""
+    """Yield argument sets with one invalid argument, together with its name."""
     signature = inspect.signature(function)
     parameters = [one for one in signature.parameters.values() if one.kind is not one.VAR_KEYWORD]
     required = {

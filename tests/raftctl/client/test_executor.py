@@ -1,4 +1,4 @@
-"""`RaftExecutor` does what the documentation of ``concurrent.futures`` promises."""
+"""`RaftExecutor` honours the ``concurrent.futures`` contract."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Memmaps in the calls and results of joblib."""
+"""Memory-mapped arrays in joblib calls and results."""
 
 import mmap
 import multiprocessing

@@ -1,4 +1,4 @@
-"""The values of the SDK."""
+"""The SDK's data models."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Large calls: equal parts are stored once, and each call gets its own copy."""
+"""Large calls: shared parts are deduplicated, yet each call gets its own copy."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ TABLE_BYTES = 2_000_000
 
 
 class Model:
-    """An object with much data."""
+    """A large object."""
 
     def __init__(self) -> None:
         self.words = [f"word {n}" for n in range(200_000)]
@@ -148,7 +148,7 @@ def unpickled(call: PickledCall) -> Any:
 
 @pytest.fixture
 def hashed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The sizes of the large values that are hashed in one piece. Nodes hash them frame by frame."""
+    """Record the sizes of large values hashed in one piece. Nodes hash frame by frame."""
     sizes: list[int] = []
 
     def counting(data: bytes = b"") -> blake3:

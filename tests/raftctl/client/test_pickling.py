@@ -29,7 +29,7 @@ def run(data: bytes) -> Any:
 
 
 def own(fn: Callable[..., Any]) -> Callable[..., Any]:
-    """Mark the function as defined in the main program: cloudpickle includes the code only of such functions."""
+    """Mark a function as defined in ``__main__``, so that cloudpickle pickles it by value."""
     assert isinstance(fn, FunctionType)
     fn.__module__ = "__main__"
     return fn
@@ -42,7 +42,7 @@ def _forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def pickled(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """Return a list that contains every object that cloudpickle has pickled during the test."""
+    """Record every object that cloudpickle pickles during the test."""
     seen: list[object] = []
 
     class Pickler(pickles.CallPickler):
@@ -133,13 +133,13 @@ def test_the_method_of_a_list_is_pickled_with_its_list() -> None:
 
 
 class Point:
-    """An argument that is not of a built-in type."""
+    """An argument of a user-defined type."""
 
     def __init__(self, x: int) -> None:
         self.x = x
 
     def moved(self, other: Point) -> bool:
-        """Change this point. Return whether `other` has changed, too, because it is the same object."""
+        """Mutate this point, and return whether `other` is an alias that changed with it."""
         self.x += 1
         return other.x == self.x
 

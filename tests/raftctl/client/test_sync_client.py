@@ -1,4 +1,4 @@
-"""The blocking client: the thread that it uses, and what happens when it is closed."""
+"""The synchronous client: its background thread and shutdown."""
 
 import asyncio
 import concurrent.futures

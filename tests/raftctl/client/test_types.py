@@ -1,4 +1,4 @@
-"""What a type checker says about programs that use `RaftExecutor`."""
+"""Static type checking of programs that use `RaftExecutor`."""
 
 import subprocess
 import sys

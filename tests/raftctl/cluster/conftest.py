@@ -1,4 +1,4 @@
-"""The files of a local cluster in a temporary directory, and command lines that use it."""
+"""Fixtures for local cluster files in a temporary directory, and for running commands against them."""
 
 from collections.abc import Iterator
 
@@ -15,7 +15,7 @@ from tests.raftctl.harness.shell import Raftctl, Ran
 
 @pytest.fixture
 def stopped(directory: ClusterDirectory) -> ClusterRecord:
-    """Write the files of three members and a worker, as if they had run once. No process can use their stores."""
+    """Create the files of a stopped cluster with three members and a worker. The data directories are stubs."""
     *member_ports, worker_port = ports.find_free_ports(4)
     directory.path.mkdir(parents=True)
     files = join_files.prepare(directory.path, "c", [f"{HOST}:{port}" for port in member_ports], None)
@@ -32,7 +32,7 @@ def stopped(directory: ClusterDirectory) -> ClusterRecord:
 
 @pytest.fixture
 def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> Iterator[Raftctl]:
-    """Return a function that runs a command line, and checks its exit code. Afterwards, no node may be left."""
+    """Yield a function that runs a command line and checks its exit code. Fail if a node outlives the test."""
 
     def run_line(line: str, code: ExitCode = ExitCode.OK) -> Ran:
         ran = Ran(run(line.split()), *capsys.readouterr())

@@ -44,12 +44,12 @@ if [ "$HOST" = failing ]; then
 fi
 while sleep 0.2; do :; done
 """
-"""A node that never answers."""
+"""A node that never responds."""
 
 
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the directory with the stand-ins and the home of the hosts."""
+    """Return the directory that holds the fake programs and the hosts' home."""
     found = tmp_path / "the hosts' files"
     (found / "home").mkdir(parents=True)
     for path, text in (("ssh", SSH), ("home/idle", IDLE_RAFTD)):

@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
 
 def interrupt(line: str, number: int, when: Callable[[], object]) -> str:
-    """Run a command in its own process, and send it a signal as soon as a condition holds. Return its stderr."""
+    """Run a command in a subprocess, signal it once a condition holds, and return its stderr."""
     words = [sys.executable, "-m", "raftctl", *line.split()]
     with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as command:
         try:

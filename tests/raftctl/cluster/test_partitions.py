@@ -1,4 +1,4 @@
-"""Which pairs of nodes a fault cuts, and how cuts are shown."""
+"""Which links a network fault cuts, and how partitions are displayed."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""How the nodes of a local cluster divide the memory and the GPUs of their machine."""
+"""Splitting a machine's memory and GPUs among the nodes of a local cluster."""
 
 import os
 

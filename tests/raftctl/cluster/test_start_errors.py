@@ -1,4 +1,4 @@
-"""What a node lacks to be ready, and the advice for a node that did not start."""
+"""Readiness diagnostics, and hints for nodes that fail to start."""
 
 import shutil
 from types import SimpleNamespace
@@ -43,7 +43,7 @@ def test_what_a_node_may_lack(info: NodeInfo | None, leader: NodeInfo | None, la
 
 
 def refused(directory: ClusterDirectory, name: str, error: RaftdError) -> StartFailed:
-    """Return the error for a node that has refused its data directory."""
+    """Return the startup error of a node that rejected its data directory."""
     directory.stderr(name).write_text(f"error: refused\ntry: {error.try_}\n")
     last_error.write(directory.error_file(name), error)
     return early_exit_error(directory, name, 3)

@@ -1,4 +1,4 @@
-"""The commands of ``raftctl cluster`` where they start no raftd: wrong arguments, locks, and foreign processes."""
+"""``raftctl cluster`` cases that start no raftd: invalid arguments, locks and unrelated processes."""
 
 import fcntl
 import json
@@ -30,7 +30,7 @@ Start = Callable[..., ProcessIdentity]
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Return a function that starts a process that only waits, with these variables. It ignores SIGTERM and SIGQUIT."""
+    """Yield a function that starts an idle process with the given variables. It ignores SIGTERM and SIGQUIT."""
     program = f"import signal as s; s.signal({signal.SIGTERM:d}, s.SIG_IGN); s.signal({signal.SIGQUIT:d}, s.SIG_IGN)"
     with ExitStack() as stack:
 
@@ -153,7 +153,7 @@ def test_a_damaged_cluster_is_deleted_only_with_purge(
 
 
 def started_on(directory: ClusterDirectory, host: str, started: str) -> None:
-    """Let n1 have a process that cannot be seen here."""
+    """Record a process for n1 that is not visible from here."""
     found = {"pid": os.getpid(), "started": started, "started_at": "", "host": host}
     (directory.node("n1") / "pid.json").write_text(json.dumps(found))
 

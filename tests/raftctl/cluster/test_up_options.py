@@ -1,4 +1,4 @@
-"""Which options a new cluster gets, how a restart changes them, and when ``cluster up`` refuses an existing cluster."""
+"""``cluster up`` options: initial values, changes on restart, and conflicts with an existing cluster."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""``raftctl doctor``: each fault is found, with what to do about it."""
+"""``raftctl doctor`` detects each problem and suggests a fix."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ FAULTS: dict[Runbook, Callable[[ThreadedCluster], object]] = {
     Runbook.UPGRADE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", version="0.0.9"),
     Runbook.RESTORE: cordon_all,
 }
-"""What a test does to a cluster for each situation. Those that need files have tests of their own."""
+"""How to provoke each runbook situation. Those that need files are tested separately."""
 
 
 def test_the_page_has_a_row_for_each_situation() -> None:
@@ -187,7 +187,7 @@ def local(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: P
 
 
 def checked(capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str | None]]:
-    """Run ``raftctl doctor``. Return its messages, each with its level (such as ``error``) and the command to try."""
+    """Run ``raftctl doctor``. Map each message to its severity (such as ``error``) and hint."""
     run(["doctor", "-o", "json"])
     return {one["message"]: (one["level"], one["try"]) for one in json.loads(capsys.readouterr().out)}
 

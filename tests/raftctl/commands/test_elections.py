@@ -1,4 +1,4 @@
-"""``raft timeline``, ``raft log`` and ``events``: what happened in the Raft algorithm of all nodes."""
+"""Cluster-wide Raft history in ``raft timeline``, ``raft log`` and ``events``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ELECTED_US = 1_700_000_000_000_000
 
 @pytest.fixture
 def election(cluster: ThreadedCluster) -> ThreadedCluster:
-    """Return a cluster of which n3 is down, and n2 has restarted during the election."""
+    """Return a cluster in which n3 is down and n2 restarted during the election."""
     asks = pb.RaftEvent(
         time_us=ELECTED_US - 2_000, event="asks_for_votes", message="n1 asks for votes in term 2"
     )

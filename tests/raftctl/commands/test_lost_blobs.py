@@ -1,4 +1,4 @@
-"""Blobs that are lost, lack copies or travel slowly: what commands and the SDK say and do."""
+"""How the CLI and SDK handle lost or under-replicated blobs and slow transfers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _no_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def lose(cluster: ThreadedCluster) -> None:
-    """Damage the only copy of `DATA`, and let its node notice that."""
+    """Corrupt the only replica of `DATA` and make its node detect it."""
     path, blobs = cluster.blob_path(DIGEST), cluster.nodes["n1"].member.blobs
     path.chmod(0o600)
     path.write_bytes(b"x" + DATA[1:])

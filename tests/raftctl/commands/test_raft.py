@@ -1,4 +1,4 @@
-"""``raft members``, ``transfer-leader`` and ``snapshot``, and the word ``leader``."""
+"""``raft members``, ``transfer-leader``, ``snapshot`` and the ``leader`` selector."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How ``raftctl settings`` reads its arguments."""
+"""Argument parsing in ``raftctl settings``."""
 
 from raftd.errors import ExitCode
 from tests.raftctl.harness.shell import Shell

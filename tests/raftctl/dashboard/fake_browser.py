@@ -19,12 +19,12 @@ PORT = 8420
 HOST = f"127.0.0.1:{PORT}"
 TOKEN = "secret"
 OWN = {"host": HOST, "origin": f"http://{HOST}", "x-raftctl-token": TOKEN}
-"""The headers of a request from a page of this server."""
+"""Headers of an authenticated same-origin request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The answer to a request."""
+    """An HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -37,7 +37,7 @@ class Answer:
 
 
 class Browser:
-    """Sends requests to an application, as a server does."""
+    """A minimal ASGI test client."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -47,7 +47,7 @@ class Browser:
         return await self._ask("GET", path, headers, b"")
 
     async def post(self, path: str, value: Any = None, headers: dict[str, str] = OWN) -> Answer:
-        """Send a POST request with a value as JSON, or with these bytes."""
+        """Send a POST request. The value is encoded as JSON unless it is bytes."""
         return await self._ask(
             "POST", path, headers, value if isinstance(value, bytes) else json.dumps(value).encode()
         )
@@ -76,7 +76,7 @@ class Browser:
 
 @asynccontextmanager
 async def browser_of(cluster: ThreadedCluster, url: str = "") -> AsyncIterator[tuple[Browser, list[str]]]:
-    """Yield a browser, and the list of the nodes that it has killed."""
+    """Yield a browser and a list that records the nodes it kills."""
     killed: list[str] = []
 
     async def kill(name: str) -> None:

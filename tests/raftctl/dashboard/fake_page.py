@@ -17,11 +17,11 @@ TIMEOUT_S = 30.0
 
 
 class Page:
-    """A page that takes over the messages in the same way as the real one.
+    """Applies feed messages as the real dashboard does.
 
     Attributes:
-        ended: how often the page was told about the end of each task.
-        names: the name or kind of each task. Rows contain only its position in the list of texts.
+        ended: how often each task was reported as finished.
+        names: each task's name or kind. Rows carry only an index into the string table.
     """
 
     def __init__(self, messages: AsyncGenerator[bytes, None]) -> None:
@@ -43,7 +43,7 @@ class Page:
         await self._messages.aclose()
 
     async def read_until(self, condition: Callable[[], bool], what: str) -> None:
-        """Take over messages until the condition is true."""
+        """Consume messages until the condition holds."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 while not condition():
@@ -52,13 +52,13 @@ class Page:
             raise AssertionError(f"timed out waiting for: {what}") from None
 
     async def read_ends(self, count: int) -> None:
-        """Take over messages until this many tasks have ended."""
+        """Consume messages until this many tasks have finished."""
         await self.read_until(lambda: len(self.ended) >= count, f"the end of {count} tasks")
 
     async def read_starts(self, count: int) -> None:
-        """Take over messages until the page has got everything this many times.
+        """Consume messages until this many full snapshots have arrived.
 
-        The first time, the feed may not have read the history of the cluster yet.
+        The first may be sent before the feed has loaded the cluster's history.
         """
         await self.read_until(lambda: self.starts >= count, f"everything, {count} times")
 

@@ -1,4 +1,4 @@
-"""What the page says about elections that were recorded from real clusters."""
+"""The dashboard's explanations of elections recorded from real clusters."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ SENTENCES = {
         n3 has committed the first entry of term 5.
     """,
 }
-"""The sentences about the last election of each recording, whose events are in the directory ``elections``."""
+"""The expected explanation of the last election in each recording under ``elections``."""
 
 
 def recorded(name: str) -> list[RaftEvent]:

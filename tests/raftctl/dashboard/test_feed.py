@@ -1,4 +1,4 @@
-"""The messages that pages get, from a cluster."""
+"""The message feed from a cluster to the dashboard."""
 
 from __future__ import annotations
 

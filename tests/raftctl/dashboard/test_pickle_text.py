@@ -1,4 +1,4 @@
-"""How the page describes the results of Python functions."""
+"""How the dashboard describes pickled function results."""
 
 import pickle
 from decimal import Decimal

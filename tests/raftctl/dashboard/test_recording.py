@@ -31,7 +31,7 @@ async def played(lines: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
 
 
 async def replay(path: Path) -> Page:
-    """Return a page that has got all messages of a recording."""
+    """Return a page that has consumed a whole recording."""
     page = Page(played(read_messages(path)))
     with pytest.raises(StopAsyncIteration):
         await page.read_until(lambda: False, "the end of the recording")
@@ -39,7 +39,7 @@ async def replay(path: Path) -> Page:
 
 
 def known(page: Page) -> dict[str, Any]:
-    """Return what a page shows: everything except how it got the messages."""
+    """Return the displayed state, without details of how it was delivered."""
     return {name: value for name, value in vars(page).items() if name not in ("_messages", "starts")}
 
 

@@ -1,4 +1,4 @@
-"""Which requests the server of the pages answers, and what pages can do. Without a network or a browser."""
+"""The dashboard server's access control and actions, tested without a network or browser."""
 
 from __future__ import annotations
 

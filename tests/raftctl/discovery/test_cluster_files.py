@@ -1,4 +1,4 @@
-"""Writing and reading the files of a local cluster, and errors about damaged ones."""
+"""Reading and writing local cluster files, and reporting corrupt ones."""
 
 import errno
 import fcntl

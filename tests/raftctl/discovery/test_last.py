@@ -40,13 +40,13 @@ class Terminal:
         os.close(device)
 
     def evaluate(self, expression: str) -> str:
-        """Return what an expression yields in this terminal."""
+        """Evaluate an expression in this terminal."""
         os.write(self._master, f"{expression}\n".encode())
         assert self.process.stdout is not None
         return self.process.stdout.readline().strip()
 
     def close(self) -> None:
-        """Close the terminal, and wait until its program has ended."""
+        """Close the terminal and wait for its program to exit."""
         os.write(self._master, b"\x04")
         self.process.communicate(timeout=20)
         os.close(self._master)
@@ -54,7 +54,7 @@ class Terminal:
 
 @contextmanager
 def terminals(count: int) -> Iterator[list[Terminal]]:
-    """Open terminals until the block ends."""
+    """Open terminals for the duration of the block."""
     opened = [Terminal() for _ in range(count)]
     try:
         yield opened

@@ -1,4 +1,4 @@
-"""A command first asks the node that led during the last command."""
+"""A command first contacts the leader cached by the previous command."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.raftctl.harness.shell import Shell
 
 
 def asked_by(shell: Shell, cluster: ThreadedCluster, *words: str) -> set[str]:
-    """Run a command that must succeed. Return the nodes that it has asked who they are."""
+    """Run a command that must succeed, and return the nodes it probed."""
     before = {name: node.calls["NodeInfo"] for name, node in cluster.nodes.items()}
     ran = shell(*words)
     assert (ran.code, ran.err) == (0, "")
@@ -21,7 +21,7 @@ def asked_by(shell: Shell, cluster: ThreadedCluster, *words: str) -> set[str]:
 
 @pytest.fixture(autouse=True)
 def _no_second_opinion(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine, a client would ask another node whether the slow leader was replaced."""
+    """Keep the client from probing other nodes for a new leader when the machine is busy."""
     monkeypatch.setattr("raftctl.client.routing.timeouts.LEADER_WATCH_DELAY_S", 3_600.0)
 
 

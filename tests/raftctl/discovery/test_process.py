@@ -56,9 +56,9 @@ def test_a_zombie_is_gone(child: "subprocess.Popen[bytes]", identity: process.Pr
 
 @contextmanager
 def half_ended_process() -> Iterator[process.ProcessIdentity]:
-    """Yield a process whose main thread has ended, while another thread still runs until it is killed.
+    """Yield a process whose main thread has exited while another thread keeps running.
 
-    A node that was killed is in this state for a moment.
+    A killed node is briefly in this state.
     """
     main_thread_ends = (
         "import ctypes, threading, time\n"

@@ -1,4 +1,4 @@
-"""Every command works on the cluster that the user has chosen, and never touches another one."""
+"""Every command targets the selected cluster and never touches another."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ REMOTE = (
     "cluster update-file anna.join",
     "bench commit --duration 1s",
 )
-"""Commands that change something on any cluster, or on its nodes, with example arguments."""
+"""Mutating commands that work on any cluster, with example arguments."""
 
 LOCAL = (
     "cluster up",
@@ -80,12 +80,12 @@ LOCAL = (
 """Commands that change the processes or the files of a local cluster."""
 
 READS = ("node list", "status", "raft members", "cluster wait --for leader")
-"""Examples of commands that change nothing."""
+"""Sample read-only commands."""
 
 
 @pytest.fixture(scope="module")
 def servers() -> Iterator[tuple[ThreadedCluster, ThreadedCluster]]:
-    """Start two clusters: the default one, and the one that the user means."""
+    """Start two clusters: the default and the intended target."""
     with ThreadedCluster() as default, ThreadedCluster() as meant:
         for cluster in (default, meant):  # so that no command changes or waits for anything
             cluster.refuse(EVERYTHING, Failure("refused", status=grpc.StatusCode.PERMISSION_DENIED))
@@ -93,7 +93,7 @@ def servers() -> Iterator[tuple[ThreadedCluster, ThreadedCluster]]:
 
 
 def choose(way: str, meant: ThreadedCluster, file: str, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Choose the cluster `meant` in one of the possible ways. Return the options for the command line."""
+    """Select the target cluster by the given method, and return the command line options."""
     addresses = ",".join(node.address for node in meant.nodes.values())
     match way:
         case "RAFTCTL_ADDRESS":

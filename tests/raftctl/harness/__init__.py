@@ -1,8 +1,10 @@
-"""A cluster of real nodes in the process of a test, for the tests of the SDK and the commands.
+"""An in-process cluster of real nodes for SDK and CLI tests.
 
-- ``cluster``: starts and stops nodes, chooses the leader, and starts and ends tasks.
-- ``node``: one real member or worker, without timeouts that could pass on a busy machine.
-- ``faults``: counts the calls of clients, and makes a node hang, refuse or lie.
-- ``slots``: slots without processes, in which the test acts as the task.
-- ``functions``: runs Python functions in these slots.
+- ``cluster``: controls nodes, leadership and the task lifecycle.
+- ``node``: a real member or worker whose timeouts cannot expire on a busy machine.
+- ``faults``: records client RPCs and injects hangs, errors and altered responses.
+- ``slots``: fake slots in which the test plays the task.
+- ``functions``: runs Python functions in those slots.
+- ``clients``: creates SDK clients.
+- ``shell``, ``command_process``: run commands in-process or in a subprocess.
 """

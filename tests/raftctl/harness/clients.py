@@ -13,6 +13,6 @@ def make_client(cluster: ThreadedCluster, timeout_s: float = 10.0) -> AsyncClien
 
 
 def shorten_timeouts(client: Client, unreachable_timeout_s: float) -> None:
-    """With such timeouts from the start, the first call of a client could fail on a busy machine."""
+    """Shorten a connected client's timeouts. Starting out with them could fail the first RPC on a busy machine."""
     client._connection.driver._sender.timeout_s = 0.1
     client._connection.driver._unreachable_timeout_s = unreachable_timeout_s

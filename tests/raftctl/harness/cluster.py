@@ -1,6 +1,6 @@
-"""Real nodes on an event loop in a thread. The test decides which node leads, and when tasks start and end.
+"""Real nodes on a background event loop. The test controls leadership and when tasks start and finish.
 
-A method returns when all running members have applied its effect. Call it from any thread except that of the nodes.
+Methods block until all running members have applied their effect. Do not call them from the nodes' thread.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ TIMEOUT_S = 60.0
 
 
 class ThreadedCluster:
-    """The members n1, n2, ... with the leader n1. Use it as a context manager.
+    """Members n1, n2, ..., led by n1. Use as a context manager.
 
-    Tasks stay pending until the test calls `start` or `end`, or lets the leader place them with `hold`.
+    Tasks stay pending until the test calls `start` or `end`, or enables scheduling with ``hold(held=False)``.
 
     Args:
-        settings: fields of the ``NodeConfig`` of all nodes. By default, a node has two slots and offers all kinds.
+        settings: ``NodeConfig`` fields for all nodes. By default, a node has two slots and allows all task kinds.
     """
 
     token = TOKEN
@@ -98,36 +98,36 @@ class ThreadedCluster:
             runner.run(main())
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine in the event loop of the nodes, and return its result."""
+        """Run a coroutine on the nodes' event loop and return its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(2 * TIMEOUT_S)
 
     def call(self, function: Callable[[], T]) -> T:
-        """Call a function in the event loop of the nodes, where it can use their parts."""
+        """Call a function on the nodes' event loop, where it can safely access their internals."""
 
         async def work() -> T:
             return function()
 
         return self.run(work())
 
-    # --- how clients find the cluster -------------------------------------------------------------------------------
+    # --- discovery --------------------------------------------------------------------------------------------------
 
     @property
     def endpoints(self) -> Endpoints:
-        """The addresses of the first members, with the token."""
+        """The initial members' addresses and the cluster token."""
         return Endpoints(tuple(self._addresses.items()), self.token, CERTIFICATES, "farm")
 
     def invite(self, name: str, role: str, duration_ms: int = 0) -> Endpoints:
-        """Make an invitation. Return the addresses of the first members, with its token."""
+        """Create an invitation and return endpoints that use its token."""
         secret = InvitationToken.make_secret(role, name)
         self.propose(commands.Invite(name, role, hashlib.sha256(secret.encode()).digest(), duration_ms))
         return Endpoints(tuple(self._addresses.items()), f"{secret}@{self.index}", CERTIFICATES, "farm")
 
     def write_join_file(self, path: Path) -> str:
-        """Write the join file of the member n1. Return its path."""
+        """Write n1's join file and return its path."""
         return str(write_join_file(path, CLUSTER_ID, "n1", self._founders, cluster="farm"))
 
     def register(self, name: str, size: int | None = None) -> ClusterDirectory:
-        """Create the files of a local cluster with the first ``size`` of these nodes; by default with all."""
+        """Register the first ``size`` nodes (default: all) as a local cluster."""
         directory = ClusterDirectory(name)
         nodes = tuple(
             NodeRecord(node.name, node.store_id, int(node.address.rpartition(":")[2]))
@@ -143,40 +143,40 @@ class ThreadedCluster:
 
     @property
     def leader(self) -> str:
-        """The name of the running node that leads; empty if there is none."""
+        """The running leader's name, or "" if there is none."""
         return next((node.name for node in self._members() if node.member.node.is_leader), "")
 
     def lead(self, name: str) -> None:
-        """Make a member the leader: by a transfer if another one leads, and otherwise by an election."""
+        """Make a member the leader, by leadership transfer or, if there is no leader, by election."""
         self.run(self._lead(self.nodes[name]))
 
     def no_leader(self) -> None:
-        """Make all running members followers that know no leader, until `lead` is called."""
+        """Turn all running members into leaderless followers until `lead` is called."""
         self.run(self._forget_leader())
 
     def pause(self, name: str) -> None:
-        """Let a node answer no clients. It still accepts connections, and still works with other nodes."""
+        """Make client RPCs to a node hang. It still accepts connections and serves its peers."""
         self.nodes[name].hangs.add(EVERYTHING)
 
     def stop(self, *names: str) -> None:
-        """Stop nodes: their ports refuse connections. If one has led, the others believe that it still does."""
+        """Stop nodes and close their ports. Followers do not notice that a leader has stopped."""
         if self.leader:
             self.run(self._catch_up())
         for name in names:
             self.run(self.nodes[name].stop())
 
     def lose(self, name: str) -> None:
-        """Stop a node that does not lead, and let its lease end. Its tasks return to the queue."""
+        """Stop a non-leader and expire its lease, which requeues its tasks."""
         self.stop(name)
         self.propose(commands.NodeLost(name, self.nodes[name].serving.executor.attach.incarnation))
 
     def remove(self, name: str) -> None:
-        """Remove a member that does not lead from the cluster."""
+        """Remove a follower from the cluster."""
         self.run(self._leading.member.membership.remove(name, force=True, timeout=TIMEOUT_S))
         self.run(self._catch_up())
 
     def start_node(self, name: str) -> Node:
-        """Start a stopped node again. With a new name, start a member that waits to be added to the cluster."""
+        """Restart a stopped node. Given a new name, start a member that waits to be added."""
         if name not in self.nodes:
             store_id = len(self.nodes) + 1
             config = self._config(name, f"127.0.0.1:{free_port()}")
@@ -187,7 +187,7 @@ class ThreadedCluster:
         return self.nodes[name]
 
     def refusal_of(self, name: str) -> BaseException:
-        """Wait until a worker would end its process, stop it, and return the error."""
+        """Wait for a worker's fatal error, stop the worker and return the error."""
         self.run(_until(lambda: self._fatal, f"{name} ends"))
         self.run(self.nodes[name].stop())
         error = self._fatal[0]
@@ -223,7 +223,7 @@ class ThreadedCluster:
             write_join_file(config.join_file, CLUSTER_ID, name, self._founders)
             create_bootstrap_dir(config.data_dir, name, f"{CLUSTER_ID:x}", self._founders, SEGMENT_BYTES)
             self.nodes[name] = Node(config, store_id)
-        # n1 starts last. Otherwise it would find the ports of the others closed, and wait before it tries again.
+        # Start n1 last, or it would find its peers' ports closed and back off.
         for node in reversed(self.nodes.values()):
             await node.start(self._fatal.append, self._is_up)
         await self._elect(self.nodes["n1"])
@@ -241,7 +241,7 @@ class ThreadedCluster:
             await self._settle()
             return
         if any(one.member.node.leader for one in self._members()):
-            await self._forget_leader()  # a follower that knows a leader votes for no other node
+            await self._forget_leader()  # a follower with a known leader rejects votes
         await self._elect(node)
 
     async def _forget_leader(self) -> None:
@@ -260,7 +260,7 @@ class ThreadedCluster:
         await self._settle()
 
     async def _settle(self) -> None:
-        """Wait until a leader serves, and the executors of all running nodes can start its tasks."""
+        """Wait until a leader is serving and every running executor can accept tasks."""
         await _until(lambda: self.leader, "a leader")
         leader = self._leading.member
         members = {member.name for member in leader.state.members}
@@ -269,7 +269,7 @@ class ThreadedCluster:
         ]
 
         async def are_ready() -> bool:
-            # Without this call, the first lease would wait for the next heartbeat of Raft.
+            # Without a read barrier, the first lease would wait for the next Raft heartbeat.
             await leader.node.read_barrier(timeout=TIMEOUT_S)
             attached = leader.leadership.sessions.attached
             return all(one.name in attached and one.serving.executor.attach.lease_valid for one in nodes)
@@ -278,7 +278,7 @@ class ThreadedCluster:
         await self._catch_up()
 
     async def _catch_up(self) -> None:
-        """Wait until the running members have applied what the leader has applied."""
+        """Wait until all running members reach the leader's applied index."""
         leader = self._leading.member
         index, members = leader.state.applied_index, {member.name for member in leader.state.members}
         followers = [node.member for node in self._members() if node.name in members]
@@ -298,23 +298,23 @@ class ThreadedCluster:
         assert self.leader, "no node leads: call lead() first"
         return self.nodes[self.leader]
 
-    # --- what clients have asked ------------------------------------------------------------------------------------
+    # --- client RPCs ------------------------------------------------------------------------------------------------
 
     def asked(self, method: str) -> int:
-        """Return how many calls of a method have arrived at all nodes together."""
+        """Return the number of RPCs to a method across all nodes."""
         return sum(node.calls[method] for node in self.nodes.values())
 
     def requests(self, method: str) -> list[Any]:
-        """Return the requests of a method: first those that n1 got, then those of n2, and so on."""
+        """Return a method's requests in node order."""
         return [request for node in self.nodes.values() for request in node.requests[method]]
 
     @property
     def batches(self) -> list[int]:
-        """The number of submissions in each request of ``Submit``."""
+        """The batch size of each ``Submit`` request."""
         return [len(request.submissions) for request in self.requests("Submit")]
 
     def refuse(self, method: str, failure: Failure | None) -> None:
-        """Let all calls of a method fail on all nodes; with None, let them succeed again."""
+        """Make every RPC to a method fail on all nodes. None clears the fault."""
         for node in self.nodes.values():
             if failure is None:
                 node.always.pop(method, None)
@@ -322,14 +322,14 @@ class ThreadedCluster:
                 node.always[method] = failure
 
     def all_watched(self) -> int:
-        """Return the number of open streams on which clients watch changes."""
+        """Return the number of open ``Watch`` streams."""
         return sum(node.open["Watch"] for node in self.nodes.values() if node.is_running)
 
     def connected(self) -> int:
-        """Return the number of open streams on which clients submit tasks."""
+        """Return the number of open ``Run`` streams."""
         return sum(node.open["Run"] for node in self.nodes.values() if node.is_running)
 
-    # --- the state --------------------------------------------------------------------------------------------------
+    # --- replicated state -------------------------------------------------------------------------------------------
 
     @property
     def _state(self) -> State:
@@ -346,7 +346,7 @@ class ThreadedCluster:
 
     @property
     def tasks(self) -> dict[str, pb.Task]:
-        """A copy of all tasks as clients get them, by id."""
+        """A snapshot of all tasks as protobuf messages, by id."""
 
         def encode() -> dict[str, pb.Task]:
             state = self._state
@@ -355,7 +355,7 @@ class ThreadedCluster:
         return self.call(encode)
 
     def spec(self, task_id: str) -> TaskSpec:
-        """Return what was submitted for a task, also what clients cannot read: its payload and its environment."""
+        """Return a task's spec, including the payload and environment that clients cannot read."""
         return self.call(lambda: self._task(task_id).spec)
 
     @property
@@ -365,7 +365,7 @@ class ThreadedCluster:
         return {digest: self.blob_path(digest).read_bytes() for digest in digests}
 
     def blob_path(self, digest: str) -> Path:
-        """Return a file with the content of a blob."""
+        """Return the path of a local replica."""
         return self.run(self._members()[0].member.blobs.fetch(digest))
 
     def put_blob(self, data: bytes) -> str:
@@ -375,19 +375,19 @@ class ThreadedCluster:
         return ref.digest
 
     def surroundings(self, task_id: str) -> surroundings.Surroundings:
-        """Return the directory and the environment that a client has sent for a task."""
+        """Return the runtime environment submitted with a task."""
         spec = self.spec(task_id)
         found = surroundings.read(dict(spec.env), dict(spec.files)[SURROUNDINGS], self.blob_path)
         assert found is not None
         return found
 
     def forget_changes(self) -> None:
-        """Let all members forget the changes so far, as they do when they have too many. Watches then have a gap."""
+        """Clear every member's change feed, as on overflow, leaving a gap for watches."""
         for node in self._members():
             self.call(partial(node.member.change_feed.reset, self.index))
 
     def propose(self, *wanted: commands.Command) -> None:
-        """Append commands to the log, in one entry. They must not be refused."""
+        """Propose commands as one log entry and assert that none is rejected."""
         self.run(self._propose(*wanted))
 
     async def _propose(self, *wanted: commands.Command) -> None:
@@ -398,21 +398,21 @@ class ThreadedCluster:
     # --- tasks ------------------------------------------------------------------------------------------------------
 
     def submit(self, count: int = 1, array: ArraySpec | None = None, **fields: Any) -> None:
-        """Submit tasks of the kind ``noop`` without a client. The fields are those of ``TaskSpec``."""
+        """Submit ``noop`` tasks with these ``TaskSpec`` fields, bypassing the client."""
         spec = TaskSpec("noop", **fields)
         self.propose(*(commands.Submit(f"{self.index}-{n}", bytes(16), 0, spec, array) for n in range(count)))
 
     def hold(self, *, held: bool = True) -> None:
-        """Choose whether pending tasks stay in the queue. If not, the leader gives them to nodes as usual."""
+        """Suspend or resume scheduling of pending tasks."""
         self.is_held = held
         for node in self._members():
             self.call(partial(node.leadership.hold, held=held))
 
     def start(self, task_id: str, on: str = "") -> RunRequest:
-        """Start a task, unless it runs. If the task does not exist yet, wait for it. Return what its process would get.
+        """Wait for a task to exist, start it if necessary, and return its run request.
 
         Args:
-            on: the name of a node; by default the first running node with a free slot.
+            on: node name. Defaults to the first running node with a free slot.
         """
         return self.run(self._start(parse_id(task_id, "t"), on))[1]
 
@@ -431,7 +431,7 @@ class ThreadedCluster:
         return node, node.slots.request(number)
 
     def write(self, task_id: str, stdout: bytes = b"", stderr: bytes = b"") -> None:
-        """Start a task, unless it runs, and let it print."""
+        """Write task output, starting the task if necessary."""
         node, request = self.run(self._start(parse_id(task_id, "t")))
         for stream, data in (("stdout", stdout), ("stderr", stderr)):
             if data:
@@ -449,13 +449,13 @@ class ThreadedCluster:
         usage: tuple[int, int] | None = None,
         files: Mapping[str, bytes] = {},
     ) -> None:
-        """Start a task, unless it runs, and let its attempt end.
+        """Finish a task's attempt, starting it if necessary.
 
         Args:
             state: succeeded or failed.
-            inline: the result. As usual, it becomes a blob if it is large.
-            blob: a result that becomes a blob in any case.
-            files: the files that the task returns, by name. Those that begin with ``#!`` are executable.
+            inline: the result, stored as a blob only if it is large.
+            blob: a result that is always stored as a blob.
+            files: output files by name. Those whose content starts with ``#!`` are executable.
         """
         node, request = self.run(self._start(parse_id(task_id, "t")))
         measured = Measured(exit_status, None if usage is None else Usage(*usage))
@@ -483,7 +483,7 @@ class ThreadedCluster:
 
 
 def _log_unless_harmless(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """gRPC wakes all event loops for each event. All but one then fail with BlockingIOError."""
+    """Ignore BlockingIOError: gRPC wakes every event loop for each event, and all but one raise it."""
     if not isinstance(context.get("exception"), BlockingIOError):
         loop.default_exception_handler(context)
 

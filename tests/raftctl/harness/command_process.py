@@ -22,7 +22,7 @@ CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 class CommandProcess:
-    """A running command. A test can wait for its lines."""
+    """A running command whose output can be read line by line."""
 
     def __init__(
         self,
@@ -32,10 +32,11 @@ class CommandProcess:
         reads: int | None = None,
         stdin: int = subprocess.DEVNULL,
     ) -> None:
-        """Start the command with pipes, or with stdout on a terminal of this size (lines and columns).
+        """Start the command.
 
         Args:
-            reads: number of lines after which stdout is closed; None for all.
+            terminal: rows and columns of a pseudo-terminal for stdout; None uses a pipe.
+            reads: close stdout after this many lines; None reads everything.
         """
         addresses = ",".join(node.address for node in cluster.nodes.values())
         out, err = os.openpty() if terminal is not None else os.pipe(), os.pipe()
@@ -61,7 +62,7 @@ class CommandProcess:
             reader.start()
 
     def _read(self, descriptor: int, lines: list[str], limit: int | None) -> None:
-        # Reading fails when the program at the other end of a terminal has ended.
+        # Reading from a pseudo-terminal raises once the program has exited.
         with open(descriptor) as stream, suppress(OSError):
             for line in islice(stream, limit):
                 lines.append(CONTROL.sub("", line))

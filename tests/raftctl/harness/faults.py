@@ -1,7 +1,7 @@
-"""Counts the calls of clients to a real node, and makes the node hang, refuse or lie.
+"""Records client RPCs to a real node and injects hangs, errors and altered responses.
 
-A method has its name in ``protos/``, such as ``Cancel``. Those of ``Blobs`` begin with ``Blob``, as in ``BlobGet``.
-Calls between nodes use another port, and are not affected.
+Methods are named as in ``protos/``, such as ``Cancel``. ``Blobs`` methods take a prefix, as in ``BlobGet``. Peer RPCs
+use another port and are unaffected.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from raftd.transport.peer_client import ERROR_KEY, HINT_KEY, LEADER_KEY, RpcFail
 T = TypeVar("T")
 
 EVERYTHING = "*"
-"""Stands for every method in `Faults.hangs` and `Faults.always`."""
+"""Wildcard method name for `Faults.hangs` and `Faults.always`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """The failure of a call: a gRPC status and its trailing metadata.
+    """An injected RPC failure: a gRPC status and its trailing metadata.
 
     Attributes:
-        code: the code of an error of raftd; empty for a failure of gRPC itself.
-        leader: ``NAME=ADDRESS`` of the node that the error names as the leader.
-        after_applying: fail after the node has handled the call. A stream has sent all its messages by then.
+        code: a raftd error code; empty for a transport failure.
+        leader: the leader hint, as ``NAME=ADDRESS``.
+        after_applying: fail after the handler has run and any stream has sent all its messages.
         after_messages: fail after a stream has sent this many messages.
     """
 
@@ -56,17 +56,17 @@ class Failure:
 
 
 class Faults:
-    """What one node does wrong, and what it was asked. The key of each attribute is the name of a method.
+    """One node's injected faults and recorded RPCs. Every attribute is keyed by method name.
 
     Attributes:
-        calls: how many calls have arrived.
-        requests: the messages that clients have sent.
-        open: how many calls have not ended.
-        failures: the next calls fail, each with one element of the list.
-        always: all further calls fail.
-        hangs: new calls never begin, and open ones send nothing more.
-        lies: changes each response before it is sent.
-        delays_s: how long each message of a stream takes, in both directions.
+        calls: number of RPCs received.
+        requests: the request messages.
+        open: number of RPCs in flight.
+        failures: one-shot failures, consumed in order.
+        always: a persistent failure.
+        hangs: methods whose new RPCs never start and whose open ones stop sending.
+        response_hooks: mutates each response before it is sent.
+        delays_s: latency per stream message, in both directions.
     """
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ class Faults:
         self.delays_s: dict[str, float] = {}
 
     def lie(self, method: str, **fields: object) -> None:
-        """Replace these fields in each response of a method."""
+        """Override these fields in every response of a method."""
 
         def replace(response: Any) -> None:
             for name in fields:
@@ -90,7 +90,7 @@ class Faults:
         self.lies[method] = replace
 
     async def answer(self, method: str, handle: Callable[[Call], Awaitable[T]]) -> T:
-        """Let the node handle a call, unless the call must hang or fail. Raises ``RpcFailed``."""
+        """Run an RPC handler subject to the injected faults. Raises ``RpcFailed``."""
         self.calls[method] += 1
         always = self.always.get(method, self.always.get(EVERYTHING))
         failure = self.failures[method].pop(0) if self.failures[method] else always
@@ -109,7 +109,7 @@ class Faults:
 
 
 class Call:
-    """The messages of one call."""
+    """Applies faults to the messages of one RPC."""
 
     def __init__(self, faults: Faults, method: str, failure: Failure | None) -> None:
         self._faults = faults
@@ -118,19 +118,19 @@ class Call:
         self._sent_count = 0
 
     async def hang_if_wanted(self) -> None:
-        """Never return if the method hangs."""
+        """Block forever if the method is set to hang."""
         if self._method in self._faults.hangs or EVERYTHING in self._faults.hangs:
             await asyncio.Event().wait()
 
     async def received(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
-        """Yield the messages of a client's stream."""
+        """Record, delay and yield the messages of a request stream."""
         async for request in requests:
             self._faults.requests[self._method].append(copy(request))
             await self._delay()
             yield request
 
     async def to_send(self, response: T) -> T:
-        """Return what the client gets in place of this response."""
+        """Apply delays, hangs and hooks to a response."""
         await self._delay()
         await self.hang_if_wanted()
         if (lie := self._faults.lies.get(self._method)) is not None:
@@ -138,7 +138,7 @@ class Call:
         return response
 
     async def write(self, context: Context, response: Any) -> None:
-        """Send a message of a stream. Raises ``RpcFailed`` if the stream must fail after it."""
+        """Send a stream message. Raises ``RpcFailed`` if a failure is due after it."""
         await context.write(await self.to_send(response))
         self._sent_count += 1
         if self._failure is not None and self._failure.after_messages == self._sent_count:
@@ -152,7 +152,7 @@ class Call:
 
 
 class FaultyInterceptor(ClientInterceptor):
-    """Checks the tokens of clients as usual, and applies faults to all calls."""
+    """Authenticates clients as usual and injects faults into every RPC."""
 
     def __init__(self, faults: Faults, *args: Any) -> None:
         super().__init__(*args)
@@ -165,7 +165,7 @@ class FaultyInterceptor(ClientInterceptor):
         service, _, name = handler_call_details.method.rpartition("/")
         method = f"Blob{name}" if service.endswith(".Blobs") else name
         if method == "Submit" and not handler.request_streaming:
-            return handler  # see FaultySubmissions; the handler that refuses a wrong token is a stream
+            return handler  # see FaultySubmissions; the handler that rejects an invalid token is streaming
 
         async def answer(request: Any, context: Context) -> Any:
             async def handle(call: Call) -> Any:
@@ -196,7 +196,7 @@ async def _prepended(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]
 
 
 class _FaultyContext:
-    """The context of a call. Some handlers of streams write their messages to it, and do not yield them."""
+    """Wraps an RPC context to intercept handlers that call ``write`` instead of yielding."""
 
     def __init__(self, context: Context, call: Call) -> None:
         self._context = context
@@ -210,7 +210,7 @@ class _FaultyContext:
 
 
 class FaultySubmissions(SubmissionHandler):
-    """Treats each batch of submissions as a call of ``Submit``, also if it has arrived on the stream ``Run``."""
+    """Treats each submission batch as a ``Submit`` RPC, even if it arrived on the ``Run`` stream."""
 
     def __init__(self, faults: Faults, member: ServingMember) -> None:
         super().__init__(member)

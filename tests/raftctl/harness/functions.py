@@ -1,7 +1,7 @@
-"""Runs the tasks of a `ThreadedCluster` in threads of the test's process.
+"""Runs a `ThreadedCluster`'s tasks on threads in the test process.
 
-As in a real slot, the payload of a task of the kind ``python`` is the pickled call, which can read blobs. The result is
-the pickled value, or ``(exception, traceback)`` if the task failed. Tasks of other kinds succeed at once.
+As in a real slot, a ``python`` task's payload is the pickled call, which may read blobs. Its result is the pickled
+value, or ``(exception, traceback)`` on failure. Other task kinds succeed immediately.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.raftd.tasks.fake_link import NoLink
 
 
 class _Link(NoLink):
-    """Also has the blobs of a cluster."""
+    """A `NoLink` that can fetch the cluster's blobs."""
 
     def __init__(self, cluster: ThreadedCluster) -> None:
         super().__init__(cluster.path)
@@ -36,7 +36,7 @@ class _Link(NoLink):
 
 
 class _Context(threading.local):
-    """Stands for the one context of a process, and has a separate context for each thread."""
+    """A thread-local replacement for the process-wide task context."""
 
     def __init__(self, cluster: ThreadedCluster) -> None:
         self._own = TaskContext(_Link(cluster), task_id="t1", attempt=1, fencing_token="1.1")
@@ -46,10 +46,9 @@ class _Context(threading.local):
 
 
 class Functions:
-    """Runs each task that the leader places. Use it as a context manager.
+    """Runs every task that the leader schedules. Use as a context manager.
 
-    While the cluster holds its tasks (`ThreadedCluster.hold`), none is run: a task that the test starts is left
-    to the test.
+    While scheduling is suspended (`ThreadedCluster.hold`), tasks that the test starts stay under its control.
     """
 
     def __init__(self, cluster: ThreadedCluster) -> None:

@@ -1,7 +1,7 @@
-"""One real member or worker in the process of a test.
+"""A real member or worker inside the test process.
 
-Nothing happens by itself, however busy the machine is: the election timeout and the leases are longer than any test,
-and no node notices that another one has ended.
+Nothing happens spontaneously, however busy the machine is: the election timeout and leases outlast any test, and peer
+exits go undetected.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from tests.raftctl.harness.slots import NoSupervisor, PlayedExecutor, PlayedSlot
 ELECTION_TICKS = 10_000
 LONG_MS = SETTING_RANGES["lease_ms"].maximum
 ANSWER_S = 20.0
-"""A client waits at least this long for the answer of a node that runs and does not hang, whatever its timeout is."""
+"""Minimum RPC timeout for a healthy node, overriding the client's own."""
 
 _registry = cache(registry.load)
 
 
 @contextmanager
 def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
-    """Let these nodes and their clients behave in the same way on a busy machine, until the block ends."""
+    """Make these nodes and their clients insensitive to machine load during the block."""
     ask = ChannelPool.call_node
 
     async def ask_patiently(
@@ -58,20 +58,20 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         return await ask(self, address, pick, request, timeout_s, worker)
 
     with pytest.MonkeyPatch.context() as patch:
-        # A test that gives up after a short timeout would sometimes not get the answer of a node that works.
+        # A short timeout would occasionally expire before a healthy node responds.
         patch.setattr(ChannelPool, "call_node", ask_patiently)
-        # A leader would step down if a write takes long, or if the process stalls during a write.
+        # A leader would step down after a slow write or a process stall during a write.
         patch.setattr("raftd.node.role.STALL_MS", LONG_MS)
         patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)
         # Tests do not wait for the disk.
         patch.setattr("os.fsync", lambda _: None)
         patch.setattr("os.fdatasync", lambda _: None, raising=False)
-        # A node without a leader would answer just before the deadline of a call; on a busy machine, just after it.
+        # A leaderless node responds just before the RPC deadline, and on a busy machine would miss it.
         patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)
         # Commands would warn that the nodes are slow.
         patch.setattr("raftd.node.clock.LoopLag.max_ms", 0.0)
         patch.setattr("raftctl.commands.doctor.SLOW_FSYNC_MS", LONG_MS)
-        # After two seconds, commands would add a column "LAST SEEN", or say what they are waiting for.
+        # After two seconds, commands would add a "LAST SEEN" column or print a waiting notice.
         patch.setattr("raftctl.views.status.LAST_SEEN_WARNING_MS", LONG_MS)
         patch.setattr("raftctl.commands.submit.files._STDIN_NOTICE_DELAY_S", LONG_MS / 1000)
         patch.setattr("raftctl.commands.waiting.follow._PENDING_NOTICE_DELAY_S", LONG_MS / 1000)
@@ -79,12 +79,12 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
 
 
 class HeldLeadership(Leadership):
-    """A leader that gives no task to any node while ``is_held`` is set, so that tasks stay pending."""
+    """A leader that schedules no tasks while ``is_held`` is set."""
 
     is_held = True
 
     def hold(self, *, held: bool) -> None:
-        """Stop or begin to give tasks to nodes."""
+        """Suspend or resume scheduling."""
         self.is_held = held
         self._plan_soon()
         self._member.node.loop.wake()
@@ -94,11 +94,11 @@ class HeldLeadership(Leadership):
 
 
 class Node(Faults):
-    """A node and its faults. Call its methods only in the event loop of the cluster.
+    """A node with fault injection. Call its methods only on the cluster's event loop.
 
     Attributes:
-        address: ``host:port`` of its port for clients.
-        store_id: as in a join file.
+        address: the client ``host:port``.
+        store_id: in hex, as in a join file.
     """
 
     def __init__(self, config: NodeConfig, store_id: int, *, is_worker: bool = False) -> None:
@@ -113,37 +113,36 @@ class Node(Faults):
 
     @property
     def member(self) -> ServingMember:
-        """All parts of a member."""
+        """The member's components."""
         assert isinstance(self._server, MemberServer), f"{self.name} is a worker"
         return self._server.member
 
     @property
     def serving(self) -> ServingNode:
-        """The parts that members and workers both have."""
+        """The components common to members and workers."""
         return self._server.node if isinstance(self._server, WorkerServer) else self.member
 
     @property
     def blobs(self) -> ClusterBlobs:
-        """The blobs of the cluster, as this node stores and reads them."""
+        """This node's access to the cluster's blobs."""
         return self._server.blobs if isinstance(self._server, WorkerServer) else self.member.blobs
 
     @property
     def slots(self) -> PlayedSlots:
-        """Its slots."""
         assert isinstance(self.serving.executor, PlayedExecutor)
         return self.serving.executor.played
 
     @property
     def leadership(self) -> HeldLeadership:
-        """The duties of a member while it leads."""
+        """The member's leader-only components."""
         assert isinstance(self.member.leadership, HeldLeadership)
         return self.member.leadership
 
     async def start(self, fatal: FatalHandler, is_up: Callable[[int], bool]) -> None:
-        """Start the node with its data directory, for the first time or again.
+        """Start or restart the node from its data directory.
 
         Args:
-            is_up: returns whether the node with this store id runs. A leader counts exactly these nodes as reachable.
+            is_up: whether the node with a given store id is running. Replaces the leader's liveness check.
         """
         config, path = self.config, str(self.config.data_dir)
         with self._replaced_parts():
@@ -154,7 +153,7 @@ class Node(Faults):
                 self._server = MemberServer(config, directory, fatal)
                 self.member.network.on_exited = lambda _: None
                 vars(self.member.node.loop)["silence_ms"] = lambda store_id: 0 if is_up(store_id) else None
-                # A command in the log would change the leases only for the second leader.
+                # A settings command in the log would not affect leases until the second leader.
                 state = self.member.state
                 state.change_settings(replace(state.settings, lease_ms=LONG_MS, client_timeout_ms=LONG_MS))
         await self._server.start()
@@ -175,16 +174,16 @@ class Node(Faults):
             yield
 
     async def stop(self) -> None:
-        """End all calls at once, and stop the node. Idempotent."""
+        """Abort all RPCs and stop the node. Idempotent."""
         if self.is_running:
             self.is_running = False
             await self._server._rpc.stop(0)
             await self._server.stop(hand_over=False)
 
     def campaign(self) -> None:
-        """Act as if the election timeout had passed, unless this node asks for votes or knows a leader.
+        """Simulate an election timeout, unless this node is a candidate or knows a leader.
 
-        So a repeated call only asks for pre-votes again, and never raises the term a second time.
+        Repeated calls therefore only resend pre-votes and never increment the term twice.
         """
         node = self.member.node
         if not node.leader and node.status().role is not Role.CANDIDATE:
@@ -192,7 +191,7 @@ class Node(Faults):
             node.loop.wake()
 
     async def forget_leader(self, term: int) -> None:
-        """Act as if an election for this term had failed."""
+        """Simulate a failed election in this term."""
         self.member.node.loop.raw.state.become_follower(term, NO_NODE, Event.HEARD_LATER_TERM)
         self.member.node.loop.wake()
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Running command lines in this process, against the fixture `cluster`."""
+"""Runs command lines in-process against the `cluster` fixture."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ class Ran:
 
     @property
     def value(self) -> Any:
-        """Return the value that the command printed. Its stdout must be one JSON document."""
+        """The command's stdout, parsed as one JSON document."""
         return json.loads(self.out)
 
 
 class Shell:
-    """A shell that adds the addresses of the cluster to every command."""
+    """Runs commands with the cluster's ``--address`` option prepended."""
 
     def __init__(self, cluster: ThreadedCluster, capture: pytest.CaptureFixture[str]) -> None:
         self._cluster = cluster
         self._capture = capture
-        last.save_leader("")  # the leader of an earlier test may have had a port that this cluster has now
+        last.save_leader("")  # this cluster may reuse the port of an earlier test's cached leader
 
     def __call__(self, *words: str) -> Ran:
         addresses = ",".join(node.address for node in self._cluster.nodes.values() if not node.is_worker)
@@ -53,14 +53,14 @@ Raftctl = Callable[..., Ran]
 
 
 def use_invitation(cluster: ThreadedCluster, joined: str, name: str, role: str) -> None:
-    """Replace the join file of the shell by that of a new invitation."""
+    """Switch the shell's join file to a new invitation."""
     token = cluster.invite(name, role).token
     content = replace(join_file.read(Path(joined)), name=name, role=role, token=token, signing_key="")
     join_file.write(Path(joined), content, replace=True)
 
 
 class BackgroundCommand:
-    """A command that runs in a thread, so that the test can act meanwhile."""
+    """A command that runs on a thread, concurrently with the test."""
 
     def __init__(self, shell: Shell, *words: str) -> None:
         self._ran: list[Ran] = []

@@ -1,4 +1,4 @@
-"""Slots without processes. The rest of the executor is real: its stream to the leader, its output, and its results."""
+"""Fake slots without processes. The executor's leader stream, output handling and results are real."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from raftd.slot.frames import EndReport, RunRequest
 
 
 class PlayedSlots(SlotPool):
-    """An attempt in one of these slots runs until the test ends it, or until the executor stops it.
+    """Slots whose attempts run until the test finishes them or the executor stops them.
 
     Attributes:
-        running: the attempts that run, by the id of their task.
-        signals: the id of the task and the number of the signal, for each signal that a program got.
-        on_begin: called when an attempt begins.
+        running: running attempts by task id.
+        signals: ``(task id, signal number)`` for every delivered signal.
+        on_begin: called when an attempt starts.
     """
 
     def __init__(self, *args: Any) -> None:
@@ -27,24 +27,22 @@ class PlayedSlots(SlotPool):
         self.running: dict[int, AttemptState] = {}
         self.signals: list[tuple[int, int]] = []
         self.on_begin: Callable[[RunRequest], object] = lambda _: None
-        self._soon = (
-            asyncio.get_running_loop().call_soon
-        )  # the core must not be called while it calls this class
+        self._soon = asyncio.get_running_loop().call_soon  # the core is not reentrant
 
     def request(self, task_id: int) -> RunRequest:
-        """Return what the process of a running task would get."""
+        """Return a running task's run request."""
         return self._build_request(self.running[task_id], self.core.deadline_ms)
 
     def write(self, task_id: int, stream: str, data: bytes) -> None:
-        """Let a running task write to ``stdout`` or ``stderr``."""
+        """Write to a running task's ``stdout`` or ``stderr``."""
         self._outputs[self.running[task_id]].write(stream, data)
 
     def end(self, task_id: int, report: EndReport) -> None:
-        """Let a task end. Do nothing if the attempt in the report has already ended."""
+        """Finish a task, unless the reported attempt has already finished."""
         attempt = self.running.get(task_id)
         if attempt is not None and attempt.token_str == report.token:
             del self.running[task_id]
-            # No time has passed, so that commands always print the same duration.
+            # A zero duration keeps command output deterministic.
             report.started_at_ms = report.ended_at_ms = self.now_ms()
             self.core.on_report(attempt.assignment.slot, report)
 
@@ -52,7 +50,7 @@ class PlayedSlots(SlotPool):
 
     def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
         if self.core.sent_count(attempt.assignment.slot):
-            return False  # these slots have no queue, so there is never anything to take back
+            return False  # no prefetching, so there is never anything to retract
         self.running[attempt.assignment.task_id] = attempt
         self._soon(self.on_begin, self._build_request(attempt, deadline_ms))
         return True
@@ -82,7 +80,7 @@ class PlayedSlots(SlotPool):
 
 
 class NoSupervisor:
-    """Replaces ``SupervisorClient``. It starts no processes."""
+    """A ``SupervisorClient`` stub that starts no processes."""
 
     def __init__(self, *_: object) -> None:
         self.pid = 0
@@ -98,11 +96,10 @@ class NoSupervisor:
 
 
 class PlayedExecutor(Executor):
-    """An executor with `PlayedSlots`. It stops as if its process was killed, without a word to the leader."""
+    """An executor with `PlayedSlots`. It stops as if killed, without notifying the leader."""
 
     @property
     def played(self) -> PlayedSlots:
-        """Its slots."""
         assert isinstance(self._pool, PlayedSlots)
         return self._pool
 
@@ -115,5 +112,5 @@ class PlayedExecutor(Executor):
         if self._attach_task is not None:
             self._attach_task.cancel()
             await asyncio.wait([self._attach_task])
-        self.slots.discard(self.slots.tokens())  # this closes the files of their output
+        self.slots.discard(self.slots.tokens())  # closes their output files
         await super().stop(0)

@@ -1,4 +1,4 @@
-"""Values of a busy cluster, for the tests of the views."""
+"""Sample data from a busy cluster, for view tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NOW = 1_700_000_100_000
 
 
 def drawn(renderable: RenderableType, width: int = 80) -> str:
-    """Return what a console of this width shows, without colours and trailing blanks."""
+    """Render at this console width, without colours or trailing whitespace."""
     out = StringIO()
     Console(file=out, width=width, color_system=None, highlight=False).print(renderable)
     return "\n".join(line.rstrip() for line in out.getvalue().splitlines())
@@ -45,7 +45,7 @@ def attempt(
 def task(
     number: int, state: m.TaskState, *attempts: m.Attempt, args: tuple[str, ...] = ("42",), reason: str = ""
 ) -> m.Task:
-    """Return a task of the kind render-tile."""
+    """Return a render-tile task."""
     return m.Task(
         task_id=f"t{number}",
         name="",
@@ -71,7 +71,7 @@ def task(
 
 
 def node_row(name: str, **changes: object) -> m.NodeRow:
-    """Return a voter without problems."""
+    """Return a healthy voter."""
     row = m.NodeRow(
         name=name,
         store_id="00000000000000aa",
@@ -92,7 +92,7 @@ def node_row(name: str, **changes: object) -> m.NodeRow:
 
 
 def node_info(name: str, role: str = "follower", **changes: object) -> n.NodeInfo:
-    """Return what a node says about itself; a leader has two followers."""
+    """Return a node's self-reported state. A leader has two followers."""
     peers = tuple(
         n.PeerProgress(peer, 1200 - 3 * number, 1201, "replicate", number, number == 0)
         for number, peer in enumerate(("n2", "n5"))

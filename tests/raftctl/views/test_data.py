@@ -1,4 +1,4 @@
-"""What `-o json` prints is a contract: keys may be added, but none may disappear or change its meaning."""
+"""`-o json` output is a contract: keys may be added, but never removed or redefined."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftctl.views import data
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
 
 PROMISED = Path(__file__).with_name("promised.json")
-"""What `printed` returned in December 2026. Add new keys by hand, and only if programs may rely on them."""
+"""The sample output as of December 2026. Add new keys by hand, and only if programs may rely on them."""
 
 TASK = replace(
     task(17, m.TaskState.RUNNING, attempt(), attempt(2, outcome=m.AttemptOutcome.RUNNING, reason="again")),
@@ -89,7 +89,7 @@ def test_promised_keys_keep_their_values() -> None:
 
 
 def differences(path: str, promised: Any, found: Any) -> list[str]:
-    """Return the paths at which `found` lacks a key or has another value."""
+    """Return the paths at which a promised key is missing or has a different value."""
     if isinstance(promised, dict) and isinstance(found, dict):
         missing = [f"{path}.{key} is missing" for key in promised if key not in found]
         return missing + [

@@ -1,4 +1,4 @@
-"""Failed tasks are grouped if their reasons are alike."""
+"""Failed tasks are grouped by similar reasons."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Texts that try to control the terminal or to forge a line of output, in every view."""
+"""Every view resists terminal escape injection and forged output lines."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HOSTILE = "\x1b[2J\x1b]0;title\x07\x9b31m\r\n\t\u202e\udce9[red][link=file:///]:
 
 
 def hostile(value: Any) -> Any:
-    """Append hostile text to each text in the value. Texts that name a state, such as ``up``, stay as they are."""
+    """Append hostile text to every string in the value, except state names such as ``up``."""
     if isinstance(value, Enum):
         return value
     if isinstance(value, str):

@@ -1,4 +1,4 @@
-"""A node with a problem is named in *Nodes*, and is neither executing nor free."""
+"""An unhealthy node is listed under *Nodes*, and is neither executing nor free."""
 
 from __future__ import annotations
 

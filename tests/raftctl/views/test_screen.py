@@ -1,4 +1,4 @@
-"""The live screen of ``status --watch``, drawn from invented statuses and changes."""
+"""The ``status --watch`` screen, rendered from synthetic statuses and changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A table is shortened if it does not fit, and only then."""
+"""A table is truncated only if it does not fit."""
 
 from __future__ import annotations
 

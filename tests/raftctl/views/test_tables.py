@@ -1,4 +1,4 @@
-"""The tables, on consoles of a fixed width."""
+"""Table rendering at fixed console widths."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A backup appears only when it is complete, and another node is asked if one fails."""
+"""Backups are written atomically and fail over to another node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which calls of a ``map`` share a task. The calls are numbers, and the tests play the cluster and the clock."""
+"""How ``map`` groups calls into chunks. Calls are plain numbers; the tests simulate the cluster and the clock."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def core_with(count: int, max_in_flight: int = 10_000) -> ChunkCore[int]:
 
 
 def play(calls_s: Sequence[float], slots: int, max_in_flight: int = 10_000) -> tuple[float, list[list[int]]]:
-    """Run calls that take these times. Return when the last one has ended, and the calls that each task has run."""
+    """Simulate calls with these durations. Return the makespan and the calls that each task ran."""
     core = core_with(len(calls_s), max_in_flight=max_in_flight)
     queue: deque[list[int]] = deque()
     running: list[tuple[float, float, list[int], list[int]]] = []

@@ -1,4 +1,4 @@
-"""Calls of ``RaftExecutor.map`` that share a task behave like calls that do not."""
+"""Chunked ``RaftExecutor.map`` calls behave like unchunked ones."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def executor(cluster: ThreadedCluster, slots: Functions) -> Iterator[RaftExecuto
 
 @pytest.fixture
 def _in_threes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the automatic chunks have three calls, however long these take."""
+    """Fix the automatic chunk size at three calls, regardless of their duration."""
 
     def take(core: ChunkCore[Any], now_s: float, *, is_reachable: bool) -> list[list[Any]]:
         core.due_s = now_s + DEADLINE_S

@@ -1,4 +1,4 @@
-"""What a client sends, and what it makes of the answers: scenarios, and random events."""
+"""Scenario and randomized tests of the sans-I/O submission state machine."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def ended(request_id: str, *, is_blob: bool = False) -> pb.TaskEnd:
 
 
 class CallWorld:
-    """A `CallCore` and its caller. The blobs of a call are stored only when the test says so."""
+    """Drives a `CallCore`. Blob uploads complete only when the test triggers them."""
 
     def __init__(self, max_in_flight: int = MAX_IN_FLIGHT) -> None:
         self.stored: set[str] = set()
@@ -311,7 +311,7 @@ def test_an_overloaded_leader_gets_nothing_for_a_while() -> None:
 
 
 class RandomWorld(CallWorld):
-    """A client with a cluster and a network, in which random events happen. It checks what the client sends."""
+    """Adds a simulated cluster and network with random events, and validates what the client sends."""
 
     def __init__(self, random: Random) -> None:
         super().__init__()
@@ -329,7 +329,7 @@ class RandomWorld(CallWorld):
         self.outcomes: Counter[object] = Counter()
 
     def happen(self) -> None:
-        """Let one random event happen."""
+        """Apply one random event."""
         self.random.choice(
             [
                 lambda: self.submitted.append(self.call(*self.random.choice([(), ("a",)]))),
@@ -350,7 +350,7 @@ class RandomWorld(CallWorld):
         assert len(in_cluster) <= MAX_IN_FLIGHT
 
     def settle(self) -> None:
-        """Let the cluster accept and end everything."""
+        """Accept and finish all outstanding work."""
         self.random = Random(0)
         for _ in range(10_000):
             if not self.core.calls and self.core.is_idle:
@@ -422,7 +422,7 @@ class RandomWorld(CallWorld):
         self._handle(["accepted"])
 
     def _handle(self, answers: Sequence[str] = ("accepted", "accepted", "queue_full", "no_leader")) -> None:
-        """Let the cluster handle a message of the client."""
+        """Process one client message on the cluster."""
         if not self.requests:
             return
         message = self.requests.popleft()

@@ -1,4 +1,4 @@
-"""Calls of functions: their tasks, their futures, and what happens when nodes fail."""
+"""Function calls: their tasks, their futures, and node failures."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ def client(cluster: ThreadedCluster) -> Iterator[Client]:
 
 
 def results(client: Client) -> list[object]:
-    """Return the results of the map vec, and the types of its errors."""
+    """Return the results of the map "vec", with exception types in place of failures."""
     found = client.gather(client.futures("vec"), return_exceptions=True, timeout_s=DEADLINE_S)
     return [type(one) if isinstance(one, BaseException) else one for one in found]
 

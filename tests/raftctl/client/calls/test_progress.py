@@ -1,4 +1,4 @@
-"""The line that shows how many tasks have ended."""
+"""The progress line that counts finished tasks."""
 
 from __future__ import annotations
 

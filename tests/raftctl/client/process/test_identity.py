@@ -1,4 +1,4 @@
-"""The name of a program, which all of its tasks contain."""
+"""The client identity that a program attaches to all its tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a client finds out about the main program of its process."""
+"""Introspection of the client's main program."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftctl.client.program.main_program import MainTracker
 
 @pytest.fixture
 def variables(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    """The variables of an empty main program."""
+    """The globals of an empty main program."""
     module = ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", module)
     monkeypatch.setattr(sys, "argv", ["program.py", "caf\udce9"])

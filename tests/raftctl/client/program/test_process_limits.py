@@ -1,4 +1,4 @@
-"""The umask and the limits that tasks get from the program that submits them."""
+"""Tasks inherit the submitter's umask and resource limits."""
 
 from __future__ import annotations
 

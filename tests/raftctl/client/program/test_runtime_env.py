@@ -1,4 +1,4 @@
-"""What a program sends to tasks on other machines: some variables, its own modules, and a shared directory."""
+"""The runtime environment sent to remote tasks: selected variables, local modules and a shared directory."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ DEADLINE_S = 20
 
 
 def add_to(surroundings: RuntimeEnv, message: pb.Submission, submission: Submission) -> Mapping[str, bytes]:
-    """Add the surroundings of one task to its message. Return the blobs to store, or raise the error."""
+    """Attach a task's runtime environment to its message. Return the blobs to upload, or raise."""
     blobs, failed = surroundings.add_to_all({0: message}, [submission])
     for error in failed.values():
         raise error
@@ -40,7 +40,7 @@ def add_to(surroundings: RuntimeEnv, message: pb.Submission, submission: Submiss
 
 
 def sent(kind: str = "shell", **fields: Any) -> Surroundings | None:
-    """Return what a task on another machine gets from this process; None if there is nothing to send."""
+    """Return the runtime environment that a remote task would receive, or None if it is empty."""
     message = pb.Submission()
     blobs = add_to(RuntimeEnv(None, ""), message, Submission(kind, **fields))
     if not blobs:
@@ -158,7 +158,7 @@ def test_a_directory_is_sent_if_the_user_names_it_or_if_it_is_on_a_network_file_
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The directory of a program with some modules. The others in ``sys.path`` contain installed packages."""
+    """A program directory with a few modules. All other ``sys.path`` entries hold installed packages."""
     files = ("helper.py", "later.py", "pack/__init__.py", "pack/data/a b.txt", "pack/.secret", "space/inner.py",
              "data/large.bin", "notes.txt")  # fmt: skip
     for name in files:
@@ -176,7 +176,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
 
 
 def contents(program: ModuleTracker) -> dict[str, str]:
-    """Return what the program sends, without the modules from elsewhere that other tests have imported."""
+    """Return the shipped files, ignoring unrelated modules that other tests imported."""
     program.refresh()
     files = msgpack.decode(program.modules()[1], type=dict[bytes, bytes])
     ours = {

@@ -21,7 +21,7 @@ async def change(client: AsyncClient, state: State, random: Random) -> None:
     job = f"j{max(1, state.next_job_id - random.randint(1, 2))}"
 
     def work(array: ArrayRange | None = None) -> Submission:
-        fails = random.random() < 0.3  # no node has the label, so its queue timeout passes
+        fails = random.random() < 0.3  # no node has the label, so the queue timeout expires
         return Submission(
             "noop",
             name=random.choice((name, name, "b")),
@@ -51,7 +51,7 @@ async def change(client: AsyncClient, state: State, random: Random) -> None:
 
 
 async def wait(client: AsyncClient, state: State, name: str) -> int:
-    """Wait for a name, and check that its tasks have ended. Return how many were unfinished before."""
+    """Wait for a name and assert that its tasks finished. Return how many were unfinished at the start."""
 
     def unfinished() -> set[int]:
         graphs = {job.id for _, job in state.jobs.items_from(1) if job.name == name}
@@ -66,7 +66,7 @@ async def wait(client: AsyncClient, state: State, name: str) -> int:
 
 
 async def check(client: AsyncClient, state: State, random: Random, rounds: int) -> None:
-    """Wait for names while the work changes."""
+    """Wait for names while tasks are concurrently submitted, cancelled and retried."""
     count = 0
     for _ in range(rounds):
         for _ in range(6):
@@ -85,4 +85,4 @@ if __name__ == "__main__":
     works._loop.run_until_complete(
         check(works._client._async, works._servers[0].member.state, Random(seed), total)
     )
-    os._exit(0)  # the replaced parts cannot stop
+    os._exit(0)  # the fake components cannot shut down

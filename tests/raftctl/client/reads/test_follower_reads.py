@@ -1,4 +1,4 @@
-"""Reading from a follower, for as long as one answers."""
+"""Reads stay on a follower as long as one responds."""
 
 from __future__ import annotations
 

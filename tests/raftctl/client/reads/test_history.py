@@ -1,4 +1,4 @@
-"""The history of all attempts comes from a follower, in parts, as columns of numbers."""
+"""Attempt history is streamed from a follower in columnar batches."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster(2)
 
 @pytest.fixture
 def ran(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
-    """Return a cluster with three attempts. The ids of the tasks are far apart, so there are several messages."""
+    """Return a cluster with three attempts, whose task ids are far enough apart to need several messages."""
     monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
     cluster.start_worker("w1")
     with Client(cluster.endpoints) as client:

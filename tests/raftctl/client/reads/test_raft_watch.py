@@ -1,4 +1,4 @@
-"""The Raft events of all nodes: sorted by time, each once, also if clocks differ and connections break."""
+"""Raft events from all nodes arrive once and in time order, despite clock skew and dropped connections."""
 
 from __future__ import annotations
 

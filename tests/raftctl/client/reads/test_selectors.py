@@ -1,4 +1,4 @@
-"""After a wait for a name, no task that had this name at its beginning is unfinished."""
+"""Waiting for a name covers every task that had the name when the wait started."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Every request that changes something takes effect at most once, also if its answer is late or lost."""
+"""Every mutating request takes effect at most once, even if its response is delayed or lost."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "Name": lambda client: client.blob_name(DIGEST, "data"),
     "Remove": lambda client: client.blob_remove("data"),
 }
-"""The client sends these requests only once. A repetition could undo a later change of somebody else."""
+"""Requests that are never retried, because a retry could undo another client's later change."""
 
 REPEATED = {
     **dict.fromkeys(
@@ -60,7 +60,7 @@ REPEATED = {
     "RecordBackup": "a repetition only shows the event twice",
     "UpdateKeys": "a node never goes back to an earlier step",
 }
-"""Requests that change something and can be repeated, with the reason."""
+"""Mutating requests that are safe to retry, with the reason."""
 
 READS = (
     "Get GetJob ListJobs List Status Explain GetDemand Watch Logs NodeInfo Members WatchMembers GetSettings "

@@ -1,4 +1,4 @@
-"""The loop that asks one node after the other: when it pauses, how long it waits, and when it gives up."""
+"""The failover loop: backoff, timeouts and giving up."""
 
 import asyncio
 
@@ -16,7 +16,7 @@ ADDRESSES = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
 
 @pytest.fixture
 def router() -> Router:
-    """Return a router with three nodes that seem to run."""
+    """Return a router with three apparently healthy nodes."""
     made = Router(Endpoints(tuple(("", address) for address in ADDRESSES), "", CERTIFICATES))
     for address in ADDRESSES:
         made.nodes.record_success(address)
@@ -25,7 +25,7 @@ def router() -> Router:
 
 @pytest.fixture(autouse=True)
 def pauses_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Skip all pauses. Return the list that collects their lengths."""
+    """Skip all backoff delays, and return a list that records them."""
     noted: list[float] = []
 
     async def note_pause(pause_s: float) -> None:
@@ -36,7 +36,7 @@ def pauses_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 async def fail(tries: Failover, *failures: errors.RaftdError) -> list[str]:
-    """Let one try fail with each error. Return the addresses that were tried."""
+    """Fail one attempt with each error. Return the addresses that were tried."""
     tried = []
     for failure in failures:
         tried.append(await tries.next())

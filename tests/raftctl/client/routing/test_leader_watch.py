@@ -1,4 +1,4 @@
-"""A client notices that another node leads, although the old leader does not answer."""
+"""A client detects a new leader while the old one is unresponsive."""
 
 from __future__ import annotations
 

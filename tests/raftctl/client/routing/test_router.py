@@ -1,4 +1,4 @@
-"""Which nodes the client asks, how often, and which errors it reports."""
+"""Request routing: node selection, retries and error reporting."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ NOOP = Submission("noop")
 
 
 async def request(client: AsyncClient) -> None:
-    """Make a request that is safe to repeat."""
+    """Send an idempotent request."""
     await client.cancel("t1")
 
 

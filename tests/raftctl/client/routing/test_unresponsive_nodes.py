@@ -1,4 +1,4 @@
-"""A node whose connection stays open although it sends nothing."""
+"""Nodes that keep the connection open but never respond."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client in a task tells the node that the task waits for other tasks."""
+"""A client inside a task notifies its node while it is blocked on other tasks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def own(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCl
 
 
 def waiting_count(cluster: ThreadedCluster) -> int:
-    """Return how many tasks have told n1 that they wait."""
+    """Return the number of tasks that n1 knows to be blocked."""
     return len(cluster.call(cluster.nodes["n1"].slots.core.waiting))
 
 

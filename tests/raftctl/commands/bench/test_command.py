@@ -1,4 +1,4 @@
-"""``raftctl bench`` against a cluster: its figures, and its notes about slow disks and busy machines."""
+"""``raftctl bench``: its measurements, and its warnings about slow disks and busy machines."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.raftctl.harness.shell import Shell
 
 @pytest.fixture
 def slots(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Functions]:
-    """Slots that run the tasks of the benchmark. In these tests, the benchmark submits only a few."""
+    """Run the benchmark's tasks, with a reduced task count."""
     monkeypatch.setattr(measurements, "ROUND_S", 0.0)
     monkeypatch.setattr(measurements, "BURST_SIZE", 5)
     monkeypatch.setattr(measurements, "CONCURRENCY", 3)

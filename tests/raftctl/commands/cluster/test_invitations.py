@@ -1,4 +1,4 @@
-"""Commands and the SDK with the token of an invitation."""
+"""Using the CLI and SDK with an invitation token."""
 
 from __future__ import annotations
 

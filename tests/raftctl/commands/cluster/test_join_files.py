@@ -1,4 +1,4 @@
-"""``cluster prepare``, and commands for the cluster that a join file belongs to."""
+"""``cluster prepare``, and selecting a cluster by join file."""
 
 from __future__ import annotations
 

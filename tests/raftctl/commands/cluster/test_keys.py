@@ -50,7 +50,7 @@ Raftctl = Callable[..., Ran]
 def raftctl(
     cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Raftctl:
-    """Runs a command in the directory of the nodes' join files. The first argument is the name of a file."""
+    """Run commands in the join file directory. The first argument names the join file to use."""
     monkeypatch.chdir(cluster.path)
 
     def command(name: str, *words: str) -> Ran:
@@ -64,7 +64,7 @@ def file_of(name: str) -> join_file.JoinFile:
 
 
 def step(name: str = "n1") -> KeyRenewal:
-    """Take the next step of a renewal that has begun."""
+    """Advance the current key rotation by one step."""
     with Client(address=f"@{name}.join") as client:
         return client.admin.renew_key(file_of(name).signing_certificates)
 
@@ -81,7 +81,7 @@ def renew(raftctl: Raftctl, name: str = "n1") -> Ran:
 
 
 def impostor(owner: CertificateSubject) -> PeerClient:
-    """Return a caller with a certificate that the old key has signed. It accepts all certificates of the cluster."""
+    """Return a peer client whose certificate is signed by the old key. It trusts all cluster certificates."""
     own = certified(owner, OLD).identity
     encryption = TlsConfig(OLD.certificate + file_of("n1").signer.certificate, own)
     return PeerClient(LocalNode(CLUSTER_ID, owner.store_id, "evil", encryption), FaultTable("evil", None))

@@ -38,7 +38,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
-    """Make a call as a worker: ``Join`` if it has a key to renew. Return the error; empty if there is none."""
+    """Send an RPC as a worker (``Join`` if it has a key to renew). Return the error, or "" on success."""
     caller, node = PeerClient(worker, FaultTable(worker.name, None)), cluster.nodes[at]
     request = admin_pb2.JoinRequest(public_key=public_key(renewed)).SerializeToString() if renewed else b""
     try:
@@ -53,7 +53,7 @@ def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at
 
 
 def joined_only(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
-    """Return a worker that gets a certificate, and does not register."""
+    """Return a worker that obtained a certificate but never registered."""
     got = cluster.run(
         join_cluster(cluster.nodes["n1"].address, client_encryption(CLUSTER_ID), token, public_key(key))
     )

@@ -1,4 +1,4 @@
-"""``raftctl dashboard`` before it serves pages; tests/e2e/test_dashboard.py has the rest."""
+"""``raftctl dashboard`` startup. tests/e2e/test_dashboard.py covers the rest."""
 
 from __future__ import annotations
 

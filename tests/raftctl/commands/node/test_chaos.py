@@ -1,6 +1,6 @@
-"""``kill``, ``partition``, ``isolate``, ``heal``, and the other commands for the nodes of a local cluster.
+"""``kill``, ``partition``, ``isolate``, ``heal`` and the other commands for local nodes.
 
-Real nodes in this process answer the requests. In their ``pid.json`` are ``sleep`` processes, which get the signals.
+In-process nodes serve the requests. Their ``pid.json`` files point at ``sleep`` processes, which receive the signals.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ Raftctl = Callable[..., Ran]
 def directory(
     cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[ClusterDirectory]:
-    """Return the files of the local cluster `c`, which commands use."""
+    """Return the directory of the selected local cluster, `c`."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_CLUSTER", "c")
     made = cluster.register("c")

@@ -1,4 +1,4 @@
-"""``node add``, ``replace`` and ``remove`` on a local cluster of real processes: what is left if a step fails."""
+"""``node add``, ``replace`` and ``remove`` on a local cluster of real processes: cleanup after a failed step."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -37,7 +37,7 @@ def raftctl(
 
 @contextmanager
 def failing(method: str, error: BaseException, *, has_effect: bool) -> Iterator[None]:
-    """Let a method of ``client.admin`` raise an error, before or after the cluster has got the request."""
+    """Make a ``client.admin`` method raise, before or after the request takes effect."""
     real = getattr(Administration, method)
 
     async def fail(*args: Any, **options: Any) -> None:
@@ -51,7 +51,7 @@ def failing(method: str, error: BaseException, *, has_effect: bool) -> Iterator[
 
 
 def nodes() -> list[str]:
-    """Return the nodes of the cluster's record. Exactly these must have files."""
+    """Return the nodes in the cluster record, and assert that exactly these have files."""
     directory = ClusterDirectory("c")
     names = sorted(directory.require().names)
     assert sorted(path.name for path in directory.path.iterdir() if path.is_dir()) == names

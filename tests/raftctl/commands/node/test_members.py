@@ -1,4 +1,4 @@
-"""``node add``, ``replace``, ``promote`` and ``remove`` for other machines, where ``raftctl`` cannot start nodes."""
+"""``node add``, ``replace``, ``promote`` and ``remove`` for remote hosts, where ``raftctl`` cannot start nodes."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ LOST_ANSWER = Failure("", after_applying=True)
 
 @pytest.fixture(autouse=True)
 def _in_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The commands write the join files of new nodes."""
+    """Use a temporary working directory, because the commands write join files."""
     monkeypatch.chdir(tmp_path)
 
 

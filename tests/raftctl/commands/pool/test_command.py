@@ -1,4 +1,4 @@
-"""``raftctl pool``: its core, and the command with stand-ins for the commands of an engine."""
+"""``raftctl pool``: the autoscaling core, and the command against a fake batch engine."""
 
 import json
 import os
@@ -113,7 +113,7 @@ def test_the_time_limit_is_read_from_the_options_of_sbatch(options: str, minutes
 
 
 class Engine:
-    """Stand-ins for the commands. The file `queue` is the engine's queue; `script-ID` is what was submitted."""
+    """A fake batch engine. The file `queue` is its queue, and `script-ID` holds each submitted script."""
 
     SUBMIT = (
         'n=$(($(ls | grep -c script-) + 1)); cat >script-$n; env >env; echo "$n PENDING" >>queue; echo $n'
@@ -124,7 +124,7 @@ class Engine:
         Path("queue").touch()
 
     def run(self, *words: str, rounds: int = 3, submit: str = SUBMIT, list_: str = "cat queue") -> Ran:
-        """Run the pool. After this many rounds, the cluster refuses it, which ends it."""
+        """Run the pool for this many rounds, then stop it by rejecting its requests."""
         node, last = self._cluster.nodes["n1"], self._cluster.asked("GetDemand") + rounds
 
         def count(_: object) -> None:

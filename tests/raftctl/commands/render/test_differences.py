@@ -1,4 +1,4 @@
-"""What ``raftctl render`` says about a scene that tiles cannot show as it is."""
+"""``raftctl render`` warnings about scenes that tiles cannot reproduce exactly."""
 
 from pathlib import Path
 

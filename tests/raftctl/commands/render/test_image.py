@@ -1,4 +1,4 @@
-"""Assembling tiles into a picture, and writing image files."""
+"""Assembling tiles into an image, and writing image files."""
 
 import random
 import struct

@@ -1,4 +1,4 @@
-"""``status`` and ``raft status``: which node's answer is shown, and the JSON."""
+"""``status`` and ``raft status``: which node's response is shown, and the JSON output."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: ThreadedCl
 
 @pytest.fixture
 def endless(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the default timeouts endless, so that a test hangs if a command waits for them."""
+    """Disable the default timeouts, so that a test hangs if a command relies on them."""
     monkeypatch.setattr("raftctl.discovery.endpoints.DEFAULT_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 3_600.0)
 

@@ -1,4 +1,4 @@
-"""``status --watch`` and interrupted waits, each in its own process because it is ended by a signal."""
+"""``status --watch`` and interrupted waits. Each runs in a subprocess, because a signal terminates it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What commands show of the memory and the GPUs that nodes offer."""
+"""How commands display the memory and GPU capacity of nodes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What ``run`` and ``submit`` print and wait for if they make many tasks."""
+"""Output and waiting behaviour of ``run`` and ``submit`` for job arrays."""
 
 from __future__ import annotations
 

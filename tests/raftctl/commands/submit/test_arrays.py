@@ -1,4 +1,4 @@
-"""The options that make one task for each value: --each, --each-line, --at-once."""
+"""Job array options: --each, --each-line and --at-once."""
 
 from pathlib import Path
 

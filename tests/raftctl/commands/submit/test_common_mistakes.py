@@ -1,4 +1,4 @@
-"""``submit`` tells users what to type if it does something else than they may expect."""
+"""``submit`` gives hints for common mistakes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the exit status of ``raftctl run``."""
+"""The exit status of ``raftctl run``."""
 
 from __future__ import annotations
 

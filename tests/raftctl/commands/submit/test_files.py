@@ -22,7 +22,7 @@ from tests.raftctl.harness.shell import Shell
 
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Run the commands in a directory that contains some files. Its name contains a blank."""
+    """Run commands in a directory with sample files and a space in its name."""
     directory = tmp_path / "my work"
     (directory / "data" / "deep").mkdir(parents=True)
     for name in ("train.py", "a 1.csv", "b.csv", "data/deep/x"):
@@ -32,7 +32,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def sent(cluster: ThreadedCluster, task_id: str) -> dict[str, bytes]:
-    """Return the contents of the files that a task reads."""
+    """Return the contents of a task's input files."""
     files = cluster.tasks[task_id].files
     return {name: cluster.blob_path(digest).read_bytes() for name, digest in files.items()}
 

@@ -1,4 +1,4 @@
-"""The options of ``run`` for pipelines: tables, files that come home, files for the output, and ``--resume``."""
+"""Pipeline options of ``run``: CSV input, output file downloads, output redirection and ``--resume``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The options ``--cpus``, ``--mem``, ``--gpus``, ``--limit`` and ``--grace``, on their way to the cluster."""
+"""``--cpus``, ``--mem``, ``--gpus``, ``--limit`` and ``--grace`` reach the cluster."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""``run -d``, and the ways to name earlier work in ``--after``, ``--in`` and ``submit --file``."""
+"""``run -d``, and selectors in ``--after``, ``--in`` and ``submit --file``."""
 
 import io
 import json
@@ -15,7 +15,7 @@ from tests.raftctl.harness.shell import Ran, Shell
 
 @pytest.fixture(autouse=True)
 def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submission]:
-    """Return the submissions that commands send. The commands run in an empty directory, with an empty stdin."""
+    """Record the submissions that commands send. Commands run in an empty directory with empty stdin."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
     submissions: list[Submission] = []

@@ -1,4 +1,4 @@
-"""A value reaches a command line in quotes as one word, whatever it contains."""
+"""A value substituted into a shell command line stays a single argument, whatever it contains."""
 
 from __future__ import annotations
 

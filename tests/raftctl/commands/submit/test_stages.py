@@ -1,4 +1,4 @@
-"""The sample sheet of docs/recipes.md: three samples through three stages, with stand-ins for the programs."""
+"""The sample sheet recipe in docs/recipes.md: three samples through three stages, with fake programs."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""Reading submissions from options and files."""
+"""Parsing submissions from options and files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftctl.errors import CliError, UsageError
 
 
 async def from_file(path: str) -> list[Submission] | Graph:
-    """Read a file that names earlier work only by ids, which needs no client."""
+    """Parse a file that refers to earlier work only by id, so that no client is needed."""
     no_client: Any = None
     return await submission_file.load_submissions(path, DependencyResolver(GlobalOptions(), no_client), None)
 

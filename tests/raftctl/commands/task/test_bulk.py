@@ -1,4 +1,4 @@
-"""Each command that takes a job, with more tasks than one request holds, and with some that have failed."""
+"""Bulk operations on jobs that span several requests or contain failed tasks."""
 
 import subprocess
 from pathlib import Path
@@ -22,7 +22,7 @@ ALL = [f"t{number}" for number in range(1, 7)]
 def failed(
     request: pytest.FixtureRequest, shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> list[str]:
-    """Submit the job j1, and return its tasks that have failed. If there are none, a request holds only two tasks."""
+    """Submit job j1 and return its failed tasks. If there are none, limit requests to two tasks."""
     shell("submit", "shell", "--array", "1-6", "--name", "six", "--out", "*.txt", "--", "echo", "a {}")
     if request.param == "large":
         for module, name in (

@@ -1,4 +1,4 @@
-"""What failed, and why: ``task list --state failed``, ``job info``, ``logs --failed``, and tasks by their names."""
+"""Diagnosing failures: ``task list --state failed``, ``job info``, ``logs --failed`` and name selectors."""
 
 from __future__ import annotations
 

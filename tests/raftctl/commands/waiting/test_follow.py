@@ -1,4 +1,4 @@
-"""Tests of printing the output of a task while it runs: requests that come too early, and nodes that are lost."""
+"""Following a running task's output: premature requests and lost nodes."""
 
 from __future__ import annotations
 
@@ -26,11 +26,10 @@ RUNNING, SUCCEEDED, LOST = AttemptOutcome.RUNNING, AttemptOutcome.SUCCEEDED, Att
 
 
 class ClientWithOutput:
-    """A client whose requests for output have the answers that a test prepares.
+    """A fake client with scripted responses to output requests.
 
-    Args:
-        answers: for each request, its output or its error, and the new record of the task. The record changes before
-            the answer arrives. If the output is None, the answer never arrives, as from a lost node.
+    Each response holds the output or error, and the updated task record. The record changes before the response
+    arrives. An output of None never arrives, as if the node were lost.
     """
 
     def __init__(self, *answers: tuple[bytes | Exception | None, Task]) -> None:
@@ -64,7 +63,7 @@ def ended(*earlier: Attempt) -> Task:
 
 
 async def follow(client: Any) -> Task:
-    """Print the output of the task, and return its last record."""
+    """Print the task's output and return its final record."""
     with open_transcript(GlobalOptions(), "t1") as transcript:
         last = await follow_task(GlobalOptions(), client, client.watch, transcript=transcript)
         transcript.check_complete(last)

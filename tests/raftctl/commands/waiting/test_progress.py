@@ -1,4 +1,4 @@
-"""What a command shows while it waits for one task."""
+"""Progress display while a command waits for a single task."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""``--tail``: the last lines of an output, and the last changes."""
+"""``--tail`` for task output and events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of what is printed if a program runs several times and writes its output again."""
+"""What is printed when a retried task repeats its output."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SUCCEEDED = task(1, TaskState.SUCCEEDED)
 FAILED = task(1, TaskState.FAILED)
 
 pieces = st.lists(st.sampled_from([b"a", b"b", b"ab", b"aab\n"]), max_size=6)
-"""The output of an attempt, as the client receives it. Few different bytes, so that attempts often begin equally."""
+"""An attempt's output chunks. The small alphabet makes common prefixes between attempts likely."""
 
 
 def chunk(data: bytes, stream: OutputStream = STDOUT, *, left_out_bytes: int = 0) -> LogChunk:
@@ -33,7 +33,7 @@ def chunk(data: bytes, stream: OutputStream = STDOUT, *, left_out_bytes: int = 0
 def print_attempts(
     attempts: Sequence[Sequence[bytes]], stream: OutputStream = STDOUT, *, is_terminal: bool = False
 ) -> tuple[bytes, str]:
-    """Return what is printed of these attempts, with ``|`` in the place of each note, and the error at the end."""
+    """Return the printed output, with ``|`` in place of each note, and the final error."""
     printed: list[bytes] = []
     with closing(Transcript("t1", lambda _: printed.append(b"|"), is_terminal=is_terminal)) as transcript:
         for attempt in attempts:
