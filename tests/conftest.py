@@ -28,7 +28,7 @@ pytest.register_assert_rewrite(
     "tests.support.process_cluster",
     "tests.support.sdk_programs",
     "tests.support.terminal",
-    "tests.verification.sim.shared_world",
+    "tests.verification.sim.scenario",
 )
 
 # No deadlines: a slow machine must not fail a test. Examples are deterministic in CI and random in scripts/nightly.

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.process_cluster import ProcessCluster, new_home
-from tests.verification.workload.job import Sizes, run_job
+from tests.verification.workload.job import JobPlan, run_job
 from tests.verification.workload.run import PLUGIN, Plan, run
 
 SEED = 22
@@ -39,7 +39,7 @@ def test_answers_to_clients_stay_true_while_nodes_fail(five: ProcessCluster, tmp
 def test_reports_about_a_job_and_a_graph_are_true_while_a_leader_is_killed(
     five: ProcessCluster, tmp_path: Path
 ) -> None:
-    report = run_job(Sizes(job_count=500, graph_count=60, kills_at=(0.3,)), five, tmp_path / "run")
+    report = run_job(JobPlan(job_count=500, graph_count=60, kills_at=(0.3,)), five, tmp_path / "run")
     print(report)
     assert not report.failures, str(report)
     assert any(one.waits_for for one in report.explained), (

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support import ROOT
 from tests.support.browser import find_chromium
-from tests.verification.budget.figures import BUDGET_PYTHON
+from tests.verification.budget.measurement import BUDGET_PYTHON
 
 _SKIP_IS_EXPECTED = pytest.StashKey[bool]()
 

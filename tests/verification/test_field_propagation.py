@@ -55,69 +55,69 @@ from tests.raftd.scheduler.world import SchedulerWorld
 # that tests and the simulator compare), `packed` (the short form of an ended task), `digest` (the hash that shows
 # whether two requests are equal), `api` (the message that clients get), `sdk` (the value that Python programs get),
 # `json` (what -o json prints).
-SEEN = "api sdk json"
-STORED = "snapshot hash"
+CLIENT_STEPS = "api sdk json"
+STORAGE_STEPS = "snapshot hash"
 
 ROUTES: dict[type[Struct], dict[str, str]] = {
     TaskSpec: {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
-        "outputs inputs": (f"log digest {STORED} packed {SEEN}"),
-        "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORED} packed {SEEN}",
-        "payload delay_ms complete_output": f"log digest {STORED} packed",
-        "schedule_id scheduled_date_ms paused": f"log {STORED} packed {SEEN}",
-        "surroundings_digest": f"log {STORED} packed api sdk",
-        "program payload_ref received": f"log {STORED} packed",
+        "outputs inputs": (f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}"),
+        "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "payload delay_ms complete_output": f"log digest {STORAGE_STEPS} packed",
+        "schedule_id scheduled_date_ms paused": f"log {STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "surroundings_digest": f"log {STORAGE_STEPS} packed api sdk",
+        "program payload_ref received": f"log {STORAGE_STEPS} packed",
     },
     Task: {
         "id state job_id array_index request_id submitted_at_ms finished_at_ms attempts failures crashes result reason "
-        "changed_index output_files values": f"{STORED} packed {SEEN}",
-        "spec schedule": f"{STORED} packed {SEEN}",
-        "not_before_ms after": f"{STORED} {SEEN}",
-        "returns revivable counts_in keeps_files": f"{STORED} packed",
-        "replaced_by": f"{STORED} packed {SEEN}",
-        "stored": STORED,
+        "changed_index output_files values": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "spec schedule": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "not_before_ms after": f"{STORAGE_STEPS} {CLIENT_STEPS}",
+        "returns revivable counts_in keeps_files": f"{STORAGE_STEPS} packed",
+        "replaced_by": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "stored": STORAGE_STEPS,
     },
     Attempt: {
         "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
-        "measured": f"{STORED} packed {SEEN}",
-        "incarnation gpus": f"{STORED} packed {SEEN}",
-        "seal": f"{STORED} packed",
+        "measured": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "incarnation gpus": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "seal": f"{STORAGE_STEPS} packed",
     },
     Measured: {
-        "exit_status usage silent files_deleted": f"{STORED} packed {SEEN}",
-        "killed_after_grace missing_module": f"{STORED} packed",
+        "exit_status usage silent files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "killed_after_grace missing_module": f"{STORAGE_STEPS} packed",
     },
-    Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},
+    Dependency: {"target job condition": f"log digest {STORAGE_STEPS} {CLIENT_STEPS}"},
     Job: {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
-        "submitted_at_ms finished_at_ms usage": f"{STORED} {SEEN}",
-        "changed_index owner paused": f"{STORED} {SEEN}",
-        "forgotten uncreated returned retrying repaired reused size_bytes": STORED,
-        "last_retry_id more_cancelled failed_again retry_of priority": STORED,
+        "submitted_at_ms finished_at_ms usage": f"{STORAGE_STEPS} {CLIENT_STEPS}",
+        "changed_index owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
+        "forgotten uncreated returned retrying repaired reused size_bytes": STORAGE_STEPS,
+        "last_retry_id more_cancelled failed_again retry_of priority": STORAGE_STEPS,
     },
-    model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORED},
+    model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORAGE_STEPS},
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
         "operator_labels drain_deadline_ms reserved out_of_memory_at_ms waiting added_slots ended_at_ms "
-        "invitation dismissal temporary ends_at_ms stopped forget_at_ms down_at_ms": STORED,
+        "invitation dismissal temporary ends_at_ms stopped forget_at_ms down_at_ms": STORAGE_STEPS,
     },
     model.Settings: {
         "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
         "tasks_kept_ms max_attempts_kept crash_limit lease_ms ageing_ms placement max_dependencies max_graph "
         "reserve_depth blob_retention_ms client_timeout_ms max_queue_bytes max_queue_memory_bytes "
-        "cordon_new_nodes": STORED,
+        "cordon_new_nodes": STORAGE_STEPS,
     },
     model.RequestRecord: {
-        "request_id digest first_task_id count job_id expires_at_ms has_age revived_count": STORED,
+        "request_id digest first_task_id count job_id expires_at_ms has_age revived_count": STORAGE_STEPS,
         "number": "",
     },
-    model.BlobRecord: {"ref holders used_at_ms is_payload last_removed": STORED},
-    model.BlobName: {"name digest removed": STORED},
-    model.Invitation: {"name role token_digest ends_ms withdrawn": STORED},
-    model.Keys: {"trusted new removed_count": STORED},
-    members.MemberRecord: {"name store_id address standing promote replaces by departing": STORED},
-    members.Genesis: {"cluster_id epoch members": f"log {STORED}"},
-    members.Member: {"name store_id address voter": f"log {STORED}"},
+    model.BlobRecord: {"ref holders used_at_ms is_payload last_removed": STORAGE_STEPS},
+    model.BlobName: {"name digest removed": STORAGE_STEPS},
+    model.Invitation: {"name role token_digest ends_ms withdrawn": STORAGE_STEPS},
+    model.Keys: {"trusted new removed_count": STORAGE_STEPS},
+    members.MemberRecord: {"name store_id address standing promote replaces by departing": STORAGE_STEPS},
+    members.Genesis: {"cluster_id epoch members": f"log {STORAGE_STEPS}"},
+    members.Member: {"name store_id address voter": f"log {STORAGE_STEPS}"},
 }
 
 # Fields that ``test_a_field_is_kept_while_its_record_changes`` does not check: those that may change after a record was
@@ -159,18 +159,18 @@ def routes() -> Iterator[tuple[type[Struct], str, str]]:
             yield from ((record, name, step) for name in names.split() for step in steps.split())
 
 
-def records_of(module: types.ModuleType) -> list[type[Struct]]:
+def record_types(module: types.ModuleType) -> list[type[Struct]]:
     return [
-        found
-        for found in vars(module).values()
-        if isinstance(found, type)
-        and found.__module__.startswith(module.__name__)
-        and issubclass(found, model.Record)
+        member
+        for member in vars(module).values()
+        if isinstance(member, type)
+        and member.__module__.startswith(module.__name__)
+        and issubclass(member, model.Record)
     ]
 
 
 def test_every_field_of_every_record_has_a_route() -> None:
-    records: set[Any] = {*records_of(model), *records_of(members), Measured}
+    records: set[Any] = {*record_types(model), *record_types(members), Measured}
     records -= {*PARTS, model.Record, model.SparseRecord}
     assert records == set(ROUTES)
     for record in records:
@@ -183,9 +183,11 @@ def test_every_field_of_every_record_has_a_route() -> None:
 )
 def test_a_field_is_kept_by_each_step(record: type[Struct], name: str, step: str) -> None:
     plain = PLAIN[record]
-    changed = with_other(plain, name)
+    changed = with_changed_field(plain, name)
     send = STEPS[step]
-    assert send(whole(plain)) != send(whole(changed)), f"{step} omits {record.__name__}.{name}"
+    assert send(wrap_in_record(plain)) != send(wrap_in_record(changed)), (
+        f"{step} omits {record.__name__}.{name}"
+    )
 
 
 def kept_fields() -> Iterator[tuple[type[Struct], str]]:
@@ -207,7 +209,7 @@ def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: st
         return {Task: task, Job: job, model.Node: node, Attempt: task.attempts[-1] if task.attempts else None}
 
     def change() -> object:
-        changed = with_other(records()[record], name)
+        changed = with_changed_field(records()[record], name)
         task = world.task(task_id)
         match changed:
             case Task():
@@ -248,16 +250,16 @@ def test_every_number_of_the_state_is_in_snapshots() -> None:
 
 def test_every_command_is_decoded_unchanged() -> None:
     for command in get_args(commands.Command):
-        value = filled(command, only_required=True)
+        value = populate(command, only_required=True)
         for name in field_names(command):
             hint = typing.get_type_hints(command)[name]
-            changed = replace(value, **{name: other_value(hint, getattr(value, name))})
+            changed = replace(value, **{name: different_value(hint, getattr(value, name))})
             batch = commands.Batch(commands.Header(5, 6, date_ms=7), (changed,))
             assert decode_batch(encode_batch(batch)) == batch, f"{command.__name__}.{name}"
 
 
 def test_a_membership_change_is_decoded_unchanged() -> None:
-    change = filled(commands.MembershipChange)
+    change = populate(commands.MembershipChange)
     assert decode_conf_change(encode_conf_change((change,))) == (change,)
 
 
@@ -270,14 +272,14 @@ def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command()
     given |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}, "cron": "30 2 * * *"}
     for name in {field.name for field in fields(models.Submission)} - apart:
         other = given.get(name)
-        changed = replace(plain, **{name: other or other_value(hints[name], getattr(plain, name))})
-        assert submitted(plain) != submitted(changed), f"a submission omits {name}"
+        changed = replace(plain, **{name: other or different_value(hints[name], getattr(plain, name))})
+        assert to_command(plain) != to_command(changed), f"a submission omits {name}"
 
 
 # --- the steps -------------------------------------------------------------------------------------------------------
 
 
-def submitted(submission: models.Submission) -> commands.Submit:
+def to_command(submission: models.Submission) -> commands.Submit:
     return decode_submission(wire.encode_submission(submission), created_ms=0)
 
 
@@ -372,20 +374,22 @@ STEPS: dict[str, Callable[[Any], object]] = {
 # --- values ----------------------------------------------------------------------------------------------------------
 
 
-def other_value(hint: Any, current: object = None) -> Any:
+def different_value(hint: Any, current: object = None) -> Any:
     """Return a value of this type that differs from the current value and from common defaults."""
     origin, arguments = get_origin(hint), get_args(hint)
     if origin in (types.UnionType, typing.Union):
-        return next(other_value(one, current) for one in arguments if one is not type(None))
+        return next(
+            different_value(argument, current) for argument in arguments if argument is not type(None)
+        )
     if origin is tuple:
-        several = arguments[1:] == (...,)
-        made = tuple(other_value(one) for one in (arguments[:1] if several else arguments))
-        return made if made != current else made + made
+        is_variadic = arguments[1:] == (...,)
+        items = tuple(different_value(argument) for argument in (arguments[:1] if is_variadic else arguments))
+        return items if items != current else items + items
     if isinstance(hint, type):
         if issubclass(hint, Enum):
             return next(member for member in [*[*hint][1:], *hint] if member is not current)
         if issubclass(hint, Struct):
-            return filled(hint)
+            return populate(hint)
         if hint is bool:
             return not current
         if hint is int:
@@ -399,18 +403,18 @@ def other_value(hint: Any, current: object = None) -> Any:
     raise TypeError(f"this test knows no value of type {hint!r}")
 
 
-def with_other(record: Any, name: str) -> Any:
+def with_changed_field(record: Any, name: str) -> Any:
     """Return a copy of the record with a different value in this field."""
     hint = typing.get_type_hints(type(record))[name]
-    other = OTHERS.get((type(record), name)) or other_value(hint, getattr(record, name))
+    other = ALTERNATIVE_VALUES.get((type(record), name)) or different_value(hint, getattr(record, name))
     return replace(record, **{name: other})
 
 
-def filled(record: type[Struct], *, only_required: bool = False) -> Any:
+def populate(record: type[Struct], *, only_required: bool = False) -> Any:
     """Return a record in which no field has its default value."""
     hints = typing.get_type_hints(record)
-    wanted = [field.name for field in fields(record) if not only_required or field.required]
-    values = {name: other_value(hints[name]) for name in wanted}
+    names = [field.name for field in fields(record) if not only_required or field.required]
+    values = {name: different_value(hints[name]) for name in names}
     if "digest" in values and record in PARTS:
         values["digest"] = "cd" * 32
     return record(**values)
@@ -429,7 +433,7 @@ PLAIN: dict[type, Any] = {
     Measured: Measured(),
     Dependency: Dependency(1),
     Job: JOB,
-    model.Node: replace(filled(model.Node), executing=(None, None), reserved=()),
+    model.Node: replace(populate(model.Node), executing=(None, None), reserved=()),
     model.Settings: model.Settings(),
     model.RequestRecord: model.RequestRecord("r", b"digest", 1, 1, None, 5, has_age=False),
     model.BlobRecord: model.BlobRecord(model.BlobRef("ab" * 32, 1), ("n1",)),
@@ -442,8 +446,8 @@ PLAIN: dict[type, Any] = {
     members.Member: MEMBER,
 }
 
-# The values that `with_other` sets in these fields. An arbitrary value would contradict the other fields of the record.
-OTHERS: dict[tuple[type, str], Any] = {
+# Overrides for `with_changed_field`, where an arbitrary value would contradict the record's other fields.
+ALTERNATIVE_VALUES: dict[tuple[type, str], Any] = {
     (Task, "state"): TaskState.SUCCEEDED,
     (Task, "stored"): ("ef" * 32,),
     (Task, "spec"): TaskSpec("noop", name="other"),
@@ -453,7 +457,7 @@ OTHERS: dict[tuple[type, str], Any] = {
 }
 
 
-def whole(value: Any) -> Any:
+def wrap_in_record(value: Any) -> Any:
     """Wrap a value in its top-level record, such as an attempt in a task."""
     match value:
         case TaskSpec():
@@ -461,7 +465,7 @@ def whole(value: Any) -> Any:
         case Attempt():
             return replace(TASK, attempts=(value,))
         case Measured():
-            return whole(replace(ATTEMPT, measured=value))
+            return wrap_in_record(replace(ATTEMPT, measured=value))
         case Dependency():
             return replace(TASK, after=(value,))
         case members.Member():

@@ -28,7 +28,7 @@ _LOOP = re.compile(
 Tracer = Callable[[FrameType, str, Any], Any]
 
 
-def _name_of(code: CodeType) -> str:
+def _display_name(code: CodeType) -> str:
     """Return a function's display name, or an empty string if it is not counted.
 
     Third-party packages are excluded because their versions vary, as are tests and event loop overhead.
@@ -44,7 +44,7 @@ def _name_of(code: CodeType) -> str:
 
 
 @contextmanager
-def counting() -> Iterator[Counter[str]]:
+def count_bytecodes() -> Iterator[Counter[str]]:
     """Yield a counter, keyed by ``ROLE FILE FUNCTION``, that is filled when the block exits."""
     counts: Counter[str] = Counter()
     cells: list[tuple[str, list[int]]] = []
@@ -52,8 +52,8 @@ def counting() -> Iterator[Counter[str]]:
         tuple[str, int], tuple[Tracer | None, CodeType]
     ] = {}  # keeps the code object alive, so that its id stays unique
 
-    def tracer_of(code: CodeType) -> Tracer | None:
-        if not (name := _name_of(code)):
+    def make_tracer(code: CodeType) -> Tracer | None:
+        if not (name := _display_name(code)):
             return None
         cell = [0]
         cells.append((f"{ROLE.get()} {name}", cell))
@@ -66,7 +66,7 @@ def counting() -> Iterator[Counter[str]]:
     def on_call(frame: FrameType, event: str, argument: Any) -> Tracer | None:
         key = ROLE.get(), id(frame.f_code)
         if key not in tracers:
-            tracers[key] = tracer_of(frame.f_code), frame.f_code
+            tracers[key] = make_tracer(frame.f_code), frame.f_code
         if tracer := tracers[key][0]:
             frame.f_trace = tracer  # Python 3.13 needs this before the next line
             frame.f_trace_opcodes, frame.f_trace_lines = True, False

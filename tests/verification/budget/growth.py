@@ -19,30 +19,32 @@ from raftd.output import store as streams
 from raftd.scheduler.state import tables
 from tests.verification.budget import single_thread, workloads
 
-TASKS_IN_A_ROUND = 200
+TASKS_PER_ROUND = 200
 ROUND_S = 70
 
 
-class SteadyLoad(workloads.Works):
+class SteadyLoad(workloads.Workloads):
     def run(self, rounds: int) -> None:
         self._client.admin.set_settings({"tasks_kept": 20, "request_retention_ms": 60_000})
         for _ in range(rounds):
-            for _ in range(TASKS_IN_A_ROUND // 2):
+            for _ in range(TASKS_PER_ROUND // 2):
                 self.program(1)
                 self.call(1)
-                self._loop.run_until_complete(asyncio.sleep(2 * ROUND_S / TASKS_IN_A_ROUND))
+                self._loop.run_until_complete(asyncio.sleep(2 * ROUND_S / TASKS_PER_ROUND))
             gc.collect()
             print(sys.getallocatedblocks(), flush=True)
 
 
 if __name__ == "__main__":
-    single_thread.replace(single_thread, LIMIT_S=86_400)
+    single_thread.replace(single_thread, TIMEOUT_S=86_400)
     single_thread.replace(tables, _MAX_DECODED_PENDING=20)
     single_thread.replace(workloads, NodeConfig=partial(NodeConfig, snapshot_entries=20, kept_entries=5))
     single_thread.replace(member_server, ChangeFeed=partial(ChangeFeed, 20))
     for store in (streams.OutputStore, replicas.ReplicaStore):
         defaults = store.__init__.__defaults__ or ()
-        store.__init__.__defaults__ = tuple(20 if one == streams.MAX_ATTEMPTS else one for one in defaults)
+        store.__init__.__defaults__ = tuple(
+            20 if default == streams.MAX_ATTEMPTS else default for default in defaults
+        )
     load = SteadyLoad()
     load.run(int(sys.argv[1]))
     os._exit(0)  # the fakes do not support shutdown

@@ -26,12 +26,12 @@ LATENCY_S = 0.0002
 _servers: dict[str, _Server] = {}
 
 
-def use_memory() -> None:
+def install() -> None:
     """Replace gRPC's servers and channels for the rest of this process."""
     channel = TlsConfig.channel_args
 
-    def with_certificate(encryption: TlsConfig, *args: Any) -> tuple[str, bytes]:
-        return channel(encryption, *args)[0], encryption.identity
+    def with_certificate(tls: TlsConfig, *args: Any) -> tuple[str, bytes]:
+        return channel(tls, *args)[0], tls.identity
 
     replace(TlsConfig, channel_args=with_certificate)
     replace(grpc.aio, server=_Server, secure_channel=_Channel)
@@ -70,7 +70,7 @@ class Pipe:
         return message if decode is None or message is None else decode(message)
 
 
-class _End:
+class _Endpoint:
     """Base class for both sides of an RPC."""
 
     def __init__(self, reading: Pipe, writing: Pipe, decode: Any, encode: Any) -> None:
@@ -87,12 +87,12 @@ class _End:
             yield message
 
 
-class _Context(_End):
+class _Context(_Endpoint):
     """The server side of an RPC."""
 
     def __init__(self, call: _Call, handler: Any) -> None:
         super().__init__(
-            call.requests, call.answers, handler.request_deserializer, handler.response_serializer
+            call.requests, call.responses, handler.request_deserializer, handler.response_serializer
         )
         self._call = call
 
@@ -100,7 +100,7 @@ class _Context(_End):
         return self._call.metadata
 
     def auth_context(self) -> dict[str, list[bytes]]:
-        return self._call.channel.shown
+        return self._call.channel.auth_context
 
     def peer(self) -> str:
         return "memory"
@@ -118,21 +118,21 @@ class _Context(_End):
         raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailing_metadata), details)
 
 
-class _Call(_End):
+class _Call(_Endpoint):
     """The client side of an RPC."""
 
     def __init__(
         self, channel: _Channel, method: str, decode: Any, encode: Any, request: Any = None, **options: Any
     ) -> None:
-        self.requests, self.answers = Pipe(), Pipe()
-        super().__init__(self.answers, self.requests, decode, encode)
+        self.requests, self.responses = Pipe(), Pipe()
+        super().__init__(self.responses, self.requests, decode, encode)
         self.channel, self.metadata, self.timeout_s = channel, options.get("metadata"), options.get("timeout")
         self.first_metadata = asyncio.get_running_loop().create_future()
         server = _servers[channel.address]
         self._serving = asyncio.create_task(
             self._serve(server, method, request), context=server.context.copy()
         )
-        self._serving.add_done_callback(lambda _: self.answers.close())
+        self._serving.add_done_callback(lambda _: self.responses.close())
         self.cancel, self.done = self._serving.cancel, self._serving.done
 
     async def _serve(self, server: _Server, method: str, request: Any) -> None:
@@ -141,12 +141,12 @@ class _Call(_End):
         if request is not None:
             await self.write(request)
             await self.done_writing()
-        given = aiter(context) if handler.request_streaming else await context.read()
-        answer = get_behaviour(handler)(given, context)
+        argument = aiter(context) if handler.request_streaming else await context.read()
+        response = get_behaviour(handler)(argument, context)
         if handler.response_streaming:
-            await write_responses(answer, context.write)
+            await write_responses(response, context.write)
         else:
-            await context.write(await answer)
+            await context.write(await response)
 
     async def read(self) -> Any:
         message = await super().read()
@@ -186,14 +186,14 @@ class _Channel:
         auth_context: the client identity that TLS would present to the server.
     """
 
-    def __init__(self, address: str, own: bytes) -> None:
+    def __init__(self, address: str, identity: bytes) -> None:
         self.address = address
-        self.shown: dict[str, list[bytes]] = {}
-        if own:
-            certificate = x509.load_pem_x509_certificate(own)
+        self.auth_context: dict[str, list[bytes]] = {}
+        if identity:
+            certificate = x509.load_pem_x509_certificate(identity)
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-            self.shown["x509_subject_alternative_name"] = [name.value.encode() for name in names]
-            self.shown["x509_pem_cert"] = [certificate.public_bytes(Encoding.PEM)]
+            self.auth_context["x509_subject_alternative_name"] = [name.value.encode() for name in names]
+            self.auth_context["x509_pem_cert"] = [certificate.public_bytes(Encoding.PEM)]
 
     def _method(
         self, name: str, request_serializer: Any = None, response_deserializer: Any = None, **_: Any

@@ -21,7 +21,7 @@ from raftctl.client.process.loop_thread import LoopThread
 from raftd.storage.writer_thread import StorageThread
 
 FSYNC_S = 0.001
-LIMIT_S = 600
+TIMEOUT_S = 600
 """Simulated time after which the cluster is considered stuck."""
 
 
@@ -34,11 +34,11 @@ class _Selector(selectors.DefaultSelector):
         ready = super().select(0)
         if not ready and timeout:
             self.elapsed_ns += round(timeout * 1e6 + 1) * 1000
-        assert self.elapsed_ns < LIMIT_S * 1e9, "the simulated cluster makes no progress"
-        return sorted(ready, key=lambda one: one[0].fd)
+        assert self.elapsed_ns < TIMEOUT_S * 1e9, "the simulated cluster makes no progress"
+        return sorted(ready, key=lambda event: event[0].fd)
 
 
-async def _here(executor: object, function: Callable[..., Any], *args: Any) -> Any:
+async def _run_inline(executor: object, function: Callable[..., Any], *args: Any) -> Any:
     """Inline replacement for `run_in_executor`."""
     return function(*args)
 
@@ -58,7 +58,7 @@ def simulate() -> asyncio.AbstractEventLoop:
     replace(os, urandom=random.Random(2).randbytes, fsync=lambda _: None)
     replace(random, _urandom=os.urandom)
     loop = asyncio.SelectorEventLoop(selector)
-    replace(loop, run_in_executor=lambda *args: loop.create_task(_here(*args)))
+    replace(loop, run_in_executor=lambda *args: loop.create_task(_run_inline(*args)))
     _replace_storage_threads(loop)
     _replace_client_threads(loop)
     return loop
@@ -83,7 +83,7 @@ def _replace_storage_threads(loop: asyncio.AbstractEventLoop) -> None:
         while storage.has_queued and (group := storage._next_group()) is not None:
             storage._write_or_requeue(group)
 
-    def and_write(queue: Callable[..., None]) -> Callable[..., None]:
+    def with_scheduled_write(queue: Callable[..., None]) -> Callable[..., None]:
         def queue_and_write(storage: StorageThread, *args: Any, **kwargs: Any) -> None:
             if not storage.has_queued:
                 loop.call_later(FSYNC_S, write, storage)
@@ -97,13 +97,13 @@ def _replace_storage_threads(loop: asyncio.AbstractEventLoop) -> None:
     replace(
         StorageThread,
         start=start,
-        submit=and_write(StorageThread.submit),
-        compact=and_write(StorageThread.compact),
+        submit=with_scheduled_write(StorageThread.submit),
+        compact=with_scheduled_write(StorageThread.compact),
     )
 
 
 def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
-    def use_the_loop(thread: LoopThread) -> None:
+    def use_shared_loop(thread: LoopThread) -> None:
         thread.loop = loop
 
     def wait(condition: Any, timeout: float | None = None) -> bool:
@@ -118,13 +118,13 @@ def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
             condition._waiters.remove(waiter)
         return notified.done()
 
-    def refuse(thread: threading.Thread) -> None:
+    def forbid_start(thread: threading.Thread) -> None:
         raise AssertionError(
             f"the thread {thread.name} would make the figures vary; replace it in {__file__}"
         )
 
-    replace(LoopThread, __init__=use_the_loop, run=lambda _, coroutine: loop.run_until_complete(coroutine))
+    replace(LoopThread, __init__=use_shared_loop, run=lambda _, coroutine: loop.run_until_complete(coroutine))
     replace(Completer, run=lambda _, step: loop.call_soon(step))
     replace(futures, bind_to_thread=lambda _: None)
     replace(threading.Condition, wait=wait)
-    replace(threading.Thread, start=refuse)
+    replace(threading.Thread, start=forbid_start)

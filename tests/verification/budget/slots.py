@@ -46,7 +46,7 @@ class _Queue:
         return self.requests.popleft()
 
 
-class Supervisor:
+class FakeSupervisor:
     """Fake ``SupervisorClient``."""
 
     def __init__(self, config: ExecutorConfig, pool: SlotPool) -> None:
@@ -61,15 +61,17 @@ class Supervisor:
         """Do nothing."""
 
     async def _serve(self, slot: int) -> None:
-        ours, theirs = socket.socketpair()
-        ours.setblocking(False)
+        slot_socket, node_socket = socket.socketpair()
+        slot_socket.setblocking(False)
         queue = _Queue()
-        ends = cast("socket.socket", queue)
-        self._pool.on_spawned(SlotPipes(slot, slot, 0, theirs, os.pipe()[0], os.pipe()[0], ends, ends))
+        queue_socket = cast("socket.socket", queue)
+        self._pool.on_spawned(
+            SlotPipes(slot, slot, 0, node_socket, os.pipe()[0], os.pipe()[0], queue_socket, queue_socket)
+        )
         ROLE.set("slots")
         directory = self._config.data_dir / "work" / str(slot)
         directory.mkdir(parents=True)
-        ours.send(encode(SlotReady(bytes(directory))))
+        slot_socket.send(encode(SlotReady(bytes(directory))))
         while await queue.filled.wait():
             await asyncio.sleep(WAKE_S)
             queue.filled.clear()
@@ -77,7 +79,7 @@ class Supervisor:
             while queue.requests:
                 request = msgspec.msgpack.decode(queue.requests.popleft(), type=RunRequest)
                 reports.append(encode(_run(request, directory)))
-            await asyncio.get_running_loop().sock_sendall(ours, b"".join(reports))
+            await asyncio.get_running_loop().sock_sendall(slot_socket, b"".join(reports))
 
 
 def _run(request: RunRequest, directory: Path) -> EndReport:

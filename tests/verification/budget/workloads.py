@@ -26,8 +26,8 @@ from raftd.executor import executor
 from raftd.storage.directory import DataDirectory
 from tests.support.certificates import TOKEN, signer_of, write_join_file
 from tests.verification.budget import memory_grpc, single_thread
-from tests.verification.budget.counter import ROLE, counting
-from tests.verification.budget.slots import Supervisor
+from tests.verification.budget.counter import ROLE, count_bytecodes
+from tests.verification.budget.slots import FakeSupervisor
 
 CLUSTER_ID = 0xC1
 SEGMENT_BYTES = 4 * 1024 * 1024
@@ -42,18 +42,18 @@ def _fail(error: BaseException) -> None:
 
 async def _start_member(name: str) -> MemberServer:
     ROLE.set("leader" if name == "n1" else "followers")
-    founders = [f"{one}={one[1:]:0>16}@{address}" for one, address in ADDRESSES.items()]
+    initial_members = [f"{member}={member[1:]:0>16}@{address}" for member, address in ADDRESSES.items()]
     path = Path.cwd() / name
     config = NodeConfig(
         path,
         name=name,
         listen=ADDRESSES[name],
-        join_file=write_join_file(path.with_suffix(".join"), CLUSTER_ID, name, founders),
+        join_file=write_join_file(path.with_suffix(".join"), CLUSTER_ID, name, initial_members),
         segment_bytes=SEGMENT_BYTES,
         slots=1,
         allow=(ALLOW_ALL,),
     )
-    create_bootstrap_dir(path, name, f"{CLUSTER_ID:x}", founders, SEGMENT_BYTES)
+    create_bootstrap_dir(path, name, f"{CLUSTER_ID:x}", initial_members, SEGMENT_BYTES)
     server = MemberServer(config, DataDirectory.open(str(path), segment_bytes=SEGMENT_BYTES), _fail)
     await asyncio.sleep(0)  # let the other members open their ports
     await server.start()
@@ -70,13 +70,13 @@ async def _start_cluster() -> list[MemberServer]:
     return servers
 
 
-class Works:
+class Workloads:
     """A cluster and its clients. Each workload is a method that repeats an operation ``count`` times."""
 
     def __init__(self) -> None:
         self._loop = single_thread.simulate()
-        memory_grpc.use_memory()
-        single_thread.replace(executor, SupervisorClient=Supervisor)
+        memory_grpc.install()
+        single_thread.replace(executor, SupervisorClient=FakeSupervisor)
         # Otherwise the SDK would ship the tests as user modules.
         single_thread.replace(modules, own_modules=lambda _: {}, own_path=list)
         self._servers = self._loop.run_until_complete(_start_cluster())
@@ -104,27 +104,27 @@ class Works:
 
     def commit(self, count: int) -> None:
         for number in range(count):
-            self._client.submit(_stored(number))
+            self._client.submit(_delayed_submission(number))
 
     def commits(self, count: int) -> None:
         async def caller(first: int) -> None:
             for number in range(first, count, CALLERS):
-                await self._client._async.submit(_stored(number))
+                await self._client._async.submit(_delayed_submission(number))
 
         self._loop.run_until_complete(
             asyncio.wait([self._loop.create_task(caller(n)) for n in range(CALLERS)])
         )
 
-    def count(self, name: str, count: int) -> dict[str, Any]:
+    def measure(self, name: str, count: int) -> dict[str, Any]:
         """Return a workload's ``measurement.Cost`` as a dict."""
-        work: Callable[[int], None] = getattr(self, name)
-        work(count)  # warm up connections, imports and caches
+        workload: Callable[[int], None] = getattr(self, name)
+        workload(count)  # warm up connections, imports and caches
         # Always start at the same phase of the nodes' periodic background tasks.
         self._loop.run_until_complete(asyncio.sleep(2.1 - time.monotonic() % 2))
         messages, fsyncs = memory_grpc.Pipe.sent_count, self._fsyncs()
-        with counting() as functions:
-            work(count)
-            self._loop.run_until_complete(self._until_all_have_applied())
+        with count_bytecodes() as functions:
+            workload(count)
+            self._loop.run_until_complete(self._wait_until_applied())
         return {
             "functions": {name: total / count for name, total in functions.items()},
             "messages": (memory_grpc.Pipe.sent_count - messages) / count,
@@ -137,7 +137,7 @@ class Works:
 
         sizes: list[int] = []
 
-        class Counted:
+        class CountingHash:
             def __init__(self, data: bytes = b"") -> None:
                 self._hash = blake3()
                 self.hexdigest = self._hash.hexdigest
@@ -147,7 +147,7 @@ class Works:
                 sizes.append(len(data))
                 self._hash.update(data)
 
-        single_thread.replace(digests, blake3=Counted)
+        single_thread.replace(digests, blake3=CountingHash)
         blobs, run = self._servers[0].member.blobs, self._loop.run_until_complete
         run(blobs.fetch(self._client.blob_put(b"i" * size_bytes).digest))
         input_bytes = sum(sizes)
@@ -155,7 +155,7 @@ class Works:
         self._client.blob_get(result.digest, size_bytes=size_bytes)
         return {"input": input_bytes / size_bytes, "result": (sum(sizes) - input_bytes) / size_bytes}
 
-    async def _until_all_have_applied(self) -> None:
+    async def _wait_until_applied(self) -> None:
         """Wait for the followers, which may not learn the commit index until the next heartbeat."""
         while len({server.member.state.applied_index for server in self._servers}) > 1:  # noqa:ASYNC110  # simulated
             await asyncio.sleep(0.05)
@@ -164,7 +164,7 @@ class Works:
         return sum(server.member.storage.metrics().group_count for server in self._servers)
 
 
-def _stored(number: int) -> Submission:
+def _delayed_submission(number: int) -> Submission:
     """Return a task that is committed but never starts during the run."""
     return Submission("sleep", (str(number),), delay_ms=3_600_000)
 
@@ -179,8 +179,10 @@ def main() -> None:
         if not os.fork():
             Path(name).mkdir()
             os.chdir(name)
-            found = Works().hashes(int(count)) if name == "hashes" else Works().count(name, int(count))
-            print(json.dumps(found), flush=True)
+            result = (
+                Workloads().hashes(int(count)) if name == "hashes" else Workloads().measure(name, int(count))
+            )
+            print(json.dumps(result), flush=True)
             os._exit(0)  # the fakes do not support shutdown
         if os.wait()[1]:
             sys.exit(f"the work {name} has failed")

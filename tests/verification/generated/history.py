@@ -89,11 +89,11 @@ from tests.raftd.scheduler.world import (
     registration,
     submission,
 )
-from tests.verification.generated.values import Values, set_in
+from tests.verification.generated.values import ValueGenerator, populated_fields
 
 SERVICES = {"Scheduler": task_calls.SchedulerService, "Admin": AdminService, "Blobs": BlobsService}
 
-LEFT_OUT = {
+EXCLUDED_RPCS = {
     "Scheduler": ("Logs", "ConfirmOutput", "Signal", "EndInterpreters", "StoreLogs", "HandOverLogs", "DeclareWaiting"),
     "Admin": (
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RenewKey",
@@ -108,10 +108,10 @@ METHODS = [
     for module in (pb, admin_pb2, blobs_pb2)
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
-    if not method.client_streaming and method.name not in LEFT_OUT[service.name]
+    if not method.client_streaming and method.name not in EXCLUDED_RPCS[service.name]
 ]
 
-MOST_ITEMS = {
+MAX_ITEMS = {
     "ListJobsResponse.jobs": task_calls.MAX_PAGE,
     "StatusResponse.jobs": task_calls.MAX_RECENT,
     "GetDemandResponse.classes": demand.MAX_CLASSES,
@@ -119,21 +119,21 @@ MOST_ITEMS = {
 }
 """Lists bounded only by item count. A history is too short to fill them, so the item size is checked instead."""
 
-CALLERS = (
+PRINCIPALS = (
     Principal(AccessRole.OPERATOR, "olga"),
     *(Principal(AccessRole.SUBMITTER, name, name, f"for {name}") for name in ("anna", "ben")),
 )
 
 _FILES = tuple((name, BlobRef(digit * 64, 7)) for name, digit in (("a", "a"), ("b", "b"), ("c/", "c")))
-_ROOMY = replace(SMALL, max_queue=40, max_array=6, tasks_kept=30, max_graph=12, max_queue_bytes=1 << 30)
-_SETTINGS = (SMALL, _ROOMY, _ROOMY, replace(_ROOMY, max_queue_memory_bytes=70_000))
+_LARGE = replace(SMALL, max_queue=40, max_array=6, tasks_kept=30, max_graph=12, max_queue_bytes=1 << 30)
+_SETTINGS = (SMALL, _LARGE, _LARGE, replace(_LARGE, max_queue_memory_bytes=70_000))
 
 
 @cache
-def _constants() -> dict[tuple[str, int], list[Any]]:
+def _find_limits() -> dict[tuple[str, int], list[Any]]:
     """Map each scheduler limit, as (name, value), to the modules that import it."""
     modules = [module for name, module in sorted(sys.modules.items()) if name.startswith("raftd.")]
-    found: dict[tuple[str, int], list[Any]] = {}
+    limits: dict[tuple[str, int], list[Any]] = {}
     for module in modules:
         for name, value in vars(module).items():
             # The excluded constants are type or clock ranges.
@@ -142,9 +142,9 @@ def _constants() -> dict[tuple[str, int], list[Any]]:
                 r"|_UNMET_PER_TASK|MEMORY_EVICTION_BUDGET",
                 name,
             ):
-                found.setdefault((name, value), []).append(module)
+                limits.setdefault((name, value), []).append(module)
     return {
-        key: users for key, users in found.items() if any("raftd.scheduler." in m.__name__ for m in users)
+        key: users for key, users in limits.items() if any("raftd.scheduler." in m.__name__ for m in users)
     }
 
 
@@ -152,7 +152,7 @@ def _constants() -> dict[tuple[str, int], list[Any]]:
 def small_limits(random: Random) -> Iterator[None]:
     """Lower a random subset of the ``MAX_...`` constants so that a history reaches them."""
     with pytest.MonkeyPatch.context() as patch:
-        for (name, value), modules in _constants().items():
+        for (name, value), modules in _find_limits().items():
             if random.random() < 0.2:
                 small = min(value, random.choice((12, 20) if name.endswith("_CHARS") else (2, 4, 8)))
                 for module in modules:
@@ -160,7 +160,7 @@ def small_limits(random: Random) -> Iterator[None]:
         yield
 
 
-class _StoppedClock(SystemClock):
+class _FrozenClock(SystemClock):
     def monotonic_ms(self) -> int:
         return 0
 
@@ -199,8 +199,8 @@ class GeneratedHistory:
         self._state = self._machine.state
         self._replica = self._from_snapshot()
         self._historian = Historian(seed)
-        self._values = Values(self._random, self._state)
-        self._changes, self._clock = ChangeFeed(), ClusterClock(_StoppedClock())
+        self._values = ValueGenerator(self._random, self._state)
+        self._changes, self._clock = ChangeFeed(), ClusterClock(_FrozenClock())
         member = dataclasses.replace(
             real,
             applier=Applier(self._machine, self._clock),
@@ -217,29 +217,29 @@ class GeneratedHistory:
         """Run ``length`` random steps and check the result."""
         for _ in range(length):
             steps = (
-                self._ordinary,
-                self._changed,
-                self._new,
-                self._work,
-                self._next_stage,
-                self._start_at_once,
+                self._append_ordinary,
+                self._append_mutated,
+                self._append_generated,
+                self._advance_tasks,
+                self._submit_next_stage,
+                self._submit_and_occupy,
             )
             self._random.choices(steps, (3, 6, 3, 4, 3, 1))[0]()
             if self._random.random() < 0.5:
-                await self._call_any()
+                await self._send_random_rpc()
             if self._random.random() < 0.5:
-                self._compare()
-        self._compare()
+                self._check_replica()
+        self._check_replica()
         for _ in range(
             length
         ):  # validation is the first half of a rule, and much cheaper than applying an entry
-            self._variation(self._values.new(Submit))
+            self._mutate(self._values.new(Submit))
         await self._read_everything()
 
     def prepare_examples(self) -> list[Command]:
         """Create an array with a failed, a running and a pending task. Return commands of all types to apply next."""
         spec, array = TaskSpec("noop"), ArraySpec(0, 2)
-        self._state.change_settings(_ROOMY)
+        self._state.change_settings(_LARGE)
         self._replica = self._from_snapshot()
         self.propose([submission("array", spec, array), Occupy(1, "n1", 1, 0), Occupy(2, "n1", 1, 1)])
         first, second = (self._state.tasks[task_id].attempts[-1].token for task_id in (1, 2))
@@ -291,33 +291,34 @@ class GeneratedHistory:
         for command, reply in zip(getattr(entry, "commands", ()), outcome.replies, strict=True):
             replies = reply.replies if isinstance(reply, Merged) else (reply,)
             if not any(
-                isinstance(one, Rejection) or (isinstance(one, Accepted) and one.duplicate) for one in replies
+                isinstance(part, Rejection) or (isinstance(part, Accepted) and part.duplicate)
+                for part in replies
             ):
-                self.accepted |= set_in(command)
-                self._values.notice(command)
+                self.accepted |= populated_fields(command)
+                self._values.add_to_corpus(command)
         for effect in outcome.effects:
             if isinstance(effect, Assigned):
                 _check_assignment(effect)
         return outcome.replies
 
-    def _ordinary(self) -> None:
+    def _append_ordinary(self) -> None:
         self._append(self._historian.entry(self._state))
 
-    def _changed(self) -> None:
+    def _append_mutated(self) -> None:
         """Append ordinary commands, each with one or two mutated values."""
         entry = self._historian.entry(self._state)
         if isinstance(entry, Batch):
-            entry = replace(entry, commands=tuple(map(self._variation, entry.commands)))
+            entry = replace(entry, commands=tuple(map(self._mutate, entry.commands)))
         self._append(entry)
 
-    def _new(self) -> None:
+    def _append_generated(self) -> None:
         kinds: tuple[Any, ...] = (
             *self._random.choices(get_args(Command), k=3),
             self._random.choice((Submit, SubmitGraph)),
         )
-        self.propose([self._variation(self._values.new(kind)) for kind in kinds])
+        self.propose([self._mutate(self._values.new(kind)) for kind in kinds])
 
-    def _next_stage(self) -> None:
+    def _submit_next_stage(self) -> None:
         """Submit a downstream pipeline stage for an existing task or its job."""
         random = self._random
         running = [row.task for row in queries.executing_rows(self._state)]
@@ -340,46 +341,46 @@ class GeneratedHistory:
                 job_resubmission(request_id, task.job_id or 0, failed_only=random.random() < 0.5),
             )
         )
-        self.propose([self._variation(command) if random.random() < 0.3 else command])
+        self.propose([self._mutate(command) if random.random() < 0.3 else command])
 
-    def _start_at_once(self) -> None:
+    def _submit_and_occupy(self) -> None:
         """Submit an array, and start one of its tasks in the same entry."""
         node, slots = (
             self._random.choice((*queries.free_nodes(self._state), None)),
             self._random.choice((1, 2)),
         )
         if node is not None:
-            spec = TaskSpec("noop", slots=slots, owner=self._random.choice(CALLERS).owner)
+            spec = TaskSpec("noop", slots=slots, owner=self._random.choice(PRINCIPALS).owner)
             submit = submission(f"r{self._random.getrandbits(64)}", spec, ArraySpec(0, 1))
             start = OccupyNew(1, 1, node.name, node.incarnation, 2 - slots, (1,) * (slots - 1))
-            self.propose([CompareStates(), submit, self._random.choice((start, self._variation(start)))])
+            self.propose([CompareStates(), submit, self._random.choice((start, self._mutate(start)))])
 
-    def _variation(self, command: Command) -> Command:
+    def _mutate(self, command: Command) -> Command:
         """Return a mutated command. For submissions, prefer a mutation that passes validation."""
         if isinstance(command, Submit | SubmitGraph | Retry) and self._random.random() < 0.8:
             command = replace(command, request_id=f"r{self._random.getrandbits(64)}", created_ms=0)
-        changed = command
+        mutated = command
         for _ in range(8):
-            changed = command
+            mutated = command
             for _ in range(self._random.choice((1, 1, 2))):
-                changed = self._values.changed(changed)
-            if not isinstance(changed, Submit | SubmitGraph | Retry) or not validate_request(
-                self._state, changed
+                mutated = self._values.mutate(mutated)
+            if not isinstance(mutated, Submit | SubmitGraph | Retry) or not validate_request(
+                self._state, mutated
             ):
                 break
         try:
-            reread(Batch(Header(0, 0, max(FORMAT, getattr(changed, "format", 0))), (changed,)))
+            reread(Batch(Header(0, 0, max(FORMAT, getattr(mutated, "format", 0))), (mutated,)))
         except (ValueError, RaftdError):
             return CompareStates()  # these values cannot occur in an entry that this version reads
-        return changed
+        return mutated
 
-    def _work(self) -> None:
+    def _advance_tasks(self) -> None:
         """Finish the running tasks, most with output files, and start the next ones."""
         commands: list[Command] = []
         for row in queries.executing_rows(self._state):
             outcome = AttemptOutcome.SUCCEEDED if self._random.random() < 0.8 else AttemptOutcome.FAILED
-            end = Vacate(row.task.id, row.attempt.number, row.attempt.token, outcome, output_files=_FILES)
-            commands.append(self._variation(end) if self._random.random() < 0.2 else end)
+            vacate = Vacate(row.task.id, row.attempt.number, row.attempt.token, outcome, output_files=_FILES)
+            commands.append(self._mutate(vacate) if self._random.random() < 0.2 else vacate)
         self.propose(commands)
         self.propose(plan(PlanningView(self._state, InFlight()), Observations(), self._state.cluster_time_ms))
 
@@ -388,12 +389,12 @@ class GeneratedHistory:
     def _from_snapshot(self) -> StateMachine:
         return StateMachine(decode_snapshot(encode_snapshot(self._state.freeze())))
 
-    def _compare(self) -> None:
+    def _check_replica(self) -> None:
         """Compare the state with the replica's, then rebuild the replica from a new snapshot."""
         assert invariants.state_hash(self._replica.state) == invariants.state_hash(self._state)
         self._replica = self._from_snapshot()
-        rebuilt = _plain(self._replica.state.indexes)
-        for name, index in _plain(self._state.indexes).items():
+        rebuilt = _to_plain_data(self._replica.state.indexes)
+        for name, index in _to_plain_data(self._state.indexes).items():
             assert index == rebuilt[name], (
                 f"the index {name} is {index}, but {rebuilt[name]} after a snapshot"
             )
@@ -401,24 +402,24 @@ class GeneratedHistory:
 
     # --- RPCs -------------------------------------------------------------------------------------------------------
 
-    async def _call_any(self) -> None:
+    async def _send_random_rpc(self) -> None:
         submitting = [method for method in METHODS if method.name.startswith("Submit")]
         method = self._random.choice(self._random.choice((METHODS, submitting)))
         allowed = [
-            one
-            for one in CALLERS
-            if one.role in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]
+            principal
+            for principal in PRINCIPALS
+            if principal.role in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]
         ]
         request = self._values.request(GetMessageClass(method.input_type))
         await self._call(method, request, self._random.choice(allowed))
 
     async def _read_everything(self) -> None:
         """Send every RPC that a viewer may use, for every task and job."""
-        named = {
+        ids_by_field = {
             "task_id": [f"t{task.id}" for task in self._state.tasks.values()],
             "job_id": [f"j{job.id}" for job in self._state.jobs.values()],
         }
-        whole = {
+        full_range = {
             "recent_count": 100,
             "from_index": 1,
             "to_index": self._state.applied_index,
@@ -428,11 +429,11 @@ class GeneratedHistory:
             if AccessRole.VIEWER not in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]:
                 continue
             kind, names = GetMessageClass(method.input_type), method.input_type.fields_by_name
-            common = {name: value for name, value in whole.items() if name in names}
-            ids = [{name: one} for name in named if name in names for one in named[name]]
-            for chosen in ({}, *ids):
-                await self._call(method, kind(**common, **chosen), CALLERS[0])
-            await self._call(method, kind(**common), CALLERS[1])
+            common = {name: value for name, value in full_range.items() if name in names}
+            ids = [{name: id_} for name in ids_by_field if name in names for id_ in ids_by_field[name]]
+            for selector in ({}, *ids):
+                await self._call(method, kind(**common, **selector), PRINCIPALS[0])
+            await self._call(method, kind(**common), PRINCIPALS[1])
 
     async def _call(self, method: Any, request: Message, caller: Principal) -> None:
         """Send an RPC. It may fail only with a typed error, and every response must fit in a message."""
@@ -440,19 +441,19 @@ class GeneratedHistory:
         set_principal(caller, lambda: None)
         with suppress(RaftdError):
             # Bypass the handler's decorator, which would turn a bug into a status code.
-            answer = getattr(service, method.name).__wrapped__(service, request, local_context())
-            for response in await _available(answer) if inspect.isasyncgen(answer) else [await answer]:
-                _check_answer(response)
+            result = getattr(service, method.name).__wrapped__(service, request, local_context())
+            for response in await _drain_stream(result) if inspect.isasyncgen(result) else [await result]:
+                _check_response(response)
 
 
-async def _available(stream: AsyncGenerator[Any, Any]) -> list[Message]:
+async def _drain_stream(stream: AsyncGenerator[Any, Any]) -> list[Message]:
     """Return the messages that a stream yields before it finishes or blocks."""
-    found: list[Message] = []
+    messages: list[Message] = []
 
     async def read() -> None:
         async with aclosing(stream):
             async for message in stream:
-                found.append(message)  # noqa:PERF401  # the stream may be cancelled
+                messages.append(message)  # noqa:PERF401  # the stream may be cancelled
 
     reading = asyncio.create_task(read())
     for _ in range(10):
@@ -460,30 +461,30 @@ async def _available(stream: AsyncGenerator[Any, Any]) -> list[Message]:
     reading.cancel()
     with suppress(asyncio.CancelledError):
         await reading
-    return found
+    return messages
 
 
-def _check_answer(response: Message) -> None:
+def _check_response(response: Message) -> None:
     assert len(response.SerializeToString()) <= MAX_MESSAGE_BYTES
     for field, items in response.ListFields():
-        if most := MOST_ITEMS.get(name := f"{response.DESCRIPTOR.name}.{field.name}"):
-            largest = max(len(one.encode()) if isinstance(one, str) else one.ByteSize() for one in items)
-            assert most * largest <= MAX_MESSAGE_BYTES, f"{most} such items do not fit into {name}"
+        if max_items := MAX_ITEMS.get(name := f"{response.DESCRIPTOR.name}.{field.name}"):
+            largest = max(len(item.encode()) if isinstance(item, str) else item.ByteSize() for item in items)
+            assert max_items * largest <= MAX_MESSAGE_BYTES, f"{max_items} such items do not fit into {name}"
 
 
 def _check_assignment(effect: Assigned) -> None:
     """Check that a full batch of such assignments stays within the message size limit."""
-    one = queries.build_assignment(effect.task)
-    count = min(MAX_PER_MESSAGE, max(1, MESSAGE_BYTES // assignment_bytes(one)))
-    size_bytes = DOWN.to_message(AttachDown(start=(one,))).ByteSize()
+    assignment = queries.build_assignment(effect.task)
+    count = min(MAX_PER_MESSAGE, max(1, MESSAGE_BYTES // assignment_bytes(assignment)))
+    size_bytes = DOWN.to_message(AttachDown(start=(assignment,))).ByteSize()
     assert count * size_bytes <= MAX_MESSAGE_BYTES, f"{count} such assignments do not fit into a message"
 
 
-def _plain(value: Any) -> Any:
+def _to_plain_data(value: Any) -> Any:
     """Convert an index of any type to plain data that can be compared with ``==``."""
     if isinstance(value, OrderedKeys):
         return list(value)
     if isinstance(value, dict):
-        return {key: _plain(inner) for key, inner in value.items()}
+        return {key: _to_plain_data(inner) for key, inner in value.items()}
     slots = getattr(type(value), "__slots__", ())
-    return {name: _plain(getattr(value, name)) for name in slots} if slots else value
+    return {name: _to_plain_data(getattr(value, name)) for name in slots} if slots else value

@@ -11,24 +11,24 @@ from raftd.scheduler.state.model import ReceivedFile, TaskSpec
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import EFFORT
 from tests.verification.generated.history import GeneratedHistory, small_limits
-from tests.verification.generated.values import declared_in, with_number
+from tests.verification.generated.values import declared_fields, with_number
 
 COUNT = 40
 LENGTH = 60
 
-REFUSED = {
+INTERNAL_FIELDS = {
     (TaskSpec, name) for name in ("received", "schedule_id", "scheduled_date_ms", "paused")
-} | declared_in(ReceivedFile)
+} | declared_fields(ReceivedFile)
 """Fields that only the rules may set. A command that sets one is rejected."""
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ThreadedCluster]:
-    with ThreadedCluster(1) as made:
-        yield made
+    with ThreadedCluster(1) as running_cluster:
+        yield running_cluster
 
 
-def accepted_in(cluster: ThreadedCluster, seed: int) -> set[tuple[type, str]]:
+def run_history(cluster: ThreadedCluster, seed: int) -> set[tuple[type, str]]:
     """Run and check one history. Return the fields that were set in its accepted commands."""
 
     async def run() -> set[tuple[type, str]]:
@@ -46,15 +46,15 @@ def accepted_in(cluster: ThreadedCluster, seed: int) -> set[tuple[type, str]]:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_history_is_right(cluster: ThreadedCluster, seed: int) -> None:
-    accepted_in(cluster, seed)
+    run_history(cluster, seed)
 
 
 @pytest.mark.ci
 @pytest.mark.timeout(3_600)  # a history that hangs fails much earlier, in `cluster.run`
 def test_the_first_histories_are_right_and_use_every_field(cluster: ThreadedCluster) -> None:
-    never = declared_in(Command) - REFUSED
+    never = declared_fields(Command) - INTERNAL_FIELDS
     for seed in range(10 * COUNT):
-        never -= accepted_in(cluster, seed)
+        never -= run_history(cluster, seed)
         if not never and seed >= COUNT:
             return
     names = sorted(f"{kind.__name__}.{name}" for kind, name in never)
@@ -83,4 +83,4 @@ def test_every_stored_integer_fits_the_field_in_which_it_is_sent(
 def test_further_histories_are_right(cluster: ThreadedCluster) -> None:
     first = Random().getrandbits(32)
     for seed in range(first, first + COUNT * EFFORT):
-        accepted_in(cluster, seed)
+        run_history(cluster, seed)

@@ -32,7 +32,7 @@ HINTS: dict[str, tuple[object, ...]] = {
 }
 """Valid values that random strings would never hit. Add one if a new field is never set in an accepted command."""
 
-_ODD: dict[str, dict[type, tuple[Any, ...]]] = {
+_EDGE_CASES: dict[str, dict[type, tuple[Any, ...]]] = {
     "empty": {int: (0,), str: ("",), bytes: (b"",)},
     "negative": {int: (-1, -(2**31), -(2**63)), str: ("-1", "t-1", "../..", "\0", "[!"), bytes: (b"\xff",)},
     "huge": {
@@ -41,17 +41,17 @@ _ODD: dict[str, dict[type, tuple[Any, ...]]] = {
         bytes: (bytes(4_096), bytes(70_000)),
     },
 }
-_STYLES = ("usual", "usual", "usual", "empty", *_ODD)
-_KEPT = 6
+_STYLES = ("usual", "usual", "usual", "empty", *_EDGE_CASES)
+_CORPUS_SIZE = 6
 
-fields_of = cache(fields)
+cached_fields = cache(fields)
 
 
-def without_annotation(kind: Any) -> Any:
+def strip_annotation(kind: Any) -> Any:
     return get_args(kind)[0] if get_origin(kind) is Annotated else kind
 
 
-def records_in(value: object) -> Iterator[Struct]:
+def walk_records(value: object) -> Iterator[Struct]:
     """Yield a record and all nested records."""
     if isinstance(value, Struct):
         yield value
@@ -59,148 +59,151 @@ def records_in(value: object) -> Iterator[Struct]:
     if isinstance(value, tuple):
         for part in value:
             if isinstance(part, Struct | tuple):
-                yield from records_in(part)
+                yield from walk_records(part)
 
 
 @cache
-def declared_in(kind: Any) -> set[tuple[type, str]]:
+def declared_fields(kind: Any) -> set[tuple[type, str]]:
     """Return the fields of a record type and of all nested record types."""
     if isinstance(kind, type) and issubclass(kind, Struct):
-        own: set[tuple[type, str]] = {(kind, field.name) for field in fields_of(kind)}
-        return own.union(*(declared_in(field.type) for field in fields_of(kind)))
-    return set[tuple[type, str]]().union(*map(declared_in, get_args(kind)))
+        direct_fields: set[tuple[type, str]] = {(kind, field.name) for field in cached_fields(kind)}
+        return direct_fields.union(*(declared_fields(field.type) for field in cached_fields(kind)))
+    return set[tuple[type, str]]().union(*map(declared_fields, get_args(kind)))
 
 
-def set_in(command: Struct) -> set[tuple[type, str]]:
+def populated_fields(command: Struct) -> set[tuple[type, str]]:
     """Return the fields with non-empty, non-default values in a command and its nested records."""
     return {
         (type(record), field.name)
-        for record in records_in(command)
-        for field in fields_of(type(record))
+        for record in walk_records(command)
+        for field in cached_fields(type(record))
         if (value := getattr(record, field.name)) != field.default and (value or not field.required)
     }
 
 
 def with_number(kind: Any, value: Any, number: int) -> Iterator[Any]:
     """Yield one copy of a value for each integer that its type declares, with that integer set to ``number``."""
-    kind = without_annotation(kind)
+    kind = strip_annotation(kind)
     parts = get_args(kind)
     if get_origin(kind) in (Union, UnionType):
         for part in parts:
-            yield from with_number(part, value if type(value) is part else _simplest(part), number)
+            yield from with_number(part, value if type(value) is part else _minimal_value(part), number)
     elif get_origin(kind) is tuple:
-        items = value or (_simplest(parts[0]),)
-        for at, part in enumerate(part for part in parts if part is not Ellipsis):
+        items = value or (_minimal_value(parts[0]),)
+        for index, part in enumerate(part for part in parts if part is not Ellipsis):
             yield from (
-                (*items[:at], item, *items[at + 1 :]) for item in with_number(part, items[at], number)
+                (*items[:index], item, *items[index + 1 :])
+                for item in with_number(part, items[index], number)
             )
     elif kind is int:
         yield number
     elif issubclass(kind, Struct):
-        for field in fields_of(kind):
+        for field in cached_fields(kind):
             for changed in with_number(field.type, getattr(value, field.name), number):
                 yield replace(value, **{field.name: changed})
 
 
-def _simplest(kind: Any) -> Any:
-    kind = without_annotation(kind)
+def _minimal_value(kind: Any) -> Any:
+    kind = strip_annotation(kind)
     parts = get_args(kind)
     if get_origin(kind) is tuple:
-        return () if parts[-1] is Ellipsis else tuple(map(_simplest, parts))
+        return () if parts[-1] is Ellipsis else tuple(map(_minimal_value, parts))
     if parts:
-        return _simplest(parts[-1])
+        return _minimal_value(parts[-1])
     if issubclass(kind, Struct):
-        return kind(**{field.name: _simplest(field.type) for field in fields_of(kind) if field.required})
+        return kind(
+            **{field.name: _minimal_value(field.type) for field in cached_fields(kind) if field.required}
+        )
     # The string is valid both as a name and as a digest.
     return next(iter(kind)) if issubclass(kind, Enum) else "a" * 64 if kind is str else kind()
 
 
-class Values:
+class ValueGenerator:
     """Generates all values for one history."""
 
     def __init__(self, random: Random, state: State) -> None:
         self._random = random
         self._state = state
         self._style = "usual"
-        self._seen: dict[str, list[tuple[Any, Any]]] = {}
+        self._corpus: dict[str, list[tuple[Any, Any]]] = {}
         """Field name -> recent (type, value) pairs."""
 
-    def notice(self, value: object) -> None:
+    def add_to_corpus(self, value: object) -> None:
         """Add a record's values to the corpus of usual values."""
-        for record in records_in(value):
-            for field in fields_of(type(record)):
-                if (found := getattr(record, field.name)) and found != field.default:
-                    seen = self._seen.setdefault(field.name, [])
-                    seen[:] = *seen[-_KEPT:], (field.type, found)
+        for record in walk_records(value):
+            for field in cached_fields(type(record)):
+                if (field_value := getattr(record, field.name)) and field_value != field.default:
+                    seen = self._corpus.setdefault(field.name, [])
+                    seen[:] = *seen[-_CORPUS_SIZE:], (field.type, field_value)
 
     # --- records ----------------------------------------------------------------------------------------------------
 
     def new(self, kind: type[R]) -> R:
         """Return a record with usual values."""
         self._style = "usual"
-        return self._record(kind)
+        return self._generate_record(kind)
 
-    def changed(self, record: R) -> R:
+    def mutate(self, record: R) -> R:
         """Return a copy of the record with one value mutated, at any depth."""
         self._style = self._random.choice(_STYLES)
-        return self._changed_record(record)
+        return self._mutate_record(record)
 
-    def _changed_record(self, record: R) -> R:
-        all_fields = fields_of(type(record))
+    def _mutate_record(self, record: R) -> R:
+        all_fields = cached_fields(type(record))
         if not all_fields:
             return record
-        weights = [1 + len(declared_in(field.type)) ** 0.7 for field in all_fields]
+        weights = [1 + len(declared_fields(field.type)) ** 0.7 for field in all_fields]
         (field,) = self._random.choices(all_fields, weights)
-        return replace(record, **{field.name: self._changed(getattr(record, field.name), field)})
+        return replace(record, **{field.name: self._mutate_value(getattr(record, field.name), field)})
 
-    def _changed(self, value: Any, field: FieldInfo) -> Any:
+    def _mutate_value(self, value: Any, field: FieldInfo) -> Any:
         random = self._random
         if isinstance(value, Struct) and random.random() < 0.9:
-            return self._changed_record(value)
+            return self._mutate_record(value)
         if not value or not isinstance(value, tuple) or random.random() < 0.2:
-            return self._value(field.type, field.name)
-        at = random.randrange(len(value))
-        if isinstance(value[at], Struct) and random.random() < 0.6:
-            return *value[:at], self._changed_record(value[at]), *value[at + 1 :]
-        return *value, *[value[at]] * random.choice((1, 2, 3))
+            return self._generate_value(field.type, field.name)
+        index = random.randrange(len(value))
+        if isinstance(value[index], Struct) and random.random() < 0.6:
+            return *value[:index], self._mutate_record(value[index]), *value[index + 1 :]
+        return *value, *[value[index]] * random.choice((1, 2, 3))
 
-    def _record(self, kind: type[R]) -> R:
-        optional = [field for field in fields_of(kind) if not field.required]
-        chosen = [field for field in optional if self._random.random() < min(0.4, 2 / len(optional))]
-        chosen += [field for field in fields_of(kind) if field.required]
-        return kind(**{field.name: self._value(field.type, field.name) for field in chosen})
+    def _generate_record(self, kind: type[R]) -> R:
+        optional = [field for field in cached_fields(kind) if not field.required]
+        selected_fields = [field for field in optional if self._random.random() < min(0.4, 2 / len(optional))]
+        selected_fields += [field for field in cached_fields(kind) if field.required]
+        return kind(**{field.name: self._generate_value(field.type, field.name) for field in selected_fields})
 
-    def _value(self, kind: Any, name: str) -> Any:
+    def _generate_value(self, kind: Any, name: str) -> Any:
         random = self._random
-        seen = [value for seen_kind, value in self._seen.get(name, ()) if seen_kind == kind]
+        seen = [value for seen_kind, value in self._corpus.get(name, ()) if seen_kind == kind]
         if seen and self._style == "usual" and name not in HINTS and random.random() < 0.6:
             return random.choice(seen)
-        kind = without_annotation(kind)
+        kind = strip_annotation(kind)
         parts = get_args(kind)
         if get_origin(kind) in (Union, UnionType):
-            return self._value(random.choice([part for part in parts if part is not NoneType]), name)
+            return self._generate_value(random.choice([part for part in parts if part is not NoneType]), name)
         if get_origin(kind) is tuple and parts[-1] is not Ellipsis:
-            return tuple(self._value(part, name) for part in parts)
+            return tuple(self._generate_value(part, name) for part in parts)
         if get_origin(kind) is tuple:
-            is_plain = not declared_in(kind)
-            return tuple(self._several(lambda: self._value(parts[0], name), is_plain=is_plain))
+            is_plain = not declared_fields(kind)
+            return tuple(self._generate_list(lambda: self._generate_value(parts[0], name), is_plain=is_plain))
         if issubclass(kind, Struct):
-            return self._record(kind)
-        return random.choice(list(kind)) if issubclass(kind, Enum) else self._plain(kind, name)
+            return self._generate_record(kind)
+        return random.choice(list(kind)) if issubclass(kind, Enum) else self._generate_primitive(kind, name)
 
-    def _several(self, make: Any, *, is_plain: bool) -> list[Any]:
+    def _generate_list(self, make: Any, *, is_plain: bool) -> list[Any]:
         if self._style == "empty":
             return [] if is_plain or self._random.random() < 0.4 else [make()]
         if self._random.random() < 0.2:
             return [make()] * self._random.choice((2, 3, 40 if is_plain else 4))
         return [make() for _ in range(self._random.choice((1, 1, 2, 3)))]
 
-    def _plain(self, kind: type, name: str) -> Any:
+    def _generate_primitive(self, kind: type, name: str) -> Any:
         random, state = self._random, self._state
         if kind in (bool, float):
             return kind(random.random() < 0.6)
         if self._style != "usual" and (self._style == "empty" or random.random() < 0.7):
-            return random.choice(_ODD[self._style][kind])
+            return random.choice(_EDGE_CASES[self._style][kind])
         if hints := [hint for hint in HINTS.get(name, ()) if isinstance(hint, kind)]:
             return random.choice(hints)
         task_id = max(1, state.next_task_id - random.choice((1, 1, 2, 3, 5, 8)))
@@ -217,8 +220,8 @@ class Values:
         if name == "inputs":
             return source + random.choice(("", ":a", ":*", ":{}/a"))
         digests = [record.ref.digest for record in state.blobs.values()] or ["ab" * 32]
-        words = ("a", "b", "{}", "{a}", f"r{random.getrandbits(32)}", random.choice(digests))
-        return random.choice(digests if "digest" in name else (*words, *list(state.nodes)[:2]))
+        strings = ("a", "b", "{}", "{a}", f"r{random.getrandbits(32)}", random.choice(digests))
+        return random.choice(digests if "digest" in name else (*strings, *list(state.nodes)[:2]))
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
@@ -227,46 +230,50 @@ class Values:
         all_fields = message.DESCRIPTOR.fields
         for field in all_fields:
             if field.name == "kind" or self._random.random() < min(0.9, 3 / len(all_fields)):
-                outer, is_odd = self._style, self._random.random() < 0.15
-                self._style = self._random.choice(list(_ODD)) if is_odd else outer
-                self._set(message, field)
+                outer, is_edge_case = self._style, self._random.random() < 0.15
+                self._style = self._random.choice(list(_EDGE_CASES)) if is_edge_case else outer
+                self._set_field(message, field)
                 self._style = outer
 
     def request(self, kind: type[Message]) -> Message:
         """Return a random message of this type."""
         self._style = "usual"
-        return self._message(kind)
+        return self._generate_message(kind)
 
-    def _set(self, message: Message, field: Any) -> None:
+    def _set_field(self, message: Message, field: Any) -> None:
         inner, target = field.message_type, getattr(message, field.name)
         if inner is not None and inner.GetOptions().map_entry:
             key, value = inner.fields
-            seen = [one for _, one in self._seen.get(field.name, ()) if self._style == "usual"]
+            seen = [entries for _, entries in self._corpus.get(field.name, ()) if self._style == "usual"]
             for name, usual in self._random.choice(seen or [[(None, None)]]):
                 if value.message_type is None:
-                    made = self._scalar(value, field.name, usual)
-                    target[self._scalar(key, field.name, name)] = made
+                    item = self._generate_scalar(value, field.name, usual)
+                    target[self._generate_scalar(key, field.name, name)] = item
         elif inner is not None and field.is_repeated:
-            target.extend(self._several(lambda: self._message(GetMessageClass(inner)), is_plain=False))
+            target.extend(
+                self._generate_list(lambda: self._generate_message(GetMessageClass(inner)), is_plain=False)
+            )
         elif inner is not None:
             target.SetInParent()
             self._fill(target)
         elif field.is_repeated:
-            target.extend(self._several(lambda: self._scalar(field, field.name), is_plain=True))
+            target.extend(
+                self._generate_list(lambda: self._generate_scalar(field, field.name), is_plain=True)
+            )
         else:
-            setattr(message, field.name, self._scalar(field, field.name))
+            setattr(message, field.name, self._generate_scalar(field, field.name))
 
-    def _message(self, kind: type[Message]) -> Message:
+    def _generate_message(self, kind: type[Message]) -> Message:
         self._fill(message := kind())
         return message
 
-    def _scalar(self, field: Any, name: str, usual: object = None) -> Any:
+    def _generate_scalar(self, field: Any, name: str, usual: object = None) -> Any:
         """Return a value that the field can encode, preferring ``usual``."""
         if field.enum_type is not None and self._style == "usual":
             return self._random.choice(field.enum_type.values).number
         kind, numbers = _SCALARS[field.cpp_type]
         kind = bytes if field.type == FieldDescriptor.TYPE_BYTES else kind
-        value: Any = usual if isinstance(usual, kind) else self._plain(kind, name)
+        value: Any = usual if isinstance(usual, kind) else self._generate_primitive(kind, name)
         return value if numbers is None else min(max(value, numbers.start), numbers.stop - 1)
 
 

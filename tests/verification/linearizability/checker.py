@@ -26,7 +26,7 @@ K = TypeVar("K", bound=Hashable)
 C_contra = TypeVar("C_contra", contravariant=True)
 A_contra = TypeVar("A_contra", contravariant=True)
 
-SHOWN_COUNT = 12
+MAX_REPORTED = 12
 
 
 class TooManyConfigurations(Exception):
@@ -47,23 +47,23 @@ class Operation(Generic[C, A]):
 
     client: str
     call: C
-    answer: A | None
+    response: A | None
     invoked: int
     returned: int | None
 
     def __post_init__(self) -> None:
-        if (self.answer is None) != (self.returned is None):
+        if (self.response is None) != (self.returned is None):
             raise ValueError("`returned` must be set exactly if there is an answer")
         if self.returned is not None and self.returned < self.invoked:
             raise ValueError("an answer cannot come before its call")
 
     def __str__(self) -> str:
         until = "..." if self.returned is None else str(self.returned)
-        told = "no answer" if self.answer is None else str(self.answer)
-        return f"[{self.invoked}, {until}] {self.client}: {self.call} -> {told}"
+        outcome = "no answer" if self.response is None else str(self.response)
+        return f"[{self.invoked}, {until}] {self.client}: {self.call} -> {outcome}"
 
 
-LIMIT = 200_000
+MAX_CONFIGURATIONS = 200_000
 """Maximum number of configurations to explore per response."""
 
 
@@ -75,20 +75,20 @@ class Specification(Protocol[S, C_contra, A_contra]):
         """Return the initial state."""
         ...
 
-    def after(self, state: S, call: C_contra, answer: A_contra | None) -> Iterable[S]:
+    def next_states(self, state: S, call: C_contra, response: A_contra | None) -> Iterable[S]:
         """Return the possible states after this call and response. None matches any response.
 
         The result is empty if the call or its response is impossible in this state.
         """
         ...
 
-    def only_reads(self, call: C_contra) -> bool:
+    def is_read_only(self, call: C_contra) -> bool:
         """Return whether this call never changes the state, regardless of its response."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class Unexplained(Generic[S, C, A]):
+class Counterexample(Generic[S, C, A]):
     """The first response for which no linearization exists.
 
     Attributes:
@@ -100,22 +100,25 @@ class Unexplained(Generic[S, C, A]):
 
     operation: Operation[C, A]
     states: tuple[S, ...]
-    under_way: tuple[Operation[C, A], ...]
+    concurrent: tuple[Operation[C, A], ...]
     before: tuple[Operation[C, A], ...]
 
     def __str__(self) -> str:
         lines = [f"no order of the operations gives this answer: {self.operation}", "before it:"]
-        left_out = len(self.before) - SHOWN_COUNT
-        lines += [f"  ({left_out} more)"] * (left_out > 0)
-        lines += [f"  {one}" for one in self.before[-SHOWN_COUNT:]] or ["  nothing"]
-        lines += ["at the same time:", *([f"  {one}" for one in self.under_way] or ["  nothing"])]
-        lines += ["possible states before it:", *(f"  {one}" for one in self.states[:SHOWN_COUNT])]
+        omitted_count = len(self.before) - MAX_REPORTED
+        lines += [f"  ({omitted_count} more)"] * (omitted_count > 0)
+        lines += [f"  {operation}" for operation in self.before[-MAX_REPORTED:]] or ["  nothing"]
+        lines += [
+            "at the same time:",
+            *([f"  {operation}" for operation in self.concurrent] or ["  nothing"]),
+        ]
+        lines += ["possible states before it:", *(f"  {state}" for state in self.states[:MAX_REPORTED])]
         return "\n".join(lines)
 
 
-def check(
-    history: Iterable[Operation[C, A]], specification: Specification[S, C, A], limit: int = LIMIT
-) -> Unexplained[S, C, A] | None:
+def check_history(
+    history: Iterable[Operation[C, A]], specification: Specification[S, C, A], limit: int = MAX_CONFIGURATIONS
+) -> Counterexample[S, C, A] | None:
     """Check one object's history. Return a counterexample, or None if it is linearizable.
 
     Args:
@@ -127,22 +130,22 @@ def check(
     return _Search(tuple(history), specification, limit).run()
 
 
-def check_each(
-    parts: Mapping[K, Iterable[Operation[C, A]]],
+def check_histories(
+    histories: Mapping[K, Iterable[Operation[C, A]]],
     specification: Callable[[K], Specification[S, C, A]],
-    limit: int = LIMIT,
-) -> Mapping[K, Unexplained[S, C, A] | TooManyConfigurations]:
+    limit: int = MAX_CONFIGURATIONS,
+) -> Mapping[K, Counterexample[S, C, A] | TooManyConfigurations]:
     """Check each object separately. Return the counterexamples and inconclusive searches by key."""
-    found: dict[K, Unexplained[S, C, A] | TooManyConfigurations] = {}
-    for part, history in parts.items():
+    failures: dict[K, Counterexample[S, C, A] | TooManyConfigurations] = {}
+    for key, history in histories.items():
         try:
-            verdict = check(history, specification(part), limit)
+            verdict = check_history(history, specification(key), limit)
         except TooManyConfigurations as error:
-            found[part] = error
+            failures[key] = error
         else:
             if verdict is not None:
-                found[part] = verdict
-    return found
+                failures[key] = verdict
+    return failures
 
 
 class _Search(Generic[S, C, A]):
@@ -157,76 +160,81 @@ class _Search(Generic[S, C, A]):
         self._history = history
         self._specification = specification
         self._limit = limit
-        self._open: dict[int, Operation[C, A]] = {}
+        self._pending: dict[int, Operation[C, A]] = {}
         self._configurations: set[tuple[S, frozenset[int]]] = {(specification.initial, frozenset())}
 
-    def run(self) -> Unexplained[S, C, A] | None:
-        answered: list[int] = []
-        for _, is_answer, number in self._events():
-            operation = self._history[number]
-            if not is_answer:
-                self._open[number] = operation
+    def run(self) -> Counterexample[S, C, A] | None:
+        completed: list[int] = []
+        for _, is_response, index in self._events():
+            operation = self._history[index]
+            if not is_response:
+                self._pending[index] = operation
                 continue
-            following = self._take_effect(number)
-            if not following:
-                return Unexplained(
+            configurations = self._linearize(index)
+            if not configurations:
+                return Counterexample(
                     operation,
                     tuple({state: None for state, _ in self._configurations}),
-                    tuple(one for other, one in self._open.items() if other != number),
-                    tuple(self._history[one] for one in answered),
+                    tuple(
+                        operation
+                        for pending_index, operation in self._pending.items()
+                        if pending_index != index
+                    ),
+                    tuple(self._history[position] for position in completed),
                 )
-            self._configurations = following
-            del self._open[number]
-            answered.append(number)
+            self._configurations = configurations
+            del self._pending[index]
+            completed.append(index)
         return None
 
     def _events(self) -> list[tuple[int, bool, int]]:
         """Return invocations and responses chronologically. Ties put invocations first, to allow both orders."""
         events = []
-        for number, operation in enumerate(self._history):
-            if operation.answer is None and self._specification.only_reads(operation.call):
+        for index, operation in enumerate(self._history):
+            if operation.response is None and self._specification.is_read_only(operation.call):
                 continue  # a read without a response constrains nothing
-            events.append((operation.invoked, False, number))
+            events.append((operation.invoked, False, index))
             if operation.returned is not None:
-                events.append((operation.returned, True, number))
+                events.append((operation.returned, True, index))
         return sorted(events)
 
-    def _take_effect(self, wanted: int) -> set[tuple[S, frozenset[int]]]:
+    def _linearize(self, target: int) -> set[tuple[S, frozenset[int]]]:
         """Return all possible configurations right after the target operation is linearized.
 
         Other pending operations may be linearized before it.
         """
         reached: set[tuple[S, frozenset[int]]] = set()
-        met = set(self._configurations)
-        left = list(met)
-        while left:
-            state, done = left.pop()
-            if wanted in done:
-                reached.add((state, done - {wanted}))
+        visited = set(self._configurations)
+        stack = list(visited)
+        while stack:
+            state, linearized = stack.pop()
+            if target in linearized:
+                reached.add((state, linearized - {target}))
                 continue
-            for following in self._steps(state, done):
-                if following not in met:
-                    met.add(following)
-                    left.append(following)
-            if len(met) > self._limit:
+            for successor in self._successors(state, linearized):
+                if successor not in visited:
+                    visited.add(successor)
+                    stack.append(successor)
+            if len(visited) > self._limit:
                 raise TooManyConfigurations(
-                    f"over {self._limit} configurations at {self._history[wanted]}; {len(self._open)} calls are pending"
+                    f"over {self._limit} configurations at {self._history[target]}; "
+                    f"{len(self._pending)} calls are pending"
                 )
         return reached
 
-    def _steps(self, state: S, done: frozenset[int]) -> list[tuple[S, frozenset[int]]]:
+    def _successors(self, state: S, linearized: frozenset[int]) -> list[tuple[S, frozenset[int]]]:
         """Return the configurations reached by linearizing one more pending operation."""
         steps = []
         reads = []
-        for number, operation in self._open.items():
-            if number in done:
+        for index, operation in self._pending.items():
+            if index in linearized:
                 continue
-            for following in self._specification.after(state, operation.call, operation.answer):
-                if self._specification.only_reads(operation.call):
-                    reads.append(number)
-                elif operation.answer is not None or following != state:
+            for successor in self._specification.next_states(state, operation.call, operation.response):
+                if self._specification.is_read_only(operation.call):
+                    reads.append(index)
+                elif operation.response is not None or successor != state:
                     # A no-op without a response is skipped, as if it never took effect.
-                    steps.append((following, done | {number}))
+                    steps.append((successor, linearized | {index}))
         # Greedily linearize all pending reads that are valid in this state. Reads do not change the state, so this
         # prunes no solution.
-        return [(state, done.union(reads))] if reads else steps
+        return [(state, linearized.union(reads))] if reads else steps

@@ -15,31 +15,31 @@ from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
 from tests.verification.linearizability.checker import Operation
 from tests.verification.linearizability.task import (
     Accepted,
-    Answer,
+    Attempt,
     Call,
     Cancel,
+    CancelRecorded,
     Conflict,
     Done,
     Expire,
     NotFound,
+    Observed,
     Occupy,
     Read,
-    Run,
-    Seen,
+    Response,
+    StartPrefetched,
     State,
-    Stopped,
     Submit,
-    TakeTurn,
     TaskSpecification,
     Vacate,
 )
 
-TaskOperation: TypeAlias = Operation[Call, Answer]
+TaskOperation: TypeAlias = Operation[Call, Response]
 History: TypeAlias = tuple[TaskOperation, ...]
 
 ID = "t1"
 SPECIFICATION = TaskSpecification(ID)
-MOMENT = 10
+STEP_INTERVAL = 10
 """Time between consecutive linearization points."""
 
 
@@ -57,93 +57,98 @@ def linearizable(draw: st.DrawFn, max_size: int = 12) -> History:
     state: State = None
     history: list[TaskOperation] = []
     for step in range(1, draw(st.integers(1, max_size)) + 1):
-        call, answer = draw(_steps(state))
-        state = draw(st.sampled_from(list(SPECIFICATION.after(state, call, answer))))
-        moment = step * MOMENT
-        invoked = moment - draw(st.integers(0, 4 * MOMENT))
+        call, response = draw(_steps(state))
+        state = draw(st.sampled_from(list(SPECIFICATION.next_states(state, call, response))))
+        point = step * STEP_INTERVAL
+        invoked = point - draw(st.integers(0, 4 * STEP_INTERVAL))
         if draw(st.integers(0, 5)) == 0:
             history.append(Operation(f"c{step}", call, None, invoked, None))
         else:
-            returned = moment + draw(st.integers(0, 4 * MOMENT))
-            history.append(Operation(f"c{step}", call, answer, invoked, returned))
+            returned = point + draw(st.integers(0, 4 * STEP_INTERVAL))
+            history.append(Operation(f"c{step}", call, response, invoked, returned))
     for extra in range(draw(st.integers(0, 2))):
         # This operation never took effect and never returned.
         call = draw(_CALLS)
-        history.append(Operation(f"never-{extra}", call, None, draw(st.integers(0, max_size * MOMENT)), None))
+        history.append(
+            Operation(f"never-{extra}", call, None, draw(st.integers(0, max_size * STEP_INTERVAL)), None)
+        )
     return tuple(draw(st.permutations(history)))
 
 
 @st.composite
-def changed(draw: st.DrawFn, max_size: int = 6) -> History:
+def mutated(draw: st.DrawFn, max_size: int = 6) -> History:
     """Draw a linearizable history and mutate one operation. The result may or may not be linearizable."""
     history = list(draw(linearizable(max_size)))
-    which = draw(st.integers(0, len(history) - 1))
-    operation = history[which]
-    match draw(st.sampled_from(("answer", "later", "sooner", "lost", "call"))):
-        case "answer" if operation.answer is not None:
-            history[which] = replace(operation, answer=draw(_other_answers(operation.answer)))
+    index = draw(st.integers(0, len(history) - 1))
+    operation = history[index]
+    match draw(st.sampled_from(("response", "later", "sooner", "lost", "call"))):
+        case "response" if operation.response is not None:
+            history[index] = replace(operation, response=draw(_alternative_responses(operation.response)))
         case "later":
-            history[which] = _shifted(operation, draw(st.integers(1, 80)))
+            history[index] = _shift(operation, draw(st.integers(1, 80)))
         case "sooner":
-            history[which] = _shifted(operation, -draw(st.integers(1, 80)))
+            history[index] = _shift(operation, -draw(st.integers(1, 80)))
         case "lost":
-            del history[which]
-        case _ if isinstance(operation.call, Occupy | TakeTurn | Vacate):
-            moved = token(draw(st.integers(1, 3)))
-            history[which] = replace(operation, call=replace(operation.call, token=moved))
+            del history[index]
+        case _ if isinstance(operation.call, Occupy | StartPrefetched | Vacate):
+            new_token = token(draw(st.integers(1, 3)))
+            history[index] = replace(operation, call=replace(operation.call, token=new_token))
         case _:
-            history[which] = replace(operation, call=draw(_CALLS))
+            history[index] = replace(operation, call=draw(_CALLS))
     return tuple(history)
 
 
-def _shifted(operation: TaskOperation, by: int) -> TaskOperation:
-    returned = None if operation.returned is None else operation.returned + by
-    return replace(operation, invoked=operation.invoked + by, returned=returned)
+def _shift(operation: TaskOperation, offset: int) -> TaskOperation:
+    returned = None if operation.returned is None else operation.returned + offset
+    return replace(operation, invoked=operation.invoked + offset, returned=returned)
 
 
-def _steps(state: State) -> st.SearchStrategy[tuple[Call, Answer]]:
+def _steps(state: State) -> st.SearchStrategy[tuple[Call, Response]]:
     """Return a strategy for the next valid call and its response."""
     if state is None:
         return st.sampled_from(
             [(Submit("a"), Accepted(ID)), (Read(), NotFound()), (Submit("a"), Accepted(ID, fresh=False))]
         )
-    steps: list[tuple[Call, Answer]] = [
-        (Read(), Seen(ID, state.state, state.runs)),
+    steps: list[tuple[Call, Response]] = [
+        (Read(), Observed(ID, state.state, state.attempts)),
         (Submit("a"), Accepted(ID, fresh=False)),
         (Submit("b"), Conflict()),
     ]
-    at_once = state.state is TaskState.PENDING and not state.has_attempt
-    cancelled = TaskState.CANCELLED if at_once else state.state
-    steps += [(Cancel(), Stopped(cancelled)), (Cancel(), Stopped(None))]
-    if at_once:
-        steps += [(Occupy(token(len(state.runs) + 1)), Done())] * 3
-        if not state.runs:
+    is_queued = state.state is TaskState.PENDING and not state.has_attempt
+    cancelled = TaskState.CANCELLED if is_queued else state.state
+    steps += [(Cancel(), CancelRecorded(cancelled)), (Cancel(), CancelRecorded(None))]
+    if is_queued:
+        steps += [(Occupy(token(len(state.attempts) + 1)), Done())] * 3
+        if not state.attempts:
             steps.append((Expire(), Done()))
     if state.has_attempt and state.state is TaskState.PENDING:
-        steps += [(TakeTurn(state.runs[-1].token), Done())] * 2
+        steps += [(StartPrefetched(state.attempts[-1].token), Done())] * 2
     if state.has_attempt:
-        current = state.runs[-1].token
+        current = state.attempts[-1].token
         after_loss = (
             (TaskState.CANCELLED,)
             if state.cancelling
             else (TaskState.PENDING, TaskState.PENDING, TaskState.FAILED)
         )
-        steps += [(Vacate(current, AttemptOutcome.LOST, then), Done()) for then in after_loss]
+        steps += [(Vacate(current, AttemptOutcome.LOST, next_state), Done()) for next_state in after_loss]
         steps += [(Vacate(current, AttemptOutcome.SUCCEEDED, TaskState.SUCCEEDED), Done())]
     return st.sampled_from(steps)
 
 
-def _other_answers(answer: Answer) -> st.SearchStrategy[Answer]:
+def _alternative_responses(response: Response) -> st.SearchStrategy[Response]:
     """Return a strategy for alternative responses to the same call."""
-    same_kind: list[Answer] = [NotFound()]
-    match answer:
+    alternatives: list[Response] = [NotFound()]
+    match response:
         case Accepted():
-            same_kind += [Accepted(ID), Accepted(ID, fresh=False), Accepted("t2"), Conflict()]
-        case Stopped():
-            same_kind += [Stopped(state) for state in TaskState]
-        case Seen(_, state, runs):
-            same_kind += [Seen(ID, other, runs) for other in TaskState if other is not state]
-            same_kind += [Seen(ID, state, runs[:-1]), Seen(ID, state, (*runs, Run(token(7))))]
+            alternatives += [Accepted(ID), Accepted(ID, fresh=False), Accepted("t2"), Conflict()]
+        case CancelRecorded():
+            alternatives += [CancelRecorded(state) for state in TaskState]
+        case Observed(_, state, attempts):
+            alternatives += [Observed(ID, other, attempts) for other in TaskState if other is not state]
+            alternatives += [
+                Observed(ID, state, attempts[:-1]),
+                Observed(ID, state, (*attempts, Attempt(token(7)))),
+            ]
         case _:
-            same_kind += [Seen(ID, TaskState.PENDING), Accepted(ID)]
-    return st.sampled_from(same_kind)
+            alternatives += [Observed(ID, TaskState.PENDING), Accepted(ID)]
+    return st.sampled_from(alternatives)

@@ -11,20 +11,22 @@ C = TypeVar("C")
 A = TypeVar("A")
 
 
-def explains(history: Sequence[Operation[C, A]], specification: Specification[S, C, A]) -> bool:
+def is_linearizable(history: Sequence[Operation[C, A]], specification: Specification[S, C, A]) -> bool:
     """Return whether the history has a linearization. Operations without a response may be omitted."""
-    return _goes_on(specification.initial, tuple(history), specification)
+    return _can_linearize(specification.initial, tuple(history), specification)
 
 
-def _goes_on(state: S, left: tuple[Operation[C, A], ...], specification: Specification[S, C, A]) -> bool:
-    if all(operation.answer is None for operation in left):
+def _can_linearize(
+    state: S, remaining: tuple[Operation[C, A], ...], specification: Specification[S, C, A]
+) -> bool:
+    if all(operation.response is None for operation in remaining):
         return True
-    for number, operation in enumerate(left):
-        others = left[:number] + left[number + 1 :]
-        overtakes = any(one.returned is not None and one.returned < operation.invoked for one in others)
+    for index, operation in enumerate(remaining):
+        rest = remaining[:index] + remaining[index + 1 :]
+        overtakes = any(other.returned is not None and other.returned < operation.invoked for other in rest)
         if overtakes:
             continue
-        for following in specification.after(state, operation.call, operation.answer):
-            if _goes_on(following, others, specification):
+        for next_state in specification.next_states(state, operation.call, operation.response):
+            if _can_linearize(next_state, rest, specification):
                 return True
     return False

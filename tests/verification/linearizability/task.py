@@ -18,7 +18,7 @@ from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class Attempt:
     """An attempt's fencing token and outcome (RUNNING until it finishes)."""
 
     token: FencingToken
@@ -46,7 +46,7 @@ class Occupy:
 
 
 @dataclass(frozen=True, slots=True)
-class TakeTurn:
+class StartPrefetched:
     """Start running a prefetched attempt."""
 
     token: FencingToken
@@ -58,7 +58,7 @@ class Vacate:
 
     token: FencingToken
     outcome: AttemptOutcome
-    then: TaskState | None
+    next_state: TaskState | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Read:
     """Read the task."""
 
 
-Call = Submit | Occupy | TakeTurn | Vacate | Expire | Cancel | Read
+Call = Submit | Occupy | StartPrefetched | Vacate | Expire | Cancel | Read
 
 
 # --- responses --------------------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ class Conflict:
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class Rejected:
     """The call had no effect and never will."""
 
 
@@ -106,23 +106,23 @@ class Done:
 
 
 @dataclass(frozen=True, slots=True)
-class Stopped:
+class CancelRecorded:
     """The cancellation was recorded. `state` is the resulting task state, or None if a whole job was cancelled."""
 
     state: TaskState | None
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Observed:
     """The task's id, state and attempts, as read by a client."""
 
     task_id: str
     state: TaskState
-    runs: tuple[Run, ...] = ()
+    attempts: tuple[Attempt, ...] = ()
 
     def __str__(self) -> str:
-        runs = "; ".join(map(str, self.runs))
-        return f"{self.task_id} {self.state}" + (f" ({runs})" if runs else "")
+        attempts = "; ".join(map(str, self.attempts))
+        return f"{self.task_id} {self.state}" + (f" ({attempts})" if attempts else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +130,7 @@ class NotFound:
     """The task does not exist."""
 
 
-Answer = Accepted | Conflict | Refused | Done | Stopped | Seen | NotFound
+Response = Accepted | Conflict | Rejected | Done | CancelRecorded | Observed | NotFound
 
 
 # --- specification ----------------------------------------------------------------------------------------------------
@@ -149,16 +149,16 @@ class Task:
     task_id: str
     content: str
     state: TaskState = TaskState.PENDING
-    runs: tuple[Run, ...] = ()
+    attempts: tuple[Attempt, ...] = ()
     cancelling: bool = False
 
     @property
     def has_attempt(self) -> bool:
         """Whether an attempt is running or prefetched."""
-        return bool(self.runs) and self.runs[-1].outcome is AttemptOutcome.RUNNING
+        return bool(self.attempts) and self.attempts[-1].outcome is AttemptOutcome.RUNNING
 
     def __str__(self) -> str:
-        return f"{Seen(self.task_id, self.state, self.runs)}" + ", to be cancelled" * self.cancelling
+        return f"{Observed(self.task_id, self.state, self.attempts)}" + ", to be cancelled" * self.cancelling
 
 
 State = Task | None
@@ -177,39 +177,43 @@ class TaskSpecification:
     task_id: str = ""
     initial: State = None
 
-    def after(self, state: State, call: Call, answer: Answer | None) -> Iterable[State]:
+    def next_states(self, state: State, call: Call, response: Response | None) -> Iterable[State]:
         """Return the possible states after this call and response."""
-        if isinstance(answer, Refused):
+        if isinstance(response, Rejected):
             return (state,)
         match call:
             case Submit():
-                return self._submit(state, call, answer)
+                return self._submit(state, call, response)
             case Read():
-                expected = NotFound() if state is None else Seen(state.task_id, state.state, state.runs)
-                return (state,) if answer in (None, expected) else ()
+                expected = (
+                    NotFound() if state is None else Observed(state.task_id, state.state, state.attempts)
+                )
+                return (state,) if response in (None, expected) else ()
             case _ if state is None:
-                return (state,) if answer == NotFound() else ()
-            case _ if answer == NotFound():
+                return (state,) if response == NotFound() else ()
+            case _ if response == NotFound():
                 return ()
             case Cancel():
-                return _cancel(state, answer)
+                return _cancel(state, response)
             case Occupy():
                 return _occupy(state, call.token)
-            case TakeTurn():
-                waits = state.state is TaskState.PENDING and state.runs[-1:] == (Run(call.token),)
-                return (replace(state, state=TaskState.RUNNING),) if waits else ()
+            case StartPrefetched():
+                is_waiting = state.state is TaskState.PENDING and state.attempts[-1:] == (
+                    Attempt(call.token),
+                )
+                return (replace(state, state=TaskState.RUNNING),) if is_waiting else ()
             case Vacate():
                 return _vacate(state, call)
             case Expire():
-                waits = state.state is TaskState.PENDING and not state.runs
-                return (replace(state, state=TaskState.FAILED),) if waits else ()
+                is_waiting = state.state is TaskState.PENDING and not state.attempts
+                return (replace(state, state=TaskState.FAILED),) if is_waiting else ()
 
-    def only_reads(self, call: Call) -> bool:
+    def is_read_only(self, call: Call) -> bool:
         """Return whether this call never changes the task."""
         return isinstance(call, Read)
 
-    def _submit(self, state: State, call: Submit, answer: Answer | None) -> Iterable[State]:
-        match answer:
+    def _submit(self, state: State, call: Submit, response: Response | None) -> Iterable[State]:
+        match response:
             case Conflict():
                 return (state,) if state is not None and state.content != call.content else ()
             case None if state is not None:
@@ -225,27 +229,27 @@ class TaskSpecification:
                 return ()
 
 
-def _cancel(task: Task, answer: Answer | None) -> Iterable[State]:
+def _cancel(task: Task, response: Response | None) -> Iterable[State]:
     if task.has_attempt:
-        following = replace(task, cancelling=True)
+        updated = replace(task, cancelling=True)
     elif task.state is TaskState.PENDING:
-        following = replace(task, state=TaskState.CANCELLED)
+        updated = replace(task, state=TaskState.CANCELLED)
     else:
-        following = task
-    return (following,) if answer in (None, Stopped(None), Stopped(following.state)) else ()
+        updated = task
+    return (updated,) if response in (None, CancelRecorded(None), CancelRecorded(updated.state)) else ()
 
 
 def _occupy(task: Task, token: FencingToken) -> Iterable[State]:
-    grows = all(run.token < token for run in task.runs)
-    if task.state is not TaskState.PENDING or task.has_attempt or not grows:
+    is_newer = all(attempt.token < token for attempt in task.attempts)
+    if task.state is not TaskState.PENDING or task.has_attempt or not is_newer:
         return ()
-    runs = (*task.runs, Run(token))
-    return (replace(task, state=TaskState.RUNNING, runs=runs), replace(task, runs=runs))
+    attempts = (*task.attempts, Attempt(token))
+    return (replace(task, state=TaskState.RUNNING, attempts=attempts), replace(task, attempts=attempts))
 
 
 def _vacate(task: Task, call: Vacate) -> Iterable[State]:
     # Ignore `task.state`: an attempt may finish before the cluster has recorded its start.
-    if task.runs[-1:] != (Run(call.token),):
+    if task.attempts[-1:] != (Attempt(call.token),):
         return ()
     if call.outcome is AttemptOutcome.SUCCEEDED:
         possible = {TaskState.SUCCEEDED}
@@ -255,5 +259,9 @@ def _vacate(task: Task, call: Vacate) -> Iterable[State]:
         possible = {TaskState.CANCELLED}  # a cancel during the attempt prevents the retry
     else:
         possible = {TaskState.PENDING, TaskState.FAILED}
-    runs = (*task.runs[:-1], Run(call.token, call.outcome))
-    return [replace(task, state=then, runs=runs) for then in sorted(possible) if call.then in (None, then)]
+    attempts = (*task.attempts[:-1], Attempt(call.token, call.outcome))
+    return [
+        replace(task, state=next_state, attempts=attempts)
+        for next_state in sorted(possible)
+        if call.next_state in (None, next_state)
+    ]

@@ -11,14 +11,14 @@ from hypothesis import given, settings
 
 from tests.support import EFFORT
 from tests.verification.linearizability.checker import (
+    Counterexample,
     Operation,
     TooManyConfigurations,
-    Unexplained,
-    check,
-    check_each,
+    check_histories,
+    check_history,
 )
-from tests.verification.linearizability.histories import SPECIFICATION, History, changed, linearizable
-from tests.verification.linearizability.oracle import explains
+from tests.verification.linearizability.histories import SPECIFICATION, History, linearizable, mutated
+from tests.verification.linearizability.oracle import is_linearizable
 
 
 @dataclass(frozen=True)
@@ -38,13 +38,13 @@ class Register:
 
     initial = 0
 
-    def after(self, state: int, call: Write | Get, answer: int | None) -> Iterable[int]:
+    def next_states(self, state: int, call: Write | Get, response: int | None) -> Iterable[int]:
         """Return the state after the call, or nothing if a read returned a value other than ``state``."""
         if isinstance(call, Write):
             return (call.value,)
-        return (state,) if answer in (None, state) else ()
+        return (state,) if response in (None, state) else ()
 
-    def only_reads(self, call: Write | Get) -> bool:
+    def is_read_only(self, call: Write | Get) -> bool:
         """Return whether the call is a read."""
         return isinstance(call, Get)
 
@@ -90,17 +90,17 @@ def get(value: int, invoked: int, returned: int) -> RegisterOperation:
 def test_histories_of_a_register_are_judged_correctly(
     history: list[RegisterOperation], is_right: bool
 ) -> None:
-    assert explains(history, Register()) is is_right, "the oracle is right"
-    assert (check(history, Register()) is None) is is_right
+    assert is_linearizable(history, Register()) is is_right, "the oracle is right"
+    assert (check_history(history, Register()) is None) is is_right
 
 
 def test_the_result_names_the_operation_that_no_order_explains() -> None:
     history = [write(1, 0, 1), get(0, 2, 3), write(2, 2, None)]
-    found = check(history, Register())
-    assert isinstance(found, Unexplained)
+    found = check_history(history, Register())
+    assert isinstance(found, Counterexample)
     assert found.operation == history[1]
     assert found.states == (1,)
-    assert found.under_way == (history[2],)
+    assert found.concurrent == (history[2],)
     assert found.before == (history[0],)
     assert "no order of the operations gives this answer: [2, 3] r: Get() -> 0" in str(found)
 
@@ -115,18 +115,18 @@ def test_an_answer_before_its_call_is_refused() -> None:
 def test_a_search_over_the_limit_raises_an_error() -> None:
     history = [write(value, 0, 100) for value in range(12)]
     with pytest.raises(TooManyConfigurations, match="over 50"):
-        check([*history, get(99, 1, 2)], Register(), limit=50)
+        check_history([*history, get(99, 1, 2)], Register(), limit=50)
 
 
 @given(linearizable(max_size=14))
 def test_a_history_made_from_a_valid_order_is_accepted(history: History) -> None:
-    assert check(history, SPECIFICATION) is None
+    assert check_history(history, SPECIFICATION) is None
 
 
 @settings(max_examples=400 * EFFORT)
-@given(changed())
+@given(mutated())
 def test_the_checker_agrees_with_trying_every_order(history: History) -> None:
-    assert (check(history, SPECIFICATION) is None) is explains(history, SPECIFICATION)
+    assert (check_history(history, SPECIFICATION) is None) is is_linearizable(history, SPECIFICATION)
 
 
 def test_many_operations_on_many_objects_are_checked_one_object_at_a_time() -> None:
@@ -145,15 +145,17 @@ def test_many_operations_on_many_objects_are_checked_one_object_at_a_time() -> N
                 part.append(get(value, invoked, returned))
     wrong = get(1_000_000, 700, 701)
     history[7].append(wrong)
-    found = check_each(history, lambda _: Register())
+    found = check_histories(history, lambda _: Register())
     assert list(found) == [7]
-    assert isinstance(found[7], Unexplained)
+    assert isinstance(found[7], Counterexample)
     assert found[7].operation is wrong
 
 
 def test_other_objects_are_checked_if_the_search_for_one_is_too_large() -> None:
     too_much = [*(write(value, 0, 100) for value in range(20)), get(99, 1, 2)]
-    found = check_each({1: too_much, 2: [get(0, 0, 1)], 3: [get(1, 0, 1)]}, lambda _: Register(), limit=50)
+    found = check_histories(
+        {1: too_much, 2: [get(0, 0, 1)], 3: [get(1, 0, 1)]}, lambda _: Register(), limit=50
+    )
     assert isinstance(found[1], TooManyConfigurations)
-    assert isinstance(found[3], Unexplained)
+    assert isinstance(found[3], Counterexample)
     assert list(found) == [1, 3]

@@ -5,26 +5,26 @@ from __future__ import annotations
 import pytest
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
-from tests.verification.linearizability.checker import Operation, check
+from tests.verification.linearizability.checker import Operation, check_history
 from tests.verification.linearizability.histories import ID, SPECIFICATION, TaskOperation
-from tests.verification.linearizability.oracle import explains
+from tests.verification.linearizability.oracle import is_linearizable
 from tests.verification.linearizability.task import (
     Accepted,
-    Answer,
+    Attempt,
     Call,
     Cancel,
+    CancelRecorded,
     Conflict,
     Done,
     Expire,
     NotFound,
+    Observed,
     Occupy,
     Read,
-    Refused,
-    Run,
-    Seen,
-    Stopped,
+    Rejected,
+    Response,
+    StartPrefetched,
     Submit,
-    TakeTurn,
     Vacate,
 )
 
@@ -35,11 +35,11 @@ ONE, TWO, THREE = FencingToken(1, 4), FencingToken(1, 9), FencingToken(2, 1)
 END = 1_000
 """Time of the final read, which observes every attempt's start and finish."""
 
-H = list[TaskOperation]
+TaskHistory = list[TaskOperation]
 
 
-def op(call: Call, answer: Answer | None, invoked: int, returned: int | None) -> TaskOperation:
-    return Operation("c", call, answer, invoked, returned)
+def op(call: Call, response: Response | None, invoked: int, returned: int | None) -> TaskOperation:
+    return Operation("c", call, response, invoked, returned)
 
 
 def submitted(invoked: int = 0, returned: int = 1, *, fresh: bool = True, task_id: str = ID) -> TaskOperation:
@@ -53,42 +53,42 @@ def occupied(token: FencingToken = ONE, until: int = END) -> TaskOperation:
 
 
 def vacated(
-    then: TaskState | None = SUCCEEDED,
+    next_state: TaskState | None = SUCCEEDED,
     outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED,
     token: FencingToken = ONE,
     until: int = END,
 ) -> TaskOperation:
     """Return an operation that finishes an attempt."""
-    return op(Vacate(token, outcome, then), Done(), 0, until)
+    return op(Vacate(token, outcome, next_state), Done(), 0, until)
 
 
-def seen(state: TaskState, *runs: Run, at: int, until: int | None = None) -> TaskOperation:
+def observed(state: TaskState, *attempts: Attempt, at: int, until: int | None = None) -> TaskOperation:
     """Return a read that showed the task in this state with these attempts."""
-    return op(Read(), Seen(ID, state, runs), at, at + 1 if until is None else until)
+    return op(Read(), Observed(ID, state, attempts), at, at + 1 if until is None else until)
 
 
-def run(outcome: AttemptOutcome = AttemptOutcome.RUNNING, token: FencingToken = ONE) -> Run:
+def attempt(outcome: AttemptOutcome = AttemptOutcome.RUNNING, token: FencingToken = ONE) -> Attempt:
     """Return an attempt as it appears in a read response."""
-    return Run(token, outcome)
+    return Attempt(token, outcome)
 
 
-RAN = run(AttemptOutcome.SUCCEEDED)
+SUCCESSFUL_ATTEMPT = attempt(AttemptOutcome.SUCCEEDED)
 
-GOOD: dict[str, H] = {
+GOOD: dict[str, TaskHistory] = {
     "submitted, run, read": [
         submitted(),
-        seen(PENDING, at=2),
+        observed(PENDING, at=2),
         occupied(),
-        seen(RUNNING, run(), at=4),
+        observed(RUNNING, attempt(), at=4),
         vacated(),
-        seen(SUCCEEDED, RAN, at=6),
+        observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=6),
     ],
     "the same request from two clients at once, and again": [
         submitted(0, 5),
         submitted(1, 4, fresh=False),
         submitted(7, 8, fresh=False),
     ],
-    "an unanswered submission took effect": [op(Submit(), None, 0, None), seen(PENDING, at=50)],
+    "an unanswered submission took effect": [op(Submit(), None, 0, None), observed(PENDING, at=50)],
     "an unanswered submission was repeated": [op(Submit(), None, 0, None), submitted(3, 9, fresh=False)],
     "an unanswered submission took effect after the repeated one": [
         op(Submit(), None, 0, None),
@@ -100,124 +100,128 @@ GOOD: dict[str, H] = {
     ],
     "another request under the same id": [submitted(), op(Submit("other"), Conflict(), 2, 3)],
     "a full queue refuses a task": [
-        op(Submit(), Refused(), 0, 1),
+        op(Submit(), Rejected(), 0, 1),
         op(Read(), NotFound(), 2, 3),
         submitted(4, 5),
     ],
     "two reads at the same time see the old and the new state": [
         submitted(),
-        seen(RUNNING, run(), at=2, until=9),
-        seen(PENDING, at=3, until=8),
+        observed(RUNNING, attempt(), at=2, until=9),
+        observed(PENDING, at=3, until=8),
         occupied(),
     ],
     "lost and run again": [
         submitted(),
         occupied(),
         vacated(PENDING, LOST),
-        seen(PENDING, run(LOST), at=4),
+        observed(PENDING, attempt(LOST), at=4),
         occupied(THREE),
-        seen(RUNNING, run(LOST), run(token=THREE), at=6),
+        observed(RUNNING, attempt(LOST), attempt(token=THREE), at=6),
         vacated(token=THREE),
     ],
     "cancelled in the queue": [
         submitted(),
-        op(Cancel(), Stopped(CANCELLED), 2, 3),
-        seen(CANCELLED, at=4),
+        op(Cancel(), CancelRecorded(CANCELLED), 2, 3),
+        observed(CANCELLED, at=4),
     ],
     "cancelled while it ran, but it had already succeeded": [
         submitted(),
         occupied(),
-        op(Cancel(), Stopped(RUNNING), 2, 3),
+        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
         vacated(),
-        seen(SUCCEEDED, RAN, at=9),
+        observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=9),
     ],
     "cancelled while it ran, and its node was lost": [
         submitted(),
         occupied(),
-        op(Cancel(), Stopped(RUNNING), 2, 3),
+        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
         vacated(CANCELLED, LOST),
-        seen(CANCELLED, run(LOST), at=9),
+        observed(CANCELLED, attempt(LOST), at=9),
     ],
     "cancelled in the queue after a lost attempt, which no read showed": [
         submitted(),
         occupied(),
         vacated(None, LOST),
-        seen(RUNNING, run(), at=3),
-        op(Cancel(), Stopped(CANCELLED), 5, 6),
-        seen(CANCELLED, run(LOST), at=9),
+        observed(RUNNING, attempt(), at=3),
+        op(Cancel(), CancelRecorded(CANCELLED), 5, 6),
+        observed(CANCELLED, attempt(LOST), at=9),
     ],
     "cancelled while it ran, and no read showed the end of the attempt": [
         submitted(),
         occupied(),
         vacated(None, LOST),
-        op(Cancel(), Stopped(RUNNING), 2, 3),
-        seen(CANCELLED, run(LOST), at=9),
+        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
+        observed(CANCELLED, attempt(LOST), at=9),
     ],
     "an unanswered cancel took effect late": [
         submitted(),
         op(Cancel(), None, 2, None),
         occupied(),
-        seen(RUNNING, run(), at=10),
+        observed(RUNNING, attempt(), at=10),
         vacated(CANCELLED, AttemptOutcome.CANCELLED),
-        seen(CANCELLED, run(AttemptOutcome.CANCELLED), at=12),
+        observed(CANCELLED, attempt(AttemptOutcome.CANCELLED), at=12),
     ],
     "an unanswered cancel never took effect": [
         submitted(),
         op(Cancel(), None, 2, None),
         occupied(),
         vacated(),
-        seen(SUCCEEDED, RAN, at=10),
+        observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=10),
     ],
     "it was reserved on a slot, and then ran": [
         submitted(),
         occupied(),
-        seen(PENDING, run(), at=3),
-        op(TakeTurn(ONE), None, 0, None),
-        seen(RUNNING, run(), at=5),
+        observed(PENDING, attempt(), at=3),
+        op(StartPrefetched(ONE), None, 0, None),
+        observed(RUNNING, attempt(), at=5),
         vacated(),
-        seen(SUCCEEDED, RAN, at=7),
+        observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=7),
     ],
     "it was reserved on a slot, and ended before its start was recorded": [
         submitted(),
         occupied(),
-        op(TakeTurn(ONE), None, 0, None),
-        seen(PENDING, run(), at=3),
+        op(StartPrefetched(ONE), None, 0, None),
+        observed(PENDING, attempt(), at=3),
         vacated(),
-        seen(SUCCEEDED, RAN, at=5),
+        observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=5),
     ],
     "cancelled while it was reserved on a slot": [
         submitted(),
         occupied(),
-        seen(PENDING, run(), at=2),
-        op(Cancel(), Stopped(PENDING), 4, 5),
+        observed(PENDING, attempt(), at=2),
+        op(Cancel(), CancelRecorded(PENDING), 4, 5),
         vacated(CANCELLED, LOST),
-        seen(CANCELLED, run(LOST), at=9),
+        observed(CANCELLED, attempt(LOST), at=9),
     ],
-    "the cancel of a whole job": [submitted(), op(Cancel(), Stopped(None), 2, 3), seen(CANCELLED, at=4)],
-    "it had a queue timeout": [submitted(), op(Expire(), Done(), 0, END), seen(FAILED, at=9)],
+    "the cancel of a whole job": [
+        submitted(),
+        op(Cancel(), CancelRecorded(None), 2, 3),
+        observed(CANCELLED, at=4),
+    ],
+    "it had a queue timeout": [submitted(), op(Expire(), Done(), 0, END), observed(FAILED, at=9)],
 }
 
-BAD: dict[str, H] = {
+BAD: dict[str, TaskHistory] = {
     "a stale read after a newer one": [
         submitted(),
         occupied(),
-        seen(RUNNING, run(), at=2),
-        seen(PENDING, at=5),
+        observed(RUNNING, attempt(), at=2),
+        observed(PENDING, at=5),
     ],
     "a stale read after another client saw the end": [
         submitted(),
         occupied(),
         vacated(),
-        seen(SUCCEEDED, RAN, at=2, until=9),
-        seen(RUNNING, run(), at=10),
+        observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=2, until=9),
+        observed(RUNNING, attempt(), at=10),
     ],
     "an acknowledged submission is lost": [submitted(), op(Read(), NotFound(), 2, 3)],
     "an acknowledged submission disappears and returns": [
         submitted(),
         op(Read(), NotFound(), 2, 3),
-        seen(PENDING, at=4),
+        observed(PENDING, at=4),
     ],
-    "it exists before it was submitted": [seen(PENDING, at=0), submitted(5, 6)],
+    "it exists before it was submitted": [observed(PENDING, at=0), submitted(5, 6)],
     "a submission returns two ids": [submitted(), submitted(3, 4, fresh=False, task_id="t2")],
     "a submission is accepted as new twice": [submitted(), submitted(3, 4)],
     "an accepted submission is refused as a conflict": [submitted(), op(Submit(), Conflict(), 2, 3)],
@@ -225,42 +229,42 @@ BAD: dict[str, H] = {
         submitted(),
         op(Submit("other"), Accepted(ID, fresh=False), 2, 3),
     ],
-    "it ran, but was never submitted": [occupied(), seen(RUNNING, run(), at=2)],
+    "it ran, but was never submitted": [occupied(), observed(RUNNING, attempt(), at=2)],
     "an end is undone": [
         submitted(),
         occupied(),
         vacated(),
-        seen(SUCCEEDED, RAN, at=2),
+        observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=2),
         occupied(TWO),
-        seen(RUNNING, RAN, run(token=TWO), at=5),
+        observed(RUNNING, SUCCESSFUL_ATTEMPT, attempt(token=TWO), at=5),
     ],
     "a running attempt waits for its slot again": [
         submitted(),
         occupied(),
-        op(TakeTurn(ONE), None, 0, None),
-        seen(RUNNING, run(), at=2),
-        seen(PENDING, run(), at=4),
+        op(StartPrefetched(ONE), None, 0, None),
+        observed(RUNNING, attempt(), at=2),
+        observed(PENDING, attempt(), at=4),
     ],
     "it is reserved on two slots": [
         submitted(),
         occupied(ONE),
-        seen(PENDING, run(), at=2),
+        observed(PENDING, attempt(), at=2),
         occupied(TWO),
     ],
     "cancelled while it was reserved on a slot, but it was queued again": [
         submitted(),
         occupied(),
-        seen(PENDING, run(), at=2),
-        op(Cancel(), Stopped(PENDING), 4, 5),
+        observed(PENDING, attempt(), at=2),
+        op(Cancel(), CancelRecorded(PENDING), 4, 5),
         vacated(PENDING, LOST),
-        seen(PENDING, run(LOST), at=9),
+        observed(PENDING, attempt(LOST), at=9),
     ],
     "it ended in two ways": [
         submitted(),
         occupied(),
         vacated(),
-        seen(SUCCEEDED, RAN, at=2),
-        seen(FAILED, run(AttemptOutcome.FAILED), at=5),
+        observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=2),
+        observed(FAILED, attempt(AttemptOutcome.FAILED), at=5),
     ],
     "a lower token after a higher one": [
         submitted(),
@@ -274,57 +278,57 @@ BAD: dict[str, H] = {
         occupied(ONE),
         occupied(TWO),
         vacated(PENDING, LOST, ONE),
-        seen(RUNNING, run(), run(token=TWO), at=3),
+        observed(RUNNING, attempt(), attempt(token=TWO), at=3),
     ],
     "an attempt ends with the token of another one": [submitted(), occupied(TWO), vacated(token=ONE)],
     "an attempt ends twice": [submitted(), occupied(), vacated(PENDING, LOST), vacated()],
     "cancelled in the queue, but it succeeded": [
         submitted(),
-        op(Cancel(), Stopped(CANCELLED), 2, 3),
+        op(Cancel(), CancelRecorded(CANCELLED), 2, 3),
         occupied(),
         vacated(),
-        seen(SUCCEEDED, RAN, at=9),
+        observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=9),
     ],
     "cancelled while it ran, but it was queued again": [
         submitted(),
         occupied(),
-        op(Cancel(), Stopped(RUNNING), 2, 3),
+        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
         vacated(PENDING, LOST),
-        seen(PENDING, run(LOST), at=9),
+        observed(PENDING, attempt(LOST), at=9),
     ],
     "cancelled without a request, after a lost attempt": [
         submitted(),
         occupied(),
         vacated(None, LOST),
-        seen(CANCELLED, run(LOST), at=9),
+        observed(CANCELLED, attempt(LOST), at=9),
     ],
     "cancelled without a request": [submitted(), occupied(), vacated(CANCELLED, AttemptOutcome.CANCELLED)],
     "cancelled before the request": [
         submitted(),
-        seen(CANCELLED, at=2),
-        op(Cancel(), Stopped(CANCELLED), 5, 6),
+        observed(CANCELLED, at=2),
+        op(Cancel(), CancelRecorded(CANCELLED), 5, 6),
     ],
     "a cancel reports a running task before it runs": [
         submitted(),
-        op(Cancel(), Stopped(RUNNING), 2, 3),
-        seen(PENDING, at=4),
+        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
+        observed(PENDING, at=4),
         occupied(),
     ],
     "an attempt disappears from the record": [
         submitted(),
         occupied(),
         vacated(PENDING, LOST),
-        seen(PENDING, run(LOST), at=4),
+        observed(PENDING, attempt(LOST), at=4),
         occupied(TWO),
-        seen(RUNNING, run(token=TWO), at=8),
+        observed(RUNNING, attempt(token=TWO), at=8),
     ],
     "it succeeded although its only attempt was lost": [submitted(), occupied(), vacated(SUCCEEDED, LOST)],
-    "a read showed an attempt that never started": [submitted(), seen(RUNNING, run(), at=5)],
+    "a read showed an attempt that never started": [submitted(), observed(RUNNING, attempt(), at=5)],
     "it had a queue timeout although it had run": [
         submitted(),
         occupied(),
         vacated(PENDING, LOST),
-        seen(PENDING, run(LOST), at=2),
+        observed(PENDING, attempt(LOST), at=2),
         op(Expire(), Done(), 0, END),
     ],
 }
@@ -332,11 +336,11 @@ BAD: dict[str, H] = {
 
 @pytest.mark.parametrize("name", GOOD)
 def test_unusual_but_correct_histories_are_accepted(name: str) -> None:
-    assert explains(GOOD[name], SPECIFICATION), "the brute-force check must agree"
-    assert check(GOOD[name], SPECIFICATION) is None
+    assert is_linearizable(GOOD[name], SPECIFICATION), "the brute-force check must agree"
+    assert check_history(GOOD[name], SPECIFICATION) is None
 
 
 @pytest.mark.parametrize("name", BAD)
 def test_wrong_histories_are_detected(name: str) -> None:
-    assert not explains(BAD[name], SPECIFICATION), "the brute-force check must agree"
-    assert check(BAD[name], SPECIFICATION) is not None
+    assert not is_linearizable(BAD[name], SPECIFICATION), "the brute-force check must agree"
+    assert check_history(BAD[name], SPECIFICATION) is not None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.verification.mutants.mutant import TESTS, Edit, Mutant
 
-NODE_PORT = "raftd/rpc/authentication/certificate_auth.py"
+CERTIFICATE_AUTH = "raftd/rpc/authentication/certificate_auth.py"
 
 MUTANTS = (
     Mutant(
@@ -17,14 +17,14 @@ MUTANTS = (
     Mutant(
         "believe a follower that its caller is still allowed",
         "the leader asks again about a forwarded caller, because the follower may have missed a withdrawal",
-        (Edit(NODE_PORT, "if principal is not node:", "if False:"),),
+        (Edit(CERTIFICATE_AUTH, "if principal is not node:", "if False:"),),
         checks=(TESTS,),
         tests=("tests/raftd/rpc/test_authorization.py",),
     ),
     Mutant(
         "believe what a worker says about its caller",
         "only a member can pass a caller on",
-        (Edit(NODE_PORT, "if on_behalf_of and node.role is AccessRole.MEMBER:", "if on_behalf_of:"),),
+        (Edit(CERTIFICATE_AUTH, "if on_behalf_of and node.role is AccessRole.MEMBER:", "if on_behalf_of:"),),
         checks=(TESTS,),
         tests=("tests/raftd/rpc/test_principal.py",),
     ),

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from tests.verification.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
-CLEANUP = "raftd/node/blob_gc.py"
+BLOB_GC = "raftd/node/blob_gc.py"
 CLUSTER = "raftd/blobs/cluster.py"
-DEPARTURES = "raftd/leader/decommission.py"
-ROUND = "raftd/blobs/quorum_write.py"
-WHERE = (SIMULATOR, TESTS)
+DECOMMISSION = "raftd/leader/decommission.py"
+QUORUM_WRITE = "raftd/blobs/quorum_write.py"
+DEFAULT_CHECKS = (SIMULATOR, TESTS)
 
 MUTANTS = (
     Mutant(
         "delete blobs of an attempt whose holders are recorded late",
         "what an attempt stores is kept until the attempt has ended",
         (Edit(CLUSTER, "await self._record_holders(blob.ref, (), task_id)", "pass"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/verification/sim/test_late_reports.py",),
         focus="late reports",
     ),
     Mutant(
         "delete blobs without a write barrier",
         "a node deletes a copy only if no command that was proposed can list it",
-        (Edit(CLEANUP, "await self._write_barrier()", "pass"),),
-        checks=WHERE,
+        (Edit(BLOB_GC, "await self._write_barrier()", "pass"),),
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/node/test_blob_gc.py",),
         focus="late reports",
     ),
@@ -61,21 +61,21 @@ MUTANTS = (
     Mutant(
         "believe recorded holders when a member leaves",
         "a copy counts only if it was verified during the change",
-        (Edit(DEPARTURES, "blob.ref.digest: blob.holders async", "blob.ref.digest: () async"),),
+        (Edit(DECOMMISSION, "blob.ref.digest: blob.holders async", "blob.ref.digest: () async"),),
         checks=(TESTS,),
         tests=("tests/raftd/leader/test_decommission.py",),
     ),
     Mutant(
         "let a living member leave with one copy elsewhere",
         "a majority of the next voters has each blob of a member that leaves",
-        (Edit(DEPARTURES, "1 if name in unreachable else quorum_size(voters)", "1"),),
+        (Edit(DECOMMISSION, "1 if name in unreachable else quorum_size(voters)", "1"),),
         checks=(TESTS,),
         tests=("tests/raftd/leader/test_decommission.py",),
     ),
     Mutant(
         "count copies on a voter that has just died",
         "only voters that answer count when a member leaves",
-        (Edit(DEPARTURES, "[peer for peer in voters if peer not in unreachable]", "voters"),),
+        (Edit(DECOMMISSION, "[peer for peer in voters if peer not in unreachable]", "voters"),),
         checks=(TESTS,),
         tests=("tests/raftd/leader/test_decommission.py",),
     ),
@@ -89,7 +89,7 @@ MUTANTS = (
     Mutant(
         "delete the first copy of a slow store",
         "no copy is deleted while its blob is being stored",
-        (Edit(ROUND, "await self._renew(node)", "pass"),),
+        (Edit(QUORUM_WRITE, "await self._renew(node)", "pass"),),
         checks=(TESTS,),
         tests=("tests/raftd/blobs/test_slow_transfers.py",),
     ),

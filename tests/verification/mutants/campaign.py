@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from threading import Lock
 
-from tests.verification.mutants.mutant import CHECKS, SIMULATOR, SOAK, TESTS, DoesNotApply, Mutant, apply
+from tests.verification.mutants.mutant import CHECKS, SIMULATOR, SOAK, TESTS, Mutant, StalePatch, apply
 
-COPIED = ("raftd", "raftctl", "tests", "pyproject.toml")
+COPIED_PATHS = ("raftd", "raftctl", "tests", "pyproject.toml")
 SOAK_SEEDS_PER_SEED = 6
 """Soak test seeds (tests/raftd/raft/soak.py) that take as long as one simulator seed."""
 HANGS = "HangsForEver"
@@ -36,9 +36,9 @@ class Result:
 
     mutant: Mutant
     check: str = ""
-    by: str = ""
-    tried: int = 0
-    took_s: float = 0.0
+    killed_by: str = ""
+    seed_count: int = 0
+    duration_s: float = 0.0
     message: str = ""
     problem: str = ""
 
@@ -50,10 +50,10 @@ class Result:
 
 @dataclass(frozen=True)
 class _Verdict:
-    by: str | None
-    tried: int
+    killed_by: str | None
+    seed_count: int
     message: str = ""
-    mistake: str = ""
+    error: str = ""
 
 
 class Campaign:
@@ -69,24 +69,24 @@ class Campaign:
         self._scratch = scratch
         self._seeds = seeds
         self._base = scratch / "as-it-is"
-        self._sound: dict[tuple[str, ...], bool] = {}
+        self._baseline_results: dict[tuple[str, ...], bool] = {}
         self._lock = Lock()
         copy_tree(root, self._base)
 
     def run(self, mutants: Sequence[Mutant], jobs: int, report: Callable[[Result], None]) -> Iterator[Result]:
         """Test the mutants and yield their results in order. ``report`` is called as each one completes."""
 
-        def one(mutant: Mutant) -> Result:
-            began_s = time.monotonic()
-            result = replace(self.try_one(mutant), took_s=time.monotonic() - began_s)
+        def run_timed(mutant: Mutant) -> Result:
+            started_s = time.monotonic()
+            result = replace(self.run_mutant(mutant), duration_s=time.monotonic() - started_s)
             with self._lock:
                 report(result)
             return result
 
         with ThreadPoolExecutor(jobs) as pool:
-            yield from pool.map(one, mutants)
+            yield from pool.map(run_timed, mutants)
 
-    def try_one(self, mutant: Mutant) -> Result:
+    def run_mutant(self, mutant: Mutant) -> Result:
         """Apply one mutant to a copy, and run its checks until one fails."""
         tree = self._scratch / mutant.name.replace(" ", "-").replace("/", "-")
         copy_tree(self._base, tree)
@@ -94,79 +94,79 @@ class Campaign:
             apply(mutant, tree)
             for edit in mutant.edits:
                 compile((tree / edit.file).read_text("utf-8"), edit.file, "exec")
-        except (DoesNotApply, SyntaxError) as error:
+        except (StalePatch, SyntaxError) as error:
             return Result(mutant, problem=str(error))
         try:
-            return self._look(mutant, tree)
+            return self._run_checks(mutant, tree)
         finally:
             shutil.rmtree(tree)
 
-    def _look(self, mutant: Mutant, tree: Path) -> Result:
+    def _run_checks(self, mutant: Mutant, tree: Path) -> Result:
         for check in sorted(mutant.checks, key=CHECKS.index):
             if check == TESTS and not mutant.tests:
                 continue
-            words = self._words(mutant, check)
-            verdict = _run(tree, words)
-            if verdict.mistake:
-                return Result(mutant, check, problem=verdict.mistake)
-            if verdict.by is not None:
-                tried = verdict.tried if check in (SIMULATOR, SOAK) else 0
-                result = Result(mutant, check, verdict.by, tried, message=verdict.message)
-                again = _same_again(words, verdict)
-                if not self._is_sound(again):
+            argv = self._build_argv(mutant, check)
+            verdict = _run_check(tree, argv)
+            if verdict.error:
+                return Result(mutant, check, problem=verdict.error)
+            if verdict.killed_by is not None:
+                seed_count = verdict.seed_count if check in (SIMULATOR, SOAK) else 0
+                result = Result(mutant, check, verdict.killed_by, seed_count, message=verdict.message)
+                rerun_argv = _build_rerun_argv(argv, verdict)
+                if not self._passes_unpatched(rerun_argv):
                     return replace(result, problem="the check also fails without the patch")
-                if check == TESTS and _run(tree, again).by is None:
-                    return replace(result, problem=f"{verdict.by} does not fail every time")
+                if check == TESTS and _run_check(tree, rerun_argv).killed_by is None:
+                    return replace(result, problem=f"{verdict.killed_by} does not fail every time")
                 return result
         return Result(mutant)
 
-    def _words(self, mutant: Mutant, check: str) -> tuple[str, ...]:
+    def _build_argv(self, mutant: Mutant, check: str) -> tuple[str, ...]:
         if check == TESTS:
             return (check, "--", *mutant.tests)
         seeds = self._seeds * (SOAK_SEEDS_PER_SEED if check == SOAK else 1)
         focus = () if mutant.focus is None else (f"--focus={mutant.focus}",)
         return (check, "--seeds", "0", str(seeds), *focus)
 
-    def _is_sound(self, words: tuple[str, ...]) -> bool:
+    def _passes_unpatched(self, argv: tuple[str, ...]) -> bool:
         """Return whether the unmutated code passes the check with these arguments."""
-        if words not in self._sound:
-            self._sound[words] = _run(self._base, words).by is None
-        return self._sound[words]
+        if argv not in self._baseline_results:
+            self._baseline_results[argv] = _run_check(self._base, argv).killed_by is None
+        return self._baseline_results[argv]
 
 
-def _same_again(words: tuple[str, ...], verdict: _Verdict) -> tuple[str, ...]:
+def _build_rerun_argv(argv: tuple[str, ...], verdict: _Verdict) -> tuple[str, ...]:
     """Return the arguments that rerun only the failed seed or test."""
-    check, *rest = words
+    check, *rest = argv
     if check == TESTS:
-        return (check, "--", str(verdict.by))
-    return (check, "--seeds", str(verdict.tried - 1), str(verdict.tried), *rest[3:])
+        return (check, "--", str(verdict.killed_by))
+    return (check, "--seeds", str(verdict.seed_count - 1), str(verdict.seed_count), *rest[3:])
 
 
-def _run(tree: Path, words: Sequence[str]) -> _Verdict:
+def _run_check(tree: Path, argv: Sequence[str]) -> _Verdict:
     """Run one check in a subprocess."""
-    ran = subprocess.run(
-        [sys.executable, "-m", "tests.verification.mutants.checks", *words],
+    process = subprocess.run(
+        [sys.executable, "-m", "tests.verification.mutants.checks", *argv],
         cwd=tree,
         env={**os.environ, "PYTHONPATH": str(tree)},
         capture_output=True,
         text=True,
         check=False,
     )
-    lines = [json.loads(line) for line in ran.stdout.splitlines() if line.startswith('{"tried"')]
+    lines = [json.loads(line) for line in process.stdout.splitlines() if line.startswith('{"tried"')]
     last = lines[-1] if lines else {}
-    if ran.returncode == 0 and "by" in last:
+    if process.returncode == 0 and "by" in last:
         return _Verdict(last["by"], last["tried"], last.get("message", ""))
-    if "Timeout" in ran.stderr and last:
+    if "Timeout" in process.stderr and last:
         return _Verdict(HANGS, last["tried"] + 1)
     return _Verdict(
-        None, 0, mistake=last.get("mistake") or ran.stderr[-2000:] or f"it ended with {ran.returncode}"
+        None, 0, error=last.get("mistake") or process.stderr[-2000:] or f"it ended with {process.returncode}"
     )
 
 
 def copy_tree(root: Path, target: Path) -> None:
     """Copy what the checks need, including compiled modules, which stay valid for unpatched files."""
     target.mkdir(parents=True)
-    for name in COPIED:
+    for name in COPIED_PATHS:
         if (root / name).is_dir():
             shutil.copytree(root / name, target / name)
         else:

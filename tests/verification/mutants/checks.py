@@ -22,16 +22,16 @@ from raftd.raft.types import InvariantViolation
 from tests.raftd.raft.exploration import Bound, Exploration
 from tests.raftd.raft.soak import soak
 from tests.verification.mutants.mutant import EXPLORATION, SIMULATOR, SOAK, TESTS
-from tests.verification.sim.plan import plan_of
+from tests.verification.sim.plan import generate_plan
 from tests.verification.sim.world import run
 
-SEED_LIMIT_S = 120
+SEED_TIMEOUT_S = 120
 """Per-seed timeout. Normal seeds take less than 12 s, so only an infinite loop reaches it."""
 MEMORY_BYTES = 4 << 30
 ALL_LEVELS = ("-m", "not check")
 MESSAGE_CHARS = 500
 BOUND = Bound(proposals=1, losses=0, crashes=0, states=60_000)
-NOT_A_RULE = (NameError, ImportError, SyntaxError, AttributeError, TypeError)
+PATCH_ERRORS = (NameError, ImportError, SyntaxError, AttributeError, TypeError)
 """Exceptions that indicate a faulty patch and do not count as a kill."""
 _FAULTY_PATCH = re.compile(
     r"^(E +|[ |]*)(Name|Import|ModuleNotFound|Syntax|UnboundLocal|Attribute|Type)Error: (?!.*'NoneType').*",
@@ -41,76 +41,76 @@ _FAULTY_PATCH = re.compile(
 _INVARIANT = re.compile(r"([A-Z][A-Za-z]{4,}): ")
 
 
-class Found(Exception):
+class CheckFailed(Exception):
     """A check has failed.
 
     Attributes:
         message: the error message.
     """
 
-    def __init__(self, by: str, message: object = "") -> None:
-        super().__init__(by)
+    def __init__(self, name: str, message: object = "") -> None:
+        super().__init__(name)
         self.message = str(message)[:MESSAGE_CHARS]
 
 
-class Mistaken(Exception):
+class InvalidPatch(Exception):
     """The patch is not valid code."""
 
 
-def main(words: list[str]) -> int:
+def main(argv: list[str]) -> int:
     """Run one check. The last output line is its result."""
     parser = argparse.ArgumentParser()
     parser.add_argument("check")
     parser.add_argument("--seeds", type=int, nargs=2, default=(0, 1))
     parser.add_argument("--focus")
     parser.add_argument("paths", nargs="*")
-    options = parser.parse_args(words)
+    options = parser.parse_args(argv)
     if Path(raftd.__file__).parent.parent != Path.cwd():
         raise RuntimeError(f"{raftd.__file__} would be checked, and not {Path.cwd()}")
     if sys.platform == "linux":
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
-    tried = 0
-    answer: dict[str, object] = {"by": None}
+    seed_count = 0
+    result: dict[str, object] = {"by": None}
     try:
-        for look in _looks(options.check, options.seeds, options.focus, options.paths):
-            say({"tried": tried})
-            faulthandler.dump_traceback_later(SEED_LIMIT_S if options.check != TESTS else 1800, exit=True)
-            tried += 1
-            look()
-    except Found as found:
-        answer = {"by": str(found), "message": found.message}
-    except Mistaken as mistake:
-        answer = {"mistake": str(mistake)}
+        for trial in _build_trials(options.check, options.seeds, options.focus, options.paths):
+            emit({"tried": seed_count})
+            faulthandler.dump_traceback_later(SEED_TIMEOUT_S if options.check != TESTS else 1800, exit=True)
+            seed_count += 1
+            trial()
+    except CheckFailed as failure:
+        result = {"by": str(failure), "message": failure.message}
+    except InvalidPatch as patch_error:
+        result = {"mistake": str(patch_error)}
     faulthandler.cancel_dump_traceback_later()
-    say({"tried": tried, **answer})
+    emit({"tried": seed_count, **result})
     return 0
 
 
-def say(line: dict[str, object]) -> None:
+def emit(line: dict[str, object]) -> None:
     """Print one line of JSON for the parent process."""
     print(json.dumps(line), flush=True)
 
 
-def _looks(
+def _build_trials(
     check: str, seeds: tuple[int, int], focus: str | None, paths: list[str]
 ) -> Iterator[Callable[[], None]]:
     if check == SIMULATOR:
         return (partial(_simulate, seed, focus) for seed in range(*seeds))
     if check == SOAK:
         return (partial(_soak, seed) for seed in range(*seeds))
-    return iter((_explore,) if check == EXPLORATION else (partial(_test, paths),))
+    return iter((_explore,) if check == EXPLORATION else (partial(_run_pytest, paths),))
 
 
 def _simulate(seed: int, focus: str | None) -> None:
     try:
-        failure = run(plan_of(seed, focus)).failure
+        failure = run(generate_plan(seed, focus)).failure
     except Exception as error:
-        raise _named(error) from error
+        raise _classify_error(error) from error
     if failure is not None:
         cause: BaseException | None = failure.__cause__
-        if isinstance(cause, NOT_A_RULE):
-            raise Mistaken(repr(cause))
-        raise Found(failure.invariant, failure)
+        if isinstance(cause, PATCH_ERRORS):
+            raise InvalidPatch(repr(cause))
+        raise CheckFailed(failure.invariant, failure)
 
 
 def _soak(seed: int) -> None:
@@ -118,18 +118,18 @@ def _soak(seed: int) -> None:
         # Odd seeds change membership much more often.
         soak(seed // 2, busy=bool(seed % 2))
     except Exception as error:
-        raise _named(error) from error
+        raise _classify_error(error) from error
 
 
 def _explore() -> None:
     try:
         Exploration(BOUND).run()
     except Exception as error:
-        raise _named(error) from error
+        raise _classify_error(error) from error
 
 
-def _test(paths: list[str]) -> None:
-    ran = subprocess.run(
+def _run_pytest(paths: list[str]) -> None:
+    process = subprocess.run(
         [
             sys.executable,
             "-m",
@@ -147,29 +147,29 @@ def _test(paths: list[str]) -> None:
         text=True,
         check=False,
     )
-    if ran.returncode == 0:
+    if process.returncode == 0:
         return
-    failed = re.search(r"^FAILED (\S+?)(?:\[.*)?(?: - .*)?$", ran.stdout, re.MULTILINE)
-    mistake = _FAULTY_PATCH.search(ran.stdout)
-    if ran.returncode != 1 or failed is None or mistake is not None:
-        raise Mistaken(mistake[0] if mistake else ran.stdout[-2000:] + ran.stderr[-500:])
-    raise Found(failed[1], failed[0])
+    failed = re.search(r"^FAILED (\S+?)(?:\[.*)?(?: - .*)?$", process.stdout, re.MULTILINE)
+    patch_error = _FAULTY_PATCH.search(process.stdout)
+    if process.returncode != 1 or failed is None or patch_error is not None:
+        raise InvalidPatch(patch_error[0] if patch_error else process.stdout[-2000:] + process.stderr[-500:])
+    raise CheckFailed(failed[1], failed[0])
 
 
-def _named(error: Exception) -> Exception:
+def _classify_error(error: Exception) -> Exception:
     """Classify an exception as ``InvalidPatch``, or as ``CheckFailed`` with a short failure name."""
-    if isinstance(error, NOT_A_RULE):
-        return Mistaken(repr(error))
-    named = _INVARIANT.match(str(error))
-    if named is not None:
-        return Found(named[1], error)
+    if isinstance(error, PATCH_ERRORS):
+        return InvalidPatch(repr(error))
+    match = _INVARIANT.match(str(error))
+    if match is not None:
+        return CheckFailed(match[1], error)
     if isinstance(error, InvariantViolation):
-        return Found("CoreInvariants", error)
+        return CheckFailed("CoreInvariants", error)
     if "does not heal" in str(error):
-        return Found("RecoversInTime", error)
+        return CheckFailed("RecoversInTime", error)
     if isinstance(error, AssertionError):
-        return Found(f"“{str(error).splitlines()[0][:60] or 'assert'}”", error)
-    return Found(type(error).__name__, error)
+        return CheckFailed(f"“{str(error).splitlines()[0][:60] or 'assert'}”", error)
+    return CheckFailed(type(error).__name__, error)
 
 
 if __name__ == "__main__":

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from tests.verification.mutants.mutant import SIMULATOR, SOAK, TESTS, Edit, Mutant, blind
+from tests.verification.mutants.mutant import SIMULATOR, SOAK, TESTS, Edit, Mutant, disable_invariants
 
 ELECTION = "raftd/raft/election.py"
 STATE = "raftd/raft/raft_state.py"
 CORE = "raftd/raft/core.py"
 LEADER = "raftd/raft/leader.py"
-WHERE = (SIMULATOR, SOAK, TESTS)
-TESTED = ("tests/raftd/raft/test_elections.py",)
+DEFAULT_CHECKS = (SIMULATOR, SOAK, TESTS)
+ELECTION_TESTS = ("tests/raftd/raft/test_elections.py",)
 
 MUTANTS = (
     Mutant(
@@ -33,7 +33,7 @@ MUTANTS = (
                 "or (state.vote == NO_NODE and state.leader == NO_NODE)",
                 "or state.role is Role.FOLLOWER",
             ),
-            blind("role"),
+            disable_invariants("role"),
         ),
         focus="short terms",
     ),
@@ -46,14 +46,14 @@ MUTANTS = (
                 "self.vote: NodeId = hard_state.vote if self.term == hard_state.term else NO_NODE",
                 "self.vote: NodeId = NO_NODE",
             ),
-            blind("role"),
+            disable_invariants("role"),
         ),
         focus="short terms",
     ),
     Mutant(
         "keep the vote in the next term",
         "in a new term, a node has not voted yet",
-        (Edit(STATE, "            self.vote = NO_NODE\n", ""), blind("role")),
+        (Edit(STATE, "            self.vote = NO_NODE\n", ""), disable_invariants("role")),
     ),
     Mutant(
         "a pre-vote changes the vote",
@@ -64,7 +64,7 @@ MUTANTS = (
                 "if granted and not message.pre_vote and state.vote != message.sender:",
                 "if granted and state.vote != message.sender:",
             ),
-            blind("role"),
+            disable_invariants("role"),
         ),
     ),
     Mutant(
@@ -87,7 +87,7 @@ MUTANTS = (
                 "    # `own_vote_durable` counts the self-vote once it is persisted.\n",
                 "    _on_vote_result(state, state.tracker.record_vote(state.id, granted=True))\n",
             ),
-            blind("role"),
+            disable_invariants("role"),
         ),
     ),
     Mutant(
@@ -95,7 +95,7 @@ MUTANTS = (
         "a pre-vote counts only for the term for which it was requested",
         (Edit(ELECTION, "if state.role is expected and not is_stale:", "if state.role is expected:"),),
         checks=(TESTS,),
-        tests=TESTED,
+        tests=ELECTION_TESTS,
     ),
     Mutant(
         "do not reset the election timer when granting a vote",
@@ -109,12 +109,15 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=TESTED,
+        tests=ELECTION_TESTS,
     ),
     Mutant(
         "campaign without a new term",
         "every election has its own term",
-        (Edit(ELECTION, "    state.term += 1\n", "    state.term = max(1, state.term)\n"), blind("role")),
+        (
+            Edit(ELECTION, "    state.term += 1\n", "    state.term = max(1, state.term)\n"),
+            disable_invariants("role"),
+        ),
     ),
     Mutant(
         "keep the leader as a pre-candidate",
@@ -125,9 +128,9 @@ MUTANTS = (
                 "    # no new leader could be elected.\n    state.leader = NO_NODE\n",
                 "    # no new leader could be elected.\n",
             ),
-            blind("role"),
+            disable_invariants("role"),
         ),
-        tests=TESTED,
+        tests=ELECTION_TESTS,
     ),
     Mutant(
         "refuse candidates while campaigning",
@@ -151,8 +154,8 @@ MUTANTS = (
                 "            False\n            and self.leader",
             ),
         ),
-        checks=WHERE,
-        tests=TESTED,
+        checks=DEFAULT_CHECKS,
+        tests=ELECTION_TESTS,
     ),
     Mutant(
         "do not answer an old leader",
@@ -163,8 +166,8 @@ MUTANTS = (
         "stay leader without a quorum",
         "a leader steps down if a quorum does not answer",
         (Edit(LEADER, "if not state.tracker.quorum_is_active() and config.check_quorum:", "if False:"),),
-        checks=WHERE,
-        tests=TESTED,
+        checks=DEFAULT_CHECKS,
+        tests=ELECTION_TESTS,
     ),
     Mutant(
         "stay leader with a stalled disk",
@@ -176,7 +179,7 @@ MUTANTS = (
                 "if False and stalled_since is not None",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/raft/test_durability.py", "tests/raftd/raft/test_elections.py"),
     ),
     Mutant(
@@ -204,6 +207,6 @@ MUTANTS = (
     Mutant(
         "send a term that is not durable",
         "a term is sent only when a crash cannot undo it",
-        (Edit(STATE, "if message.term <= self.durability.term:", "if True:"), blind("role")),
+        (Edit(STATE, "if message.term <= self.durability.term:", "if True:"), disable_invariants("role")),
     ),
 )

@@ -36,15 +36,15 @@ def patched(edits: tuple[Edit, ...]) -> Iterator[None]:
 def _replacements(file: str, edits: tuple[Edit, ...]) -> list[tuple[FunctionType, CodeType]]:
     module = importlib.import_module(file.removesuffix(".py").replace("/", "."))
     code = compile(patched_source(file, edits), str(module.__file__), "exec", dont_inherit=True)
-    return list(_functions_in(module, code))
+    return list(_walk_functions(module, code))
 
 
-def _functions_in(owner: object, body: CodeType) -> Iterator[tuple[FunctionType, CodeType]]:
+def _walk_functions(owner: object, body: CodeType) -> Iterator[tuple[FunctionType, CodeType]]:
     """Yield each function of a module or class, paired with its code object from the compiled body."""
     for code in body.co_consts:
         if isinstance(code, CodeType):
-            found = vars(owner).get(code.co_name)
-            if isinstance(found, FunctionType):
-                yield found, code
-            elif isinstance(found, type):
-                yield from _functions_in(found, code)
+            member = vars(owner).get(code.co_name)
+            if isinstance(member, FunctionType):
+                yield member, code
+            elif isinstance(member, type):
+                yield from _walk_functions(member, code)

@@ -5,7 +5,7 @@ State space exploration (tests/raftd/raft/exploration.py) does not model these e
 
 from __future__ import annotations
 
-from tests.verification.mutants.mutant import SIMULATOR, SOAK, TESTS, Edit, Mutant, blind
+from tests.verification.mutants.mutant import SIMULATOR, SOAK, TESTS, Edit, Mutant, disable_invariants
 
 CORE = "raftd/raft/core.py"
 RECONFIGURATION = "raftd/raft/membership.py"
@@ -14,7 +14,7 @@ TRACKER = "raftd/raft/quorum.py"
 TRANSFER = "raftd/raft/leader.py"
 FOLLOWER = "raftd/raft/follower.py"
 LOG = "raftd/raft/log.py"
-WHERE = (SIMULATOR, SOAK, TESTS)
+DEFAULT_CHECKS = (SIMULATOR, SOAK, TESTS)
 RECONFIGURATION_TESTS = ("tests/raftd/raft/test_reconfiguration.py", "tests/raftd/raft/test_membership.py")
 SNAPSHOT_TESTS = ("tests/raftd/raft/test_snapshots.py",)
 
@@ -28,7 +28,7 @@ MUTANTS = (
         "change while a change is pending",
         "only one change is in progress at a time (thesis §4.1)",
         (Edit(RECONFIGURATION, _MAY_CHANGE, "    return (\n        state.has_committed_in_term()\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=RECONFIGURATION_TESTS,
     ),
@@ -42,7 +42,7 @@ MUTANTS = (
                 "    return (\n        state.pending_change <= state.log.applied\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=RECONFIGURATION_TESTS,
     ),
@@ -70,7 +70,7 @@ MUTANTS = (
         "campaign with an unapplied change",
         "a node does not campaign with a configuration that a committed change has replaced",
         (Edit(ELECTION, "        and not state.log.has_unapplied_configuration()\n    )", "    )"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=RECONFIGURATION_TESTS,
     ),
@@ -84,7 +84,7 @@ MUTANTS = (
                 "return committed_index(Configuration(self.configuration.voters), self._match_index)",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -97,14 +97,14 @@ MUTANTS = (
                 "return vote_result(Configuration(self.configuration.voters), self.votes)",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
         "change many voters in one step",
         "more than one voter goes through a joint configuration",
         (Edit(RECONFIGURATION, "() if simple else configuration.voters)", "())"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -119,7 +119,7 @@ MUTANTS = (
                 "    install(state, left if leads else configuration)\n    return configuration\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -133,7 +133,7 @@ MUTANTS = (
                 "        and state.has_committed_in_term()\n    ):",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -146,7 +146,7 @@ MUTANTS = (
                 "        and False\n        and",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -160,14 +160,17 @@ MUTANTS = (
                 "        -majority(len(configuration.voters))\n    ]\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
         "let a learner campaign",
         "only voters campaign",
-        (Edit(ELECTION, "        and state.configuration.is_voter(state.id)\n", ""), blind("role")),
-        checks=WHERE,
+        (
+            Edit(ELECTION, "        and state.configuration.is_voter(state.id)\n", ""),
+            disable_invariants("role"),
+        ),
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -179,9 +182,9 @@ MUTANTS = (
                 "not configuration.is_voter(state.id):\n        _step_down_if_demoted(state)",
                 "not configuration.is_voter(state.id):\n        pass",
             ),
-            blind("role"),
+            disable_invariants("role"),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -194,7 +197,7 @@ MUTANTS = (
                 "learned = False",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=RECONFIGURATION_TESTS,
     ),
@@ -215,7 +218,7 @@ MUTANTS = (
         "restart with the configuration before a committed change",
         "a log with two changes proves that the first is committed (docs/internals/decisions/raft.md)",
         (Edit("raftd/raft/raft_state.py", "        self.log.commit_changes_except_last()\n", ""),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=RECONFIGURATION_TESTS,
     ),
@@ -223,7 +226,7 @@ MUTANTS = (
         "never cancel a leadership transfer",
         "after an election timeout, the leader accepts proposals again",
         (Edit(TRANSFER, "if state.transfer_elapsed >= state.config.election_ticks:", "if False:"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=("tests/raftd/raft/test_transfer.py",),
     ),
@@ -264,7 +267,7 @@ MUTANTS = (
                 "state.transfer_target:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=("tests/raftd/raft/test_transfer.py",),
     ),
@@ -278,7 +281,7 @@ MUTANTS = (
                 "    if False:\n        raise",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=("tests/raftd/raft/test_transfer.py",),
     ),
@@ -291,7 +294,7 @@ MUTANTS = (
                 "index >= max(self.match_index, min(self.pending_snapshot, log.first_index - 1)):",
                 "index >= max(self.match_index, self.pending_snapshot):",
             ),
-            blind("progress"),
+            disable_invariants("progress"),
         ),
         checks=(TESTS,),
         tests=SNAPSHOT_TESTS,
@@ -319,7 +322,7 @@ MUTANTS = (
                 "        if tail:\n            self.append(tail)\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=SNAPSHOT_TESTS,
     ),
@@ -327,7 +330,7 @@ MUTANTS = (
         "remove matching later entries with a snapshot",
         "acknowledged entries after the snapshot's index are kept",
         (Edit(FOLLOWER, "if log.matches(snapshot.index, snapshot.term):", "if False:"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=SNAPSHOT_TESTS,
     ),
@@ -335,7 +338,7 @@ MUTANTS = (
         "install a stale snapshot",
         "a snapshot up to a committed index changes nothing",
         (Edit(FOLLOWER, "if snapshot.index > log.commit:", "if True:"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=SNAPSHOT_TESTS,
     ),
@@ -349,7 +352,7 @@ MUTANTS = (
                 "        state.restored.popleft()\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -362,7 +365,7 @@ MUTANTS = (
                 "return self.offset - 1",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -375,7 +378,7 @@ MUTANTS = (
                 "    state.send(\n        InstallSnapshotReply(",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
@@ -388,14 +391,14 @@ MUTANTS = (
                 "        if False:\n            installed",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
         "send snapshots to nodes that do not answer",
         "a snapshot is sent only to a follower that answers",
         (Edit(TRANSFER, " or not progress.recent_active:\n", ":\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         focus="changing members",
         tests=SNAPSHOT_TESTS,
     ),

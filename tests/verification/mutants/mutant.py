@@ -48,22 +48,22 @@ class Mutant:
         return self.edits[0].file
 
 
-class DoesNotApply(Exception):
+class StalePatch(Exception):
     """The patch no longer applies to the code."""
 
 
 def apply(mutant: Mutant, root: Path) -> None:
-    """Patch the tree at ``root``. Raises ``DoesNotApply``."""
+    """Patch the tree at ``root``. Raises ``StalePatch``."""
     for edit in mutant.edits:
         path = root / edit.file
         source = path.read_text("utf-8")
         count = source.count(edit.old)
         if count != 1:
-            raise DoesNotApply(f"{mutant.name!r}: {edit.file} contains this text {count} times: {edit.old!r}")
+            raise StalePatch(f"{mutant.name!r}: {edit.file} contains this text {count} times: {edit.old!r}")
         path.write_text(source.replace(edit.old, edit.new), "utf-8")
 
 
-def blind(part: str) -> Edit:
+def disable_invariants(part: str) -> Edit:
     """Disable the invariants for one part of the Raft state (tests/raftd/raft/invariants.py).
 
     They would kill the mutant immediately. Without them, a check must detect its effect on the cluster.

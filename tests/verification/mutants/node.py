@@ -14,7 +14,7 @@ CODEC = "raftd/codec/snapshot.py"
 NODE_SNAPSHOTS = "raftd/node/snapshots.py"
 LEASES = "raftd/scheduler/state/attach.py"
 SLOTS = "raftd/executor/slot_core.py"
-WHERE = (SIMULATOR, TESTS)
+DEFAULT_CHECKS = (SIMULATOR, TESTS)
 LOOP_TESTS = (
     "tests/raftd/node/test_log_writer.py",
     "tests/raftd/node/test_loop.py",
@@ -69,7 +69,7 @@ MUTANTS = (
                 "        if ready.entries or ready.must_sync or ready.messages_after_persist:\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=LOOP_TESTS,
     ),
     Mutant(
@@ -84,7 +84,7 @@ MUTANTS = (
                 "            outcome = self.machine.apply(entry.index, batch)\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
     ),
     Mutant(
         "answer a read before it is applied",
@@ -96,14 +96,14 @@ MUTANTS = (
                 "while self._confirmed:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/node/test_components.py",),
     ),
     Mutant(
         "serve before its own no-op is applied",
         "a leader serves clients after it has applied an entry of its own term",
         (Edit("raftd/node/role.py", "            and applied_term == term\n", ""),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/node/test_components.py",),
     ),
     Mutant(
@@ -114,7 +114,7 @@ MUTANTS = (
                 "raftd/node/proposals.py", "        if entry.term != term:\n", "        if entry.term < 0:\n"
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/node/test_components.py",),
     ),
     Mutant(
@@ -127,7 +127,7 @@ MUTANTS = (
                 "        0 and await self._member.node.read_index(timeout=",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/leader/test_leadership.py",),
         focus="isolated leaders",
     ),
@@ -141,7 +141,7 @@ MUTANTS = (
                 "return self.lease_ms // 2",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/leader/test_leases.py",),
         focus="isolated leaders",
     ),
@@ -149,7 +149,7 @@ MUTANTS = (
         "count the leader's own pauses as silence of a node",
         "heartbeats may have been waiting while the leader's event loop was blocked",
         (Edit(LEASES, "        self._stalls_ms += max(0, stall_ms)\n", ""),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/leader/test_leases.py", "tests/raftd/node/test_loop.py"),
         focus="isolated leaders",
     ),
@@ -163,7 +163,7 @@ MUTANTS = (
                 "if node not in self._deadlines:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/leader/test_leases.py",),
         focus="isolated leaders",
     ),
@@ -177,7 +177,7 @@ MUTANTS = (
                 "now_ms))",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/leader/test_leadership.py",),
         focus="long attempts",
     ),
@@ -191,7 +191,7 @@ MUTANTS = (
                 "",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/executor/test_slot_core.py",),
         focus="long attempts",
     ),
@@ -205,7 +205,7 @@ MUTANTS = (
                 "        deadline_ms = self._clock() + self.lease_ms\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/executor/test_components.py",),
         focus="isolated leaders",
     ),
@@ -213,7 +213,7 @@ MUTANTS = (
         "send attempts to the slots without a lease",
         "nothing starts on a node that has no valid lease",
         (Edit(SLOTS, "        if self._port.now_ms() >= self._deadline_ms:\n            return\n", ""),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SLOT_TESTS,
         focus="isolated leaders",
     ),
@@ -227,7 +227,7 @@ MUTANTS = (
                 "with self._drained_queues([]):",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SLOT_TESTS,
     ),
     Mutant(
@@ -247,7 +247,7 @@ MUTANTS = (
                 "self._clock.wall_ms() - self._observed_at_ms",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/node/test_components.py",),
     ),
     Mutant(
@@ -271,14 +271,14 @@ MUTANTS = (
                 "if token not in running",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/executor/test_components.py",),
     ),
     Mutant(
         "lose the request ids with a snapshot",
         "a repeated request creates one task, also after a snapshot",
         (Edit(CODEC, "            requests=(self._requests,),\n", "            requests=({},),\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CODEC_TESTS,
     ),
     Mutant(
@@ -291,7 +291,7 @@ MUTANTS = (
                 "state.removed_stores = frozenset()",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CODEC_TESTS,
     ),
     Mutant(
@@ -304,7 +304,7 @@ MUTANTS = (
                 "state.token_counter = 0",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CODEC_TESTS,
     ),
     Mutant(
@@ -317,7 +317,7 @@ MUTANTS = (
                 "metadata = (self._applier.last_applied + 1, ",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CHANGE_TESTS,
     ),
     Mutant(
@@ -330,7 +330,7 @@ MUTANTS = (
                 "self._log_writer.compact(snapshot.index + kept_entries, 0, kept_bytes)",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CHANGE_TESTS,
     ),
     Mutant(
@@ -343,7 +343,7 @@ MUTANTS = (
                 "self._log_writer.compact(snapshot.index, 0, kept_bytes)",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CHANGE_TESTS,
     ),
     Mutant(
@@ -356,7 +356,7 @@ MUTANTS = (
                 "",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/leader/test_membership.py",),
     ),
     Mutant(
@@ -402,7 +402,7 @@ MUTANTS = (
                 "Configuration(tuple(member.store_id for member in state.genesis.members)), snapshot, members)",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=BOOT_TESTS,
     ),
     Mutant(
@@ -416,7 +416,7 @@ MUTANTS = (
         "start with a state that differs from the snapshot",
         "a snapshot contains the state at its index",
         (Edit(NODE_SNAPSHOTS, "    if state.applied_index != snapshot.index:\n", "    if False:\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=BOOT_TESTS,
     ),
     Mutant(
@@ -429,7 +429,7 @@ MUTANTS = (
                 "if False:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/node/test_snapshots.py",),
     ),
     Mutant(
@@ -449,7 +449,7 @@ MUTANTS = (
         "continue to run on an old copy of a directory",
         "a node on a copied or restored directory is detected and stops",
         (Edit("raftd/node/membership_monitor.py", "and node.incarnation > (local", "and 0 > (local"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/node/test_membership_monitor.py",),
     ),
     Mutant(
@@ -482,7 +482,7 @@ MUTANTS = (
                 "if members and not peers:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/node/test_membership_monitor.py",),
     ),
     Mutant(

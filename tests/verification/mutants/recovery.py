@@ -5,16 +5,16 @@ from __future__ import annotations
 from tests.verification.mutants.mutant import TESTS, Edit, Mutant
 
 CONSENSUS = "raftd/services/consensus.py"
-STARTS = "raftd/storage/start_history.py"
-ASKING = "raftd/app/rollback_check.py"
-MOVING = "raftd/app/relocation_check.py"
-CHOICE = "raftd/backup/log_merge.py"
-RECOVERING = "raftd/backup/recover.py"
+START_HISTORY = "raftd/storage/start_history.py"
+ROLLBACK_CHECK = "raftd/app/rollback_check.py"
+RELOCATION_CHECK = "raftd/app/relocation_check.py"
+LOG_MERGE = "raftd/backup/log_merge.py"
+RECOVER = "raftd/backup/recover.py"
 PEER_TESTS = "tests/raftd/transport/test_duplicate_stores.py"
 DIRECTORY_TESTS = "tests/raftd/storage/test_directory.py"
-MOVING_TESTS = "tests/raftd/app/test_relocation_check.py"
-CHOICE_TESTS = "tests/raftd/backup/test_salvage.py"
-RECOVERING_TESTS = "tests/raftd/backup/test_recover.py"
+RELOCATION_TESTS = "tests/raftd/app/test_relocation_check.py"
+LOG_MERGE_TESTS = "tests/raftd/backup/test_salvage.py"
+RECOVER_TESTS = "tests/raftd/backup/test_recover.py"
 
 
 def _mutant(name: str, breaks: str, edit: Edit, tests: str) -> Mutant:
@@ -52,7 +52,7 @@ MUTANTS = (
         "count a start as noted although the write has failed",
         "the start of a sender is durable before its messages are handled",
         Edit(
-            STARTS,
+            START_HISTORY,
             "        self._write(STARTS_FILE,",
             "        self._incarnations, self._nonces = incarnations, nonces\n        self._write(STARTS_FILE,",
         ),
@@ -61,7 +61,7 @@ MUTANTS = (
     _mutant(
         "keep only the latest own start",
         "a store can show each of its starts",
-        Edit(STARTS, "starts=self.own_nonces)", "starts={nonce: self.own_nonces[nonce]})"),
+        Edit(START_HISTORY, "starts=self.own_nonces)", "starts={nonce: self.own_nonces[nonce]})"),
         DIRECTORY_TESTS,
     ),
     _mutant(
@@ -73,57 +73,57 @@ MUTANTS = (
     _mutant(
         "do not ask members that only the answers name",
         "all members confirm a copy, also those that it does not know",
-        Edit(ASKING, "if node.store_id not in peers}", "if False}"),
-        MOVING_TESTS,
+        Edit(ROLLBACK_CHECK, "if node.store_id not in peers}", "if False}"),
+        RELOCATION_TESTS,
     ),
     _mutant(
         "wait for a member that an answer calls removed",
         "a node that was down during a removal can be moved",
-        Edit(ASKING, "removed |= report.removed_stores", "pass"),
-        MOVING_TESTS,
+        Edit(ROLLBACK_CHECK, "removed |= report.removed_stores", "pass"),
+        RELOCATION_TESTS,
     ),
     _mutant(
         "answer without the starts on disk while waiting",
         "a member that waits refuses the same copies as one that runs",
-        Edit(MOVING, "start = directory.starts.latest(store_id)", "start = Start()"),
-        MOVING_TESTS,
+        Edit(RELOCATION_CHECK, "start = directory.starts.latest(store_id)", "start = Start()"),
+        RELOCATION_TESTS,
     ),
     _mutant(
         "take the members of a copy from its whole log",
         "the committed members confirm a copy",
-        Edit(MOVING, "recovered.hard_state.commit", "recovered.last_index"),
-        MOVING_TESTS,
+        Edit(RELOCATION_CHECK, "recovered.hard_state.commit", "recovered.last_index"),
+        RELOCATION_TESTS,
     ),
     _mutant(
         "recover the log with the highest term",
         "no entry is lost that one of the disks knows to be committed",
-        Edit(CHOICE, " if graph.is_viable(log.last)", ""),
-        CHOICE_TESTS,
+        Edit(LOG_MERGE, " if graph.is_viable(log.last)", ""),
+        LOG_MERGE_TESTS,
     ),
     _mutant(
         "recover entries that follow an impossible one",
         "a log is left out from where it contradicts a committed entry",
-        Edit(CHOICE, "self._first_conflict.setdefault(key.term, key.index)", "pass"),
-        CHOICE_TESTS,
+        Edit(LOG_MERGE, "self._first_conflict.setdefault(key.term, key.index)", "pass"),
+        LOG_MERGE_TESTS,
     ),
     _mutant(
         "count learners for the majority of a recovery",
         "a recovery is refused only if the voters can elect a leader",
         Edit(
-            RECOVERING,
+            RECOVER,
             "if has_quorum(config, usable):",
             "if len(usable) > len(config.voters) // 2:",
         ),
-        RECOVERING_TESTS,
+        RECOVER_TESTS,
     ),
     _mutant(
         "judge a recovery by members that are not committed",
         "a recovery is refused only if the committed voters can elect a leader",
         Edit(
-            RECOVERING,
+            RECOVER,
             "_replay(fs, stores, merged, commit)",
             "_replay(fs, stores, merged, merged.last.index)",
         ),
-        RECOVERING_TESTS,
+        RECOVER_TESTS,
     ),
 )

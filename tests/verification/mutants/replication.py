@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from tests.verification.mutants.mutant import CHECKS, SIMULATOR, SOAK, TESTS, Edit, Mutant, blind
+from tests.verification.mutants.mutant import CHECKS, SIMULATOR, SOAK, TESTS, Edit, Mutant, disable_invariants
 
 FOLLOWER = "raftd/raft/follower.py"
 LEADER = "raftd/raft/leader.py"
 LOG = "raftd/raft/log.py"
 STATE = "raftd/raft/raft_state.py"
 QUORUM = "raftd/raft/quorum.py"
-WHERE = (SIMULATOR, SOAK, TESTS)
+DEFAULT_CHECKS = (SIMULATOR, SOAK, TESTS)
 """Checks for rules that depend on timeouts. State space exploration is omitted because it has no clock."""
 LOST_ENTRIES_TESTS = ("tests/raftd/raft/test_lost_entries.py",)
 
@@ -102,7 +102,7 @@ MUTANTS = (
                 "if self_progress is not None and self_progress.acknowledge(state.log.durable_index, state.log):",
                 "if self_progress is not None:",
             ),
-            blind("progress"),
+            disable_invariants("progress"),
         ),
     ),
     Mutant(
@@ -174,7 +174,7 @@ MUTANTS = (
                 'it grants, are durable."""\n        self.held.append(message)',
                 'it grants, are durable."""\n        self.messages.append(message)',
             ),
-            blind("role"),
+            disable_invariants("role"),
         ),
     ),
     Mutant(
@@ -242,7 +242,7 @@ MUTANTS = (
                 "return min(self.commit_before_change(durable_commit), self.durable_index)",
                 "return self.durable_index",
             ),
-            blind("log"),
+            disable_invariants("log"),
         ),
     ),
     Mutant(

@@ -11,7 +11,7 @@ REGISTRATION = "raftd/scheduler/rules/nodes.py"
 SLOTS = "raftd/scheduler/state/node_slots.py"
 CREATION = "raftd/scheduler/rules/task_creation.py"
 SUBMISSION = "raftd/scheduler/rules/submission.py"
-WHERE = (SIMULATOR, TESTS)
+DEFAULT_CHECKS = (SIMULATOR, TESTS)
 DEPENDENCY_TESTS = ("tests/raftd/scheduler/rules/test_dependencies.py",)
 NODE_TESTS = (
     "tests/raftd/scheduler/rules/test_node_operations.py",
@@ -19,7 +19,7 @@ NODE_TESTS = (
 )
 PURGE_TESTS = ("tests/raftd/scheduler/rules/test_purge.py",)
 QUEUE_TESTS = ("tests/raftd/scheduler/planning/test_queue.py",)
-RESERVATION_TESTS = ("tests/raftd/scheduler/rules/test_prefetch.py",)
+PREFETCH_TESTS = ("tests/raftd/scheduler/rules/test_prefetch.py",)
 SLOT_TESTS = ("tests/raftd/scheduler/rules/test_multi_slot.py",)
 WAITING_TESTS = ("tests/raftd/scheduler/rules/test_nested_waits.py",)
 
@@ -28,14 +28,14 @@ DEPENDENCIES_AND_QUEUE = (
         "ignore a failed dependency",
         "a task is cancelled if its dependency does not succeed",
         (Edit(DEPENDENCIES, "if not _is_met(condition, upstream):", "if False:"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=DEPENDENCY_TESTS,
     ),
     Mutant(
         "cancel only direct dependents",
         "a failure cancels the whole chain of dependents",
         (Edit(DEPENDENCIES, "for upstream in ctx.finished:", "for upstream in tuple(ctx.finished):"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=DEPENDENCY_TESTS,
     ),
     Mutant(
@@ -48,7 +48,7 @@ DEPENDENCIES_AND_QUEUE = (
                 "    if False:\n        finish_pending(ctx, task,",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=DEPENDENCY_TESTS,
     ),
     Mutant(
@@ -61,7 +61,7 @@ DEPENDENCIES_AND_QUEUE = (
                 "elif not _succeeded(target):",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=DEPENDENCY_TESTS,
     ),
     Mutant(
@@ -74,7 +74,7 @@ DEPENDENCIES_AND_QUEUE = (
                 "if False:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=DEPENDENCY_TESTS,
     ),
     Mutant(
@@ -87,7 +87,7 @@ DEPENDENCIES_AND_QUEUE = (
                 "    if False:\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/scheduler/rules/test_graphs.py",),
     ),
     Mutant(
@@ -113,14 +113,14 @@ DEPENDENCIES_AND_QUEUE = (
                 '_digest("submit", normalize_spec(spec), array)',
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=DEPENDENCY_TESTS,
     ),
     Mutant(
         "ignore the delay",
         "a task does not start before its delay has passed",
         (Edit(CREATION, "MAX_TIME_MS) if spec.delay_ms else 0\n", "MAX_TIME_MS) if False else 0\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=QUEUE_TESTS,
     ),
     Mutant(
@@ -133,7 +133,7 @@ DEPENDENCIES_AND_QUEUE = (
                 "if False:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=QUEUE_TESTS,
     ),
     Mutant(
@@ -151,7 +151,7 @@ DEPENDENCIES_AND_QUEUE = (
     ),
 )
 
-RESERVATIONS = (
+PREFETCHING = (
     Mutant(
         "place a task of a repeated submission",
         "a submission starts its task at once only if it has created the task, not if it is a repetition",
@@ -162,8 +162,8 @@ RESERVATIONS = (
                 "if not isinstance(reply, Accepted):",
             ),
         ),
-        checks=WHERE,
-        tests=RESERVATION_TESTS,
+        checks=DEFAULT_CHECKS,
+        tests=PREFETCH_TESTS,
     ),
     Mutant(
         "give a promoted attempt a new token",
@@ -176,15 +176,15 @@ RESERVATIONS = (
                 "        token=FencingToken(attempt.token.epoch, attempt.token.counter + 1),\n        reason=",
             ),
         ),
-        checks=WHERE,
-        tests=RESERVATION_TESTS,
+        checks=DEFAULT_CHECKS,
+        tests=PREFETCH_TESTS,
     ),
     Mutant(
         "promote the last reservation",
         "reserved attempts run in the order of their reservations",
         (Edit(SLOTS, "queue.pop(0)", "queue.pop()"),),
-        checks=WHERE,
-        tests=RESERVATION_TESTS,
+        checks=DEFAULT_CHECKS,
+        tests=PREFETCH_TESTS,
     ),
     Mutant(
         "charge a reserved task for the loss of its node",
@@ -196,8 +196,8 @@ RESERVATIONS = (
                 "if False:",
             ),
         ),
-        checks=WHERE,
-        tests=RESERVATION_TESTS,
+        checks=DEFAULT_CHECKS,
+        tests=PREFETCH_TESTS,
     ),
     Mutant(
         "charge a withdrawn task",
@@ -209,8 +209,8 @@ RESERVATIONS = (
                 "AttemptOutcome.WITHDRAWN: Charge.RETURN,",
             ),
         ),
-        checks=WHERE,
-        tests=RESERVATION_TESTS,
+        checks=DEFAULT_CHECKS,
+        tests=PREFETCH_TESTS,
     ),
     Mutant(
         "withdraw a running attempt",
@@ -222,8 +222,8 @@ RESERVATIONS = (
                 "if False:",
             ),
         ),
-        checks=WHERE,
-        tests=RESERVATION_TESTS,
+        checks=DEFAULT_CHECKS,
+        tests=PREFETCH_TESTS,
     ),
     Mutant(
         "forget the reserved tasks of a lost node",
@@ -235,8 +235,8 @@ RESERVATIONS = (
                 "for task_id in node.occupants if task_id not in exclude",
             ),
         ),
-        checks=WHERE,
-        tests=RESERVATION_TESTS,
+        checks=DEFAULT_CHECKS,
+        tests=PREFETCH_TESTS,
     ),
     Mutant(
         "free only the first of several slots",
@@ -248,7 +248,7 @@ RESERVATIONS = (
                 "for slot in slots[:1]:\n                self.executing[slot] = None",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SLOT_TESTS,
     ),
     Mutant(
@@ -276,7 +276,7 @@ RESERVATIONS = (
             ),
         ),
         checks=(TESTS,),
-        tests=RESERVATION_TESTS,
+        tests=PREFETCH_TESTS,
     ),
 )
 
@@ -291,7 +291,7 @@ OPERATIONS = (
                 "if False:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=NODE_TESTS,
     ),
     Mutant(
@@ -304,35 +304,35 @@ OPERATIONS = (
                 "eligibility=Eligibility.READY,",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=NODE_TESTS,
     ),
     Mutant(
         "ignore required labels",
         "a task runs only on nodes with its required labels",
         (Edit(ATTEMPTS, "if (name, value) not in node.all_labels:", "if False:"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SLOT_TESTS,
     ),
     Mutant(
         "charge a drained task",
         "a drain uses up no retry of the task",
         (Edit(ATTEMPTS, "if attempt.stopping is StopReason.DRAINED:", "if False:"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=NODE_TESTS,
     ),
     Mutant(
         "purge unfinished tasks",
         "only ended tasks are purged",
         (Edit("raftd/scheduler/rules/retention.py", "elif not task.state.terminal:", "elif False:"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=PURGE_TESTS,
     ),
     Mutant(
         "retry an unfinished task",
         "only ended tasks are retried",
         (Edit("raftd/scheduler/rules/retries.py", "if not task.state.terminal:", "if False:"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=PURGE_TESTS,
     ),
     Mutant(
@@ -346,12 +346,12 @@ OPERATIONS = (
                 "            return rejection\n        values[name]",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/scheduler/rules/test_settings.py",),
     ),
 )
 
-NEEDS = (
+RESOURCE_REQUESTS = (
     Mutant(
         "start a task beyond its limit",
         "applying Occupy checks the named limits, whatever the leader has planned",
@@ -363,7 +363,7 @@ NEEDS = (
         "give away the memory of running tasks",
         "a node is never overbooked",
         (Edit("raftd/scheduler/state/capacity.py", "        self.memory_mib -= needs.memory_mib\n", ""),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
     ),
     Mutant(
@@ -375,7 +375,7 @@ NEEDS = (
     ),
 )
 
-STEERING = (
+JOB_CONTROL = (
     Mutant(
         "cancel a job without its retries",
         "a job includes its retries",
@@ -392,4 +392,4 @@ STEERING = (
     ),
 )
 
-MUTANTS = (*DEPENDENCIES_AND_QUEUE, *RESERVATIONS, *OPERATIONS, *NEEDS, *STEERING)
+MUTANTS = (*DEPENDENCIES_AND_QUEUE, *PREFETCHING, *OPERATIONS, *RESOURCE_REQUESTS, *JOB_CONTROL)

@@ -8,8 +8,8 @@ ATTEMPTS = "raftd/scheduler/rules/occupy_vacate.py"
 MEMBERSHIP = "raftd/scheduler/rules/membership.py"
 REQUESTS = "raftd/scheduler/rules/request_ids.py"
 REGISTRATION = "raftd/scheduler/rules/nodes.py"
-RETURNED = "raftd/scheduler/rules/upstream_files.py"
-WHERE = (SIMULATOR, TESTS)
+UPSTREAM_FILES = "raftd/scheduler/rules/upstream_files.py"
+DEFAULT_CHECKS = (SIMULATOR, TESTS)
 ATTEMPT_TESTS = ("tests/raftd/scheduler/rules/test_occupy_vacate.py",)
 MEMBER_TESTS = ("tests/raftd/scheduler/rules/test_membership.py", "tests/raftd/scheduler/rules/test_nodes.py")
 NODE_TESTS = ("tests/raftd/scheduler/rules/test_nodes.py",)
@@ -29,7 +29,7 @@ MUTANTS = (
                 "if attempt is None:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=ATTEMPT_TESTS,
         focus="isolated leaders",
     ),
@@ -37,7 +37,7 @@ MUTANTS = (
         "give two attempts one token",
         "fencing tokens only increase",
         (Edit(ATTEMPTS, "    state.token_counter += 1\n", ""),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=ATTEMPT_TESTS,
     ),
     Mutant(
@@ -50,14 +50,14 @@ MUTANTS = (
                 "        if False:\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=ATTEMPT_TESTS,
     ),
     Mutant(
         "start an attempt of a running task",
         "a task has at most one current attempt",
         (Edit(ATTEMPTS, "    if task.state is not TaskState.PENDING:\n", "    if task.state.terminal:\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=ATTEMPT_TESTS,
     ),
     Mutant(
@@ -70,7 +70,7 @@ MUTANTS = (
                 "if node.health is not Health.UP:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=ATTEMPT_TESTS,
     ),
     Mutant(
@@ -83,7 +83,7 @@ MUTANTS = (
                 "if node.health is Health.LOST:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=NODE_TESTS,
     ),
     Mutant(
@@ -96,7 +96,7 @@ MUTANTS = (
                 "    ended_count = 0\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=NODE_TESTS,
     ),
     Mutant(
@@ -109,7 +109,7 @@ MUTANTS = (
                 "record = None",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
@@ -122,7 +122,7 @@ MUTANTS = (
                 "expires_at_ms=ctx.now_ms,",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
@@ -135,14 +135,14 @@ MUTANTS = (
                 "        if False:\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
         "accept another request with a known id",
         "two different requests with the same id are distinguished",
         (Edit(REQUESTS, "        if record.digest != command.digest:\n", "        if False:\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
@@ -155,7 +155,7 @@ MUTANTS = (
                 "if False:",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
@@ -168,7 +168,7 @@ MUTANTS = (
                 "state.settings.crash_limit, __import__('secrets').randbits(64))",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/scheduler/rules/test_occupy_vacate.py",),
     ),
     Mutant(
@@ -181,35 +181,35 @@ MUTANTS = (
                 "",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=MEMBER_TESTS,
     ),
     Mutant(
         "place tasks on a removed node",
         "a removed node gets no new tasks",
         (Edit(MEMBERSHIP, ", eligibility=Eligibility.DRAINING", ""),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=MEMBER_TESTS,
     ),
     Mutant(
         "register a removed store",
         "a removed store cannot come back",
         (Edit(REGISTRATION, "    if command.store_id in state.removed_stores:\n", "    if False:\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=MEMBER_TESTS,
     ),
     Mutant(
         "add a removed store",
         "a removed store cannot come back",
         (Edit(MEMBERSHIP, "    if change.store_id in state.removed_stores:\n", "    if False:\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=MEMBER_TESTS,
     ),
     Mutant(
         "remove the last voter",
         "at least one voter is left",
         (Edit(MEMBERSHIP, "    if not any(is_voter.values()):\n", "    if False:\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=MEMBER_TESTS,
     ),
     Mutant(
@@ -240,8 +240,8 @@ MUTANTS = (
         "share files only with the same object",
         "no result of a rule depends on whether equal records are one object",
         (
-            Edit(RETURNED, "key = spec, expanded, ", "key = id(spec), spec, expanded, "),
-            Edit(RETURNED, "self._bind_patterns(*key)", "self._bind_patterns(*key[1:])"),
+            Edit(UPSTREAM_FILES, "key = spec, expanded, ", "key = id(spec), spec, expanded, "),
+            Edit(UPSTREAM_FILES, "self._bind_patterns(*key)", "self._bind_patterns(*key[1:])"),
         ),
         checks=(TESTS,),
         tests=("tests/verification/generated/test_generated.py",),

@@ -8,7 +8,7 @@ WAL = "raftd/storage/wal.py"
 SEGMENT = "raftd/storage/segment.py"
 RECOVERY = "raftd/storage/replay.py"
 SNAPSHOTS = "raftd/storage/snapshot_files.py"
-WHERE = (SIMULATOR, TESTS)
+DEFAULT_CHECKS = (SIMULATOR, TESTS)
 CRASH_TESTS = (
     "tests/raftd/storage/test_wal_crash.py",
     "tests/raftd/storage/test_wal_corruption.py",
@@ -70,7 +70,7 @@ MUTANTS = (
                 "        self._file.pwrite(record, self._offset)\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
     ),
     Mutant(
@@ -83,7 +83,7 @@ MUTANTS = (
                 "must_sync or bool(entries), install, acknowledges)\n        )\n        self._on_done(ready_number)\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=("tests/raftd/storage/test_writer_thread.py",),
     ),
     Mutant(
@@ -96,14 +96,14 @@ MUTANTS = (
                 "        return\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
     ),
     Mutant(
         "treat a torn record as damage",
         "an unfinished last record is removed, because a crash explains it",
         (Edit(SEGMENT, "    return TornWrite(last_end)", '    return Corruption(offset, "a torn record")'),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
         focus="interrupted writes",
     ),
@@ -117,7 +117,7 @@ MUTANTS = (
                 "        return TornWrite(last_end)",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
     ),
     Mutant(
@@ -130,7 +130,7 @@ MUTANTS = (
                 '    if torn is not None and torn.end < 0:\n        file.pwrite(b"", torn.offset)\n',
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
         focus="interrupted writes",
     ),
@@ -138,7 +138,7 @@ MUTANTS = (
         "trust the page cache after a restart",
         "the last record is written and synced again before the log continues",
         (Edit(WAL, "    file.sync()\n    return file\n", "    return file\n"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
         focus="interrupted writes",
     ),
@@ -152,7 +152,7 @@ MUTANTS = (
                 "        del self.entries[max(0, position)]\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
         focus="short terms",
     ),
@@ -167,7 +167,7 @@ MUTANTS = (
                 "        file, chain = self._allocator.publish()\n        self._file.close()\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
         focus="interrupted writes",
     ),
@@ -181,7 +181,7 @@ MUTANTS = (
                 "        self._file.pwrite(seal, self._offset)\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
         focus="interrupted writes",
     ),
@@ -195,7 +195,7 @@ MUTANTS = (
                 "        file, chain = self._allocator.publish()\n        self._file.close()\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
         focus="interrupted writes",
     ),
@@ -203,7 +203,7 @@ MUTANTS = (
         "skip the directory's fsync of a rename",
         "a rename is durable after the directory's fsync",
         (Edit(SEGMENT, "        self._fs.fsync_dir(self._directory)\n", ""),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
         focus="interrupted writes",
     ),
@@ -217,7 +217,7 @@ MUTANTS = (
                 "else data, 0)\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
     ),
     Mutant(
@@ -230,7 +230,7 @@ MUTANTS = (
                 "self._write_incarnation(self.incarnation,",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
     ),
     Mutant(
@@ -243,14 +243,14 @@ MUTANTS = (
                 "return update",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
         "remove too many segments",
         "a segment is removed only if a snapshot covers all of its entries",
         (Edit(WAL, "self._segments[count + 1][1] - 1 <= index", "self._segments[count][1] - 1 <= index"),),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
@@ -261,7 +261,7 @@ MUTANTS = (
                 WAL, "for path, _ in self._segments[:count]:", "for path, _ in self._segments[:count][::-1]:"
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
@@ -275,7 +275,7 @@ MUTANTS = (
                 "",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
@@ -289,7 +289,7 @@ MUTANTS = (
                 "        self._remove_segments(len(self._segments) - 1)\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
@@ -302,7 +302,7 @@ MUTANTS = (
                 "            file.close()\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
@@ -315,7 +315,7 @@ MUTANTS = (
                 "                writer.mark_published(snapshot)\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
@@ -328,7 +328,7 @@ MUTANTS = (
                 "            pass\n",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
@@ -341,7 +341,7 @@ MUTANTS = (
                 "        if recovered.base_index < 0:\n            raise",
             ),
         ),
-        checks=WHERE,
+        checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
     ),
 )

@@ -18,9 +18,9 @@ from tests.verification.mutants.mutant import (
     SIMULATOR,
     SOAK,
     TESTS,
-    DoesNotApply,
     Edit,
     Mutant,
+    StalePatch,
     apply,
 )
 
@@ -32,7 +32,7 @@ def campaign(tmp_path_factory: pytest.TempPathFactory) -> Campaign:
     return Campaign(ROOT, tmp_path_factory.mktemp("mutants"), SEEDS)
 
 
-def named(name: str) -> Mutant:
+def find_mutant(name: str) -> Mutant:
     return next(mutant for mutant in MUTANTS if mutant.name == name)
 
 
@@ -47,7 +47,7 @@ def test_every_patch_applies_and_gives_valid_code(tmp_path: Path) -> None:
             apply(mutant, tmp_path)
             for edit in mutant.edits:
                 compile((tmp_path / edit.file).read_text("utf-8"), edit.file, "exec")
-        except (DoesNotApply, SyntaxError) as error:
+        except (StalePatch, SyntaxError) as error:
             wrong.append(f"{mutant.name}: {error}")
     assert not wrong, "update these patches, or remove them if their rule no longer exists:\n" + "\n".join(
         wrong
@@ -79,22 +79,22 @@ def test_every_mutant_has_a_unique_name_and_a_check_that_can_detect_it() -> None
     ],
 )
 def test_a_mutant_is_detected(campaign: Campaign, name: str, check: str, by: str | tuple[str, ...]) -> None:
-    result = campaign.try_one(replace(named(name), checks=(check,)))
+    result = campaign.run_mutant(replace(find_mutant(name), checks=(check,)))
     assert result.killed, result
-    assert result.by.startswith(by), result
+    assert result.killed_by.startswith(by), result
 
 
-def tried(campaign: Campaign, new: str) -> Result:
+def run_quorum_patch(campaign: Campaign, new: str) -> Result:
     edit = Edit("raftd/raft/quorum.py", "return voter_count // 2 + 1", new)
     checks = (SOAK, TESTS)
-    return campaign.try_one(
+    return campaign.run_mutant(
         Mutant("one of a kind", "", (edit,), checks, ("tests/raftd/raft/test_quorum.py",))
     )
 
 
 @pytest.mark.nightly
 def test_a_mutant_without_effect_is_not_detected(campaign: Campaign) -> None:
-    result = tried(campaign, "return 1 + voter_count // 2")
+    result = run_quorum_patch(campaign, "return 1 + voter_count // 2")
     assert not result.killed
     assert not result.problem
 
@@ -109,7 +109,7 @@ def test_a_mutant_without_effect_is_not_detected(campaign: Campaign) -> None:
     ],
 )
 def test_patch_with_a_stale_name_is_not_a_kill(campaign: Campaign, patch: str, error: str) -> None:
-    result = tried(campaign, patch)
+    result = run_quorum_patch(campaign, patch)
     assert not result.killed
     assert error in result.problem
 
@@ -117,5 +117,5 @@ def test_patch_with_a_stale_name_is_not_a_kill(campaign: Campaign, patch: str, e
 def test_a_patch_whose_text_does_not_exist_raises_an_error(tmp_path: Path) -> None:
     copy_tree(ROOT, tmp_path / "tree")
     mutant = Mutant("one of a kind", "", (Edit("raftd/raft/quorum.py", "no such text", ""),))
-    with pytest.raises(DoesNotApply, match="one of a kind"):
+    with pytest.raises(StalePatch, match="one of a kind"):
         apply(mutant, tmp_path / "tree")

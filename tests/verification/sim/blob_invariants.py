@@ -9,13 +9,13 @@ from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import State
-from tests.verification.sim.plan import FAULTS_OF_COPIES
+from tests.verification.sim.plan import REPLICA_FAULTS
 
 if TYPE_CHECKING:
     from tests.verification.sim.world import SimulatedWorld
 
 
-class Copies:
+class BlobInvariants:
     """Checks blob replicas when an entry is first applied, and after every blob store change.
 
     - BlobsKept: every referenced blob has holders, and each holder has its replica unless a fault destroyed it. Read
@@ -27,40 +27,42 @@ class Copies:
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
         self.records: list[BlobRecord] = []
-        self._copy_count = 0
+        self._replica_count = 0
         self._voters: set[str] = set()
         self._destroyed_at_s: dict[tuple[str, str], float] = {}
         """(Node, digest) -> when a fault last destroyed that replica."""
-        self._changes: dict[str, tuple[float, set[str]]] = {}
+        self._removals: dict[str, tuple[float, set[str]]] = {}
         """Member -> when its removal was first requested, and the blobs that existed then."""
 
-    def destroyed(self, name: str, digest: str) -> None:
+    def record_destroyed(self, name: str, digest: str) -> None:
         """Record that a fault destroyed a replica."""
         self._destroyed_at_s[name, digest] = self._world.loop.time()
 
-    def should_leave(self, name: str) -> None:
+    def record_removal_request(self, name: str) -> None:
         """Record a request to remove or replace a member."""
-        self._changes.setdefault(name, (self._world.loop.time(), {one.ref.digest for one in self.records}))
+        self._removals.setdefault(
+            name, (self._world.loop.time(), {record.ref.digest for record in self.records})
+        )
 
-    def applied(self, state: State) -> None:
+    def on_applied(self, state: State) -> None:
         """Check the state after the latest entry."""
         voters = {member.name for member in state.members if member.standing is Standing.VOTER}
         for name in sorted(self._voters - voters):
-            self._check_handed_over(name, voters)
+            self._check_handoff(name, voters)
         self._voters, self.records = voters, list(state.blobs.values())
         lost = state.indexes.blob_refcounts.keys() - {
-            blob_key(one.ref.digest) for one in self.records if one.holders
+            blob_key(record.ref.digest) for record in self.records if record.holders
         }
         lost -= {blob_key(digest) for _, digest in self._destroyed_at_s}
         if "unreadable blobs" in self._world.plan.faults:
             names = [machine.name for machine in self._world.machines]
-            lost = {key for key in lost if not self._intact(f"{key:064x}", names)}
+            lost = {key for key in lost if not self._intact_nodes(f"{key:064x}", names)}
         for node in state.nodes.values() if lost else ():
-            for task_id in (*node.occupants, *(one for queue in node.reserved for one in queue)):
+            for task_id in (*node.occupants, *(queued_id for queue in node.reserved for queued_id in queue)):
                 # An attempt references a blob before storing it.
                 lost -= {blob_key(digest) for digest in state.tasks[task_id].stored}
         if lost:
-            self._world.checks.fail(
+            self._world.checker.fail(
                 "BlobsKept", f"a task refers to blob {min(lost):064x}, and no node has it"
             )
         self.check_holders()
@@ -73,39 +75,42 @@ class Copies:
                 local = self._world.by_name(name).blob_disk.local
                 is_missing = local.stat(digest) is None and not local.is_unreadable(digest)
                 if is_missing and (name, digest) not in self._destroyed_at_s:
-                    self._world.checks.fail("BlobsKept", f"{name} has deleted its copy of blob {digest}")
+                    self._world.checker.fail("BlobsKept", f"{name} has deleted its copy of blob {digest}")
         count = sum(host.blobs.local.usage()[0] for host in self._world.hosts)
-        if count < self._copy_count and len(self._world.hosts) == len(self._world.machines):
+        if count < self._replica_count and len(self._world.hosts) == len(self._world.machines):
             self._world.trace.count("blob deleted")
-        self._copy_count = count
+        self._replica_count = count
 
-    def _check_handed_over(self, leaving: str, voters: Collection[str]) -> None:
+    def _check_handoff(self, leaving: str, voters: Collection[str]) -> None:
         world = self._world
-        began_s, digests = self._changes[leaving]
-        has_answered = set(world.plan.faults) <= set(FAULTS_OF_COPIES) and not world.by_name(leaving).gone
+        requested_s, digests = self._removals[leaving]
+        was_reachable = set(world.plan.faults) <= set(REPLICA_FAULTS) and not world.by_name(leaving).lost
         for record in self.records:
             digest = record.ref.digest
             if leaving not in record.holders:
                 continue
             # A replica destroyed during the membership change may already have been verified.
-            excused = {name for name in voters if self._destroyed_at_s.get((name, digest), -1) >= began_s}
-            found = self._intact(digest, voters) | excused
+            exempt = {name for name in voters if self._destroyed_at_s.get((name, digest), -1) >= requested_s}
+            replicas = self._intact_nodes(digest, voters) | exempt
             # A newer blob's write may have started before the change and completed after the last check.
-            if len(found) < (len(voters) // 2 + 1 if has_answered and digest in digests else 1):
-                world.checks.fail(
+            if len(replicas) < (len(voters) // 2 + 1 if was_reachable and digest in digests else 1):
+                world.checker.fail(
                     "BlobsHandedOver",
-                    f"{leaving} has left, and of {sorted(voters)}, only {sorted(found)} have blob {digest[:12]}",
+                    f"{leaving} has left, and of {sorted(voters)}, only {sorted(replicas)} have blob {digest[:12]}",
                 )
             world.trace.count("blob handed over")
 
     def are_repaired(self) -> bool:
         """Return whether every blob is intact on a majority of the voters, or has no live replica or holder."""
-        living = {name for name in self._voters if not self._world.by_name(name).gone}
+        live_voters = {name for name in self._voters if not self._world.by_name(name).lost}
         for record in self.records:
-            holders, intact = living.intersection(record.holders), self._intact(record.ref.digest, living)
+            holders, intact = (
+                live_voters.intersection(record.holders),
+                self._intact_nodes(record.ref.digest, live_voters),
+            )
             if (holders or intact) and len(holders & intact) <= len(self._voters) // 2:
                 return False
         return True
 
-    def _intact(self, digest: str, names: Collection[str]) -> set[str]:
+    def _intact_nodes(self, digest: str, names: Collection[str]) -> set[str]:
         return {name for name in names if self._world.by_name(name).blob_disk.is_intact(digest)}

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LIMITS = TransferTimeouts(hedge_delay_s=0.2, stall_s=0.4, timeout_s=1.0, renew_interval_s=0.4)
+TIMEOUTS = TransferTimeouts(hedge_delay_s=0.2, stall_s=0.4, timeout_s=1.0, renew_interval_s=0.4)
 GRACE_S = 3.0
 INTERVAL_S = 30 / 16  # divides into exact floats; rounding errors would stall simulated time
 
@@ -82,29 +82,31 @@ class BlobDisk:
         """Limit free space to the log's headroom, or lift the limit."""
         self._packs.free_bytes = HEADROOM_BYTES if is_full else None
 
-    def damage(self, digest: str) -> None:
+    def corrupt(self, digest: str) -> None:
         """Flip a bit in the local replica."""
-        if (place := self.local.packs.entry(digest)) is not None:
-            self._packs.flip_bit(_pack_path(place), 8 * place.offset)
-        if path := self._file(digest):
+        if (entry := self.local.packs.entry(digest)) is not None:
+            self._packs.flip_bit(_pack_path(entry), 8 * entry.offset)
+        if path := self._find_file(digest):
             data = path.read_bytes()
             path.write_bytes(bytes([data[0] ^ 1]) + data[1:])
 
     def is_intact(self, digest: str) -> bool:
         """Verify the local replica without the node's knowledge."""
-        found = [path.read_bytes()] if (path := self._file(digest)) else []
-        if (place := self.local.packs.entry(digest)) is not None:
-            found.append(self._packs.read(_pack_path(place))[place.offset : place.offset + place.size_bytes])
-        return not self.is_lost and digest in map(digest_of, found)
+        contents = [path.read_bytes()] if (path := self._find_file(digest)) else []
+        if (entry := self.local.packs.entry(digest)) is not None:
+            contents.append(
+                self._packs.read(_pack_path(entry))[entry.offset : entry.offset + entry.size_bytes]
+            )
+        return not self.is_lost and digest in map(digest_of, contents)
 
-    def _file(self, digest: str) -> Path | None:
+    def _find_file(self, digest: str) -> Path | None:
         return next(
             filter(Path.exists, (self._path / folder / digest for folder in ("pinned", "cache"))), None
         )
 
 
-def _pack_path(place: PackEntry) -> str:
-    return f"/blobs/packs/{place.pack_id:010}.pack"
+def _pack_path(entry: PackEntry) -> str:
+    return f"/blobs/packs/{entry.pack_id:010}.pack"
 
 
 class NodeBlobs:
@@ -117,9 +119,13 @@ class NodeBlobs:
         self._host = host
         self.local = host.machine.blob_disk.open()
         directory = AppliedDirectory(host.state_machine, host.members, host.node)
-        self.cluster = ClusterBlobs(host.name, self.local, self, directory, self._enter, self._drop, LIMITS)
+        self.cluster = ClusterBlobs(
+            host.name, self.local, self, directory, self._record_blob, self._drop_replicas, TIMEOUTS
+        )
 
-    def duties(self, member: MemberContext) -> tuple[BlobRepairer, Decommissioner, BlobGarbageCollector]:
+    def create_background_tasks(
+        self, member: MemberContext
+    ) -> tuple[BlobRepairer, Decommissioner, BlobGarbageCollector]:
         idle_ms = round(1000 * GRACE_S)
         return (
             BlobRepairer(member, max_backoff_s=6.0, lost_after_ms=10_000),
@@ -143,20 +149,20 @@ class NodeBlobs:
         return self.cluster.upload_progress(task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
-        return await self.put(content_of(bytes(path)), task_id)
+        return await self.put(file_content(bytes(path)), task_id)
 
     async def fetch(self, digest: str) -> Path:
         return await self.cluster.fetch(digest)
 
     # Stand-ins for ``raftd.services.blobs.BlobsService``.
 
-    async def _enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+    async def _record_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         reply = await self._propose(RecordBlob(ref, tuple(holders), task_id))
         assert isinstance(reply, Recorded), reply
         if holders and not reply.holders:
             raise Unavailable("the holders have left the cluster")
 
-    async def _drop(self, digests: Sequence[str]) -> None:
+    async def _drop_replicas(self, digests: Sequence[str]) -> None:
         await self._propose(DropCopies(self._host.name, tuple(digests)))
 
     async def _write_barrier(self) -> None:
@@ -173,46 +179,46 @@ class NodeBlobs:
 
     # Methods of ``raftd.blobs.cluster.PeerBlobs``. All chunks are sent in one message.
 
-    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Chunk]) -> None:
-        sent = [piece async for piece in pieces]
-        await self._call(node, lambda other: other.blobs._receive(sent))
+    async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
+        batch = [chunk async for chunk in chunks]
+        await self._call(node, lambda peer: peer.blobs._receive(batch))
 
-    async def _receive(self, sent: Sequence[Chunk]) -> None:
-        async def pieces() -> AsyncIterator[Chunk]:
-            for piece in sent:
-                yield piece
+    async def _receive(self, batch: Sequence[Chunk]) -> None:
+        async def chunks() -> AsyncIterator[Chunk]:
+            for chunk in batch:
+                yield chunk
 
-        await self.local.write(await self.local.receive_group(pieces()))
+        await self.local.write(await self.local.receive_group(chunks()))
 
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
-        for piece in await self._call(node, lambda other: other.blobs._send(digests)):
-            yield piece
+        for chunk in await self._call(node, lambda peer: peer.blobs._send(digests)):
+            yield chunk
 
     async def _send(self, digests: Sequence[str]) -> list[Chunk]:
-        async with aclosing(self.local.send(await self.local.load(digests), "")) as pieces:
-            return [piece async for piece in pieces]
+        async with aclosing(self.local.send(await self.local.load(digests), "")) as chunks:
+            return [chunk async for chunk in chunks]
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
-        return await self._call(node, lambda other: other.blobs.cluster.hold(group))
+        return await self._call(node, lambda peer: peer.blobs.cluster.hold(group))
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
-                await self._call(node, lambda other: other.blobs.local.renew(refs))
+                await self._call(node, lambda peer: peer.blobs.local.renew(refs))
         except TimeoutError:
             raise Unavailable("no answer") from None
 
-    async def _call(self, node: str, work: Callable[[SimulatedNode], Awaitable[T]]) -> T:
+    async def _call(self, node: str, handler: Callable[[SimulatedNode], Awaitable[T]]) -> T:
         if node == self._host.name:
-            return await work(self._host)
+            return await handler(self._host)
 
         def serve(host: Host) -> Awaitable[T]:
-            return work(cast("SimulatedNode", host))
+            return handler(cast("SimulatedNode", host))
 
         world = self._host.world
-        return await world.network.between(self._host, world.by_name(node).store_id, serve)
+        return await world.network.call_peer(self._host, world.by_name(node).store_id, serve)
 
 
-def content_of(path: bytes) -> bytes:
+def file_content(path: bytes) -> bytes:
     """Return a simulated file's contents. Files named "large..." exceed the small blob limit."""
     return path + bytes(SMALL_BLOB_BYTES if path.startswith(b"large") else 0)

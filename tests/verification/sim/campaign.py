@@ -13,21 +13,21 @@ from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wai
 from dataclasses import dataclass, field, fields, replace
 from itertools import islice
 
-from tests.verification.sim.plan import Plan, plan_of
-from tests.verification.sim.trace import EXPECTED
+from tests.verification.sim.plan import Plan, generate_plan
+from tests.verification.sim.trace import EXPECTED_EVENTS
 from tests.verification.sim.world import Outcome, run
 
-PORTION = 20
+BATCH_SIZE = 20
 """Seeds that a worker process runs between reports."""
 
-COLLECT_EVERY = 5
+GC_INTERVAL = 5
 """Runs between garbage collections."""
 
-SHORTEST_S = 1.0
+MIN_FAULT_S = 1.0
 
 
 @dataclass
-class Sums:
+class CampaignSummary:
     """Aggregated results of many runs.
 
     Attributes:
@@ -42,7 +42,7 @@ class Sums:
     counters: Counter[str] = field(default_factory=Counter)
     failures: dict[int, str] = field(default_factory=dict)
 
-    def add(self, other: Sums) -> None:
+    def add(self, other: CampaignSummary) -> None:
         """Merge another summary into this one."""
         self.seed_count += other.seed_count
         self.simulated_s += other.simulated_s
@@ -70,29 +70,29 @@ class Sums:
         )
         for name in sorted(self.counters):
             yield f"  {self.counters[name]:>10}  {name}"
-        never = [name for name in EXPECTED if not self.counters[name]]
-        if never:
-            yield f"never happened: {', '.join(never)}"
+        uncovered = [name for name in EXPECTED_EVENTS if not self.counters[name]]
+        if uncovered:
+            yield f"never happened: {', '.join(uncovered)}"
         yield f"{len(self.failures)} violations" if self.failures else "no violation"
 
 
-def run_portion(seeds: tuple[int, ...]) -> Sums:
+def run_batch(seeds: tuple[int, ...]) -> CampaignSummary:
     """Run a batch of seeds in this process."""
-    sums = Sums()
-    began_s = time.process_time()
+    summary = CampaignSummary()
+    started_s = time.process_time()
     # Automatic collection would scan the simulated cluster several times during each run.
     gc.disable()
-    for number, seed in enumerate(seeds, 1):
-        sums.add_run(seed, run(plan_of(seed)))
-        if number % COLLECT_EVERY == 0:
+    for run_count, seed in enumerate(seeds, 1):
+        summary.add_run(seed, run(generate_plan(seed)))
+        if run_count % GC_INTERVAL == 0:
             gc.collect()
     gc.enable()
     gc.collect()
-    sums.busy_s = time.process_time() - began_s
-    return sums
+    summary.busy_s = time.process_time() - started_s
+    return summary
 
 
-def end_with_parent() -> None:
+def exit_with_parent() -> None:
     """Exit when the parent process dies, so that a killed parent leaves no orphaned workers."""
     parent = multiprocessing.parent_process()
     if parent is not None:
@@ -105,48 +105,51 @@ def end_with_parent() -> None:
 
 
 def run_seeds(
-    seeds: Iterable[int], jobs: int, for_s: float | None, on_portion: Callable[[Sums, Sums], None]
-) -> Sums:
+    seeds: Iterable[int],
+    jobs: int,
+    for_s: float | None,
+    on_batch: Callable[[CampaignSummary, CampaignSummary], None],
+) -> CampaignSummary:
     """Run seeds in a process pool.
 
     Args:
         for_s: start no new runs after this many real seconds; None for no limit.
         on_batch: called after each batch with its summary and the running total.
     """
-    began_s = time.monotonic()
-    sums = Sums()
-    following = iter(seeds)
+    started_s = time.monotonic()
+    summary = CampaignSummary()
+    remaining_seeds = iter(seeds)
     with ProcessPoolExecutor(
-        jobs, mp_context=multiprocessing.get_context("spawn"), initializer=end_with_parent
+        jobs, mp_context=multiprocessing.get_context("spawn"), initializer=exit_with_parent
     ) as pool:
-        running: set[Future[Sums]] = set()
+        running: set[Future[CampaignSummary]] = set()
         while True:
-            in_time = for_s is None or time.monotonic() - began_s < for_s
-            while in_time and len(running) < jobs and (portion := tuple(islice(following, PORTION))):
-                running.add(pool.submit(run_portion, portion))
+            in_time = for_s is None or time.monotonic() - started_s < for_s
+            while in_time and len(running) < jobs and (batch := tuple(islice(remaining_seeds, BATCH_SIZE))):
+                running.add(pool.submit(run_batch, batch))
             if not running:
-                return sums
+                return summary
             done, running = wait(running, return_when=FIRST_COMPLETED)
-            for finished in done:
-                part = finished.result()
-                sums.add(part)
-                on_portion(part, sums)
+            for future in done:
+                batch_summary = future.result()
+                summary.add(batch_summary)
+                on_batch(batch_summary, summary)
 
 
 def shrink(plan: Plan, invariant: str) -> Plan:
     """Minimize a plan's fault types, duration and client count while it still violates the same invariant."""
 
-    def still_fails(smaller: Plan) -> bool:
-        failure = run(smaller).failure
+    def still_fails(candidate: Plan) -> bool:
+        failure = run(candidate).failure
         return failure is not None and failure.invariant == invariant
 
     smallest = plan
     for fault in plan.faults:
-        smaller = replace(smallest, faults=tuple(kind for kind in smallest.faults if kind != fault))
-        if still_fails(smaller):
-            smallest = smaller
+        candidate = replace(smallest, faults=tuple(kind for kind in smallest.faults if kind != fault))
+        if still_fails(candidate):
+            smallest = candidate
     for shorter_s in (1.0, 2.0, 4.0, 8.0):
-        if SHORTEST_S <= shorter_s < smallest.fault_s and still_fails(replace(smallest, fault_s=shorter_s)):
+        if MIN_FAULT_S <= shorter_s < smallest.fault_s and still_fails(replace(smallest, fault_s=shorter_s)):
             smallest = replace(smallest, fault_s=shorter_s)
             break
     for clients in range(smallest.clients):
@@ -156,13 +159,17 @@ def shrink(plan: Plan, invariant: str) -> Plan:
     return smallest
 
 
-def as_test(plan: Plan, failure: str) -> str:
+def format_regression_test(plan: Plan, failure: str) -> str:
     """Return the source code of a regression test for the plan."""
-    drawn = plan_of(plan.seed)
-    changed = [
-        f"{part.name}={getattr(plan, part.name)!r}"
-        for part in fields(plan)
-        if getattr(plan, part.name) != getattr(drawn, part.name)
+    original = generate_plan(plan.seed)
+    overrides = [
+        f"{parameter.name}={getattr(plan, parameter.name)!r}"
+        for parameter in fields(plan)
+        if getattr(plan, parameter.name) != getattr(original, parameter.name)
     ]
-    made = f"replace(plan_of({plan.seed}), {', '.join(changed)})" if changed else f"plan_of({plan.seed})"
-    return f'def test_seed_{plan.seed}() -> None:\n    """{failure[:100]}"""\n    run({made}).check()\n'
+    expression = (
+        f"replace(generate_plan({plan.seed}), {', '.join(overrides)})"
+        if overrides
+        else f"generate_plan({plan.seed})"
+    )
+    return f'def test_seed_{plan.seed}() -> None:\n    """{failure[:100]}"""\n    run({expression}).check()\n'

@@ -45,7 +45,7 @@ from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from tests.verification.sim.clock import EPOCH_MS
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.network import Host
-from tests.verification.sim.reference_scheduler import Broken
+from tests.verification.sim.reference_scheduler import ModelViolation
 from tests.verification.sim.settings_operator import LABELS
 
 if TYPE_CHECKING:
@@ -54,9 +54,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-CALL_TIMEOUT_S = 3.0
-LONGEST_PAUSE_S = 5.0
-NEEDS = (
+RPC_TIMEOUT_S = 3.0
+MAX_BACKOFF_S = 5.0
+RESOURCE_REQUESTS = (
     Needs(3072),
     Needs(8192),
     Needs(0, 500),
@@ -71,87 +71,87 @@ NEEDS = (
 class Client:
     """Sends random requests to a simulated cluster."""
 
-    def __init__(self, world: SimulatedWorld, number: int) -> None:
+    def __init__(self, world: SimulatedWorld, client_id: int) -> None:
         self._world = world
-        self._number = number
-        self._random = Random(f"{world.plan.seed}/client/{number}")
-        self._made = 0
-        self._born_s: dict[str, float] = {}
+        self._client_id = client_id
+        self._random = Random(f"{world.plan.seed}/client/{client_id}")
+        self._request_count = 0
+        self._created_s: dict[str, float] = {}
         """Request id -> creation time, for ids that are sent with their age."""
         self._target = self._random.choice(world.store_ids)
         self._accepted: list[tuple[Submit | SubmitGraph | Retry, Accepted]] = []
-        self._term_read = 0
+        self._last_read_term = 0
 
     async def run(self, until_s: float) -> None:
         """Send requests until the deadline, then wait for those still in flight."""
-        under_way: list[asyncio.Task[None]] = []
+        in_flight: list[asyncio.Task[None]] = []
         while self._world.loop.time() < until_s:
             await sleep(self._random.expovariate(4.0))
-            if len(under_way) >= self._world.plan.outstanding:
-                await asyncio.wait(under_way, return_when=asyncio.FIRST_COMPLETED)
-            under_way = [task for task in under_way if not task.done()]
+            if len(in_flight) >= self._world.plan.outstanding:
+                await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
+            in_flight = [task for task in in_flight if not task.done()]
             for _ in range(self._random.choice((1, 1, 3))):
-                under_way.append(asyncio.create_task(self._ask_something()))
-        await asyncio.gather(*under_way)
+                in_flight.append(asyncio.create_task(self._send_random_request()))
+        await asyncio.gather(*in_flight)
 
-    async def _ask_something(self) -> None:
-        what = self._random.randrange(10)
-        if self._world.plan.steers and self._random.random() < 0.35:
-            await self._steer_something()
-        elif self._world.plan.orders and self._random.random() < 0.3:
-            await self._order_something()
-        elif what < 1:
+    async def _send_random_request(self) -> None:
+        roll = self._random.randrange(10)
+        if self._world.plan.job_control and self._random.random() < 0.35:
+            await self._send_job_control()
+        elif self._world.plan.constraints and self._random.random() < 0.3:
+            await self._send_graph_retry_or_purge()
+        elif roll < 1:
             await self._submit_similar()
-        elif what < 5:
+        elif roll < 5:
             await self._submit(self._new_submission())
-        elif what < 7:
+        elif roll < 7:
             await self._read()
-        elif what < 8 and self._accepted:
+        elif roll < 8 and self._accepted:
             await self._cancel()
         elif self._accepted:
-            await self._again()
+            await self._resend()
 
-    async def _order_something(self) -> None:
+    async def _send_graph_retry_or_purge(self) -> None:
         """Submit a task graph, retry a task or purge finished tasks."""
-        what = self._random.randrange(10)
-        if what < 6:
+        roll = self._random.randrange(10)
+        if roll < 6:
             await self._submit(self._new_graph())
         elif not self._accepted:
             await self._submit(self._new_submission())
-        elif what < 8:
+        elif roll < 8:
             task_id = self._random.choice(self._random.choice(self._accepted)[1].task_ids)
             request_id = self._new_id()
             retry = Retry(task_id, request_id, retry_digest(task_id), 0)
-            await self._submit(retry, patient=False)
+            await self._submit(retry, retry_rejections=False)
         else:
-            await self._propose(self._new_purge(), patient=False)
+            await self._propose(self._new_purge(), retry_rejections=False)
 
-    async def _steer_something(self) -> None:
+    async def _send_job_control(self) -> None:
         """Pause, retry or build on a recent job, or submit a job array or a schedule."""
         random = self._random
-        jobs = [(answer.job_id, answer.task_ids) for _, answer in self._accepted if answer.job_id]
-        what = random.randrange(12)
-        if what < 2 or not jobs:
+        jobs = [(accepted.job_id, accepted.task_ids) for _, accepted in self._accepted if accepted.job_id]
+        roll = random.randrange(12)
+        if roll < 2 or not jobs:
             await self._submit_new(ArraySpec(0, 2, random.choice((0, 0, 2))))
             return
         job_id, task_ids = random.choice(jobs[-4:])
-        if what < 4:
+        if roll < 4:
             await self._pause(SetPaused(True, job_id=job_id))
-        elif what < 5:
+        elif roll < 5:
             await self._pause(SetPaused(True, self._accepted[-1][1].first_task_id))
-        elif what < 8:
-            drawn = random.random()
-            failed_only, memory_mib = drawn < 0.8, 1024 if drawn < 0.1 else 0
+        elif roll < 8:
+            variant = random.random()
+            failed_only, memory_mib = variant < 0.8, 1024 if variant < 0.1 else 0
             digest = retry_digest(0, job_id, failed_only, memory_mib)
             await self._submit(
-                Retry(0, self._new_id(), digest, 0, job_id, failed_only, memory_mib), patient=False
+                Retry(0, self._new_id(), digest, 0, job_id, failed_only, memory_mib), retry_rejections=False
             )
-        elif what < 9:
+        elif roll < 9:
             await self._submit_new(ArraySpec(0, len(task_ids) - 1), Dependency(job_id, True, Condition.EACH))
-        elif what < 10:
+        elif roll < 10:
             target, is_job = random.choice(((job_id, True), (task_ids[0], False)))
             await self._submit_new(None, Dependency(target, is_job, Condition.FAILED))
-        elif what < 11:
+        elif roll < 11:
             await self._submit_new(ArraySpec(1, 2, reused=(ReusedTask(task_ids[0], 0),)))
         else:
             await self._schedule()
@@ -175,20 +175,22 @@ class Client:
         command = Submit(
             self._new_id(), request_digest(spec, None, ()), 0, spec, schedule=schedule, replaces=True
         )
-        self._note(command, reply := await self._propose(command))
+        self._record_reply(command, reply := await self._propose(command))
         if isinstance(reply, Accepted) and self._random.random() < 0.5:
             await self._pause(SetPaused(True, reply.first_task_id))
         if isinstance(reply, Accepted) and self._random.random() < 0.5:
             task_id = reply.first_task_id
-            await self._submit(Retry(task_id, self._new_id(), retry_digest(task_id), 0), patient=False)
+            await self._submit(
+                Retry(task_id, self._new_id(), retry_digest(task_id), 0), retry_rejections=False
+            )
 
     # Requests.
 
     def _new_id(self) -> str:
-        self._made += 1
-        request_id = f"c{self._number}-{self._made}"
+        self._request_count += 1
+        request_id = f"c{self._client_id}-{self._request_count}"
         if self._random.random() < 0.5:
-            self._born_s[request_id] = self._world.loop.time()
+            self._created_s[request_id] = self._world.loop.time()
         return request_id
 
     def _new_submission(self) -> Submit:
@@ -198,7 +200,7 @@ class Client:
         array = (
             ArraySpec(0, random.randrange(1, 6), random.choice((0, 0, 1))) if random.random() < 0.15 else None
         )
-        after = self._new_after() if self._world.plan.orders and random.random() < 0.3 else ()
+        after = self._new_dependencies() if self._world.plan.constraints and random.random() < 0.3 else ()
         digest = request_digest(spec, array, after)
         return Submit(request_id, digest, 0, spec, array, after)
 
@@ -207,17 +209,17 @@ class Client:
         kind = random.choice(("noop", "noop", "sleep", "sleep", "fail"))
         spec = TaskSpec(
             kind=kind,
-            args=(str(random.choice((20, 200, self._world.plan.longest_ms))),) if kind == "sleep" else (),
+            args=(str(random.choice((20, 200, self._world.plan.max_task_ms))),) if kind == "sleep" else (),
             payload=bytes(random.choice((0, 0, self._world.plan.payload_bytes))),
             priority=random.choice((0, 0, 3)),
             retries=random.choice((0, 1, 3)),
             backoff=Backoff(random.choice((0, 50, 400)), 800),
             run_timeout_ms=random.choice((0, 0, 0, 500)),
         )
-        if self._world.plan.shared:
-            needs = random.choice(NEEDS) if random.random() < 0.5 else None
-            spec = replace(spec, needs=needs, owner=f"c{self._number}")
-        if not self._world.plan.orders or random.random() < 0.5:
+        if self._world.plan.shared_resources:
+            needs = random.choice(RESOURCE_REQUESTS) if random.random() < 0.5 else None
+            spec = replace(spec, needs=needs, owner=f"c{self._client_id}")
+        if not self._world.plan.constraints or random.random() < 0.5:
             return spec
         return replace(
             spec,
@@ -227,17 +229,17 @@ class Client:
             slots=random.randrange(1, self._world.plan.slots + 1),
         )
 
-    def _new_after(self) -> tuple[Dependency, ...]:
+    def _new_dependencies(self) -> tuple[Dependency, ...]:
         """Choose dependencies among recently accepted tasks."""
-        random, known = self._random, self._accepted[-6:]
-        made: list[Dependency] = []
-        for _, answer in random.sample(known, random.randrange(len(known) + 1)):
+        random, candidates = self._random, self._accepted[-6:]
+        dependencies: list[Dependency] = []
+        for _, accepted in random.sample(candidates, random.randrange(len(candidates) + 1)):
             condition = random.choice((Condition.OK, Condition.OK, Condition.ANY))
-            if answer.job_id is not None and random.random() < 0.5:
-                made.append(Dependency(answer.job_id, True, condition))
+            if accepted.job_id is not None and random.random() < 0.5:
+                dependencies.append(Dependency(accepted.job_id, True, condition))
             else:
-                made.append(Dependency(random.choice(answer.task_ids), False, condition))
-        return tuple(made)
+                dependencies.append(Dependency(random.choice(accepted.task_ids), False, condition))
+        return tuple(dependencies)
 
     def _new_graph(self) -> SubmitGraph:
         random = self._random
@@ -246,10 +248,12 @@ class Client:
         for position in range(count):
             # Occasionally allow forward edges and self-edges, which may form a cycle.
             limit = count if random.random() < 0.08 else position
-            before = random.sample(range(limit), random.randrange(min(limit, 3) + 1))
-            edges = tuple(GraphEdge(one, random.choice((Condition.OK, Condition.ANY))) for one in before)
-            others = self._new_after() if random.random() < 0.2 else ()
-            tasks.append(GraphTask(self._new_spec(), edges, others))
+            parents = random.sample(range(limit), random.randrange(min(limit, 3) + 1))
+            edges = tuple(
+                GraphEdge(parent, random.choice((Condition.OK, Condition.ANY))) for parent in parents
+            )
+            external = self._new_dependencies() if random.random() < 0.2 else ()
+            tasks.append(GraphTask(self._new_spec(), edges, external))
         graph, limit = tuple(tasks), random.choice((0, 0, 0, 1))
         digest = graph_digest("graph", graph, limit)
         return SubmitGraph(request_id, digest, 0, "graph", graph, limit)
@@ -259,23 +263,25 @@ class Client:
         if random.random() < 0.3:
             before_ms = START_MS + int(self._world.loop.time() * 1000) - random.choice((0, 1_000, 3_000))
             return Purge(ended_before_ms=before_ms, states=random.choice(((), (TaskState.FAILED,))))
-        chosen = [answer for _, answer in random.sample(self._accepted, min(3, len(self._accepted)))]
-        jobs = tuple(sorted({answer.job_id for answer in chosen[1:] if answer.job_id is not None}))
-        return Purge(tuple(chosen[0].task_ids), jobs if chosen[0].job_id not in jobs else ())
+        targets = [accepted for _, accepted in random.sample(self._accepted, min(3, len(self._accepted)))]
+        jobs = tuple(sorted({accepted.job_id for accepted in targets[1:] if accepted.job_id is not None}))
+        return Purge(tuple(targets[0].task_ids), jobs if targets[0].job_id not in jobs else ())
 
-    async def _submit(self, command: Submit | SubmitGraph | Retry, *, patient: bool = True) -> None:
-        self._note(command, await self._propose(command, patient=patient))
+    async def _submit(self, command: Submit | SubmitGraph | Retry, *, retry_rejections: bool = True) -> None:
+        self._record_reply(command, await self._propose(command, retry_rejections=retry_rejections))
 
-    def _note(self, command: Submit | SubmitGraph | Retry, reply: Reply | None) -> None:
+    def _record_reply(self, command: Submit | SubmitGraph | Retry, reply: Reply | None) -> None:
         if isinstance(reply, Accepted):
-            self._told(lambda: self._world.checks.ledger.acknowledged(command.request_id, reply))
+            self._run_check(
+                lambda: self._world.checker.scheduler.check_acknowledgement(command.request_id, reply)
+            )
             self._accepted.append((command, reply))
 
     async def _submit_similar(self) -> None:
         """Send submissions that the leader can merge. One may duplicate an earlier submission, merged or not."""
         random = self._random
-        known = [one for one, _ in self._accepted if isinstance(one, Submit)]
-        first = random.choice(known) if known and random.random() < 0.3 else self._new_submission()
+        candidates = [request for request, _ in self._accepted if isinstance(request, Submit)]
+        first = random.choice(candidates) if candidates and random.random() < 0.3 else self._new_submission()
         group = [first]
         for _ in range(random.randrange(1, 4)):
             args = (str(random.choice((20, 200))),) if first.spec.args else ()
@@ -285,38 +291,38 @@ class Client:
             digest = request_digest(spec, first.array, first.after)
             group.append(replace(first, request_id=self._new_id(), digest=digest, spec=spec))
         random.shuffle(group)
-        replies = await self._ask(partial(self._propose_on, group))
+        replies = await self._call_with_retries(partial(self._propose_on, group))
         for command, reply in zip(group, replies or (), strict=False):
-            self._note(command, reply)
+            self._record_reply(command, reply)
 
-    async def _again(self) -> None:
+    async def _resend(self) -> None:
         """Resend a request, expecting the same reply, or reuse its id for a different one, expecting a rejection."""
-        command, answer = self._random.choice(self._accepted)
+        command, accepted = self._random.choice(self._accepted)
         if self._random.random() < 0.3:
-            reply = await self._propose(self._other(command))
+            reply = await self._propose(self._new_conflicting_request(command))
             if isinstance(reply, Accepted):
-                self._told(
-                    lambda: self._broken(
+                self._run_check(
+                    lambda: self._raise_violation(
                         "ReplyStable", f"{command.request_id} was accepted for two different requests"
                     )
                 )
             return
         reply = await self._propose(command)
         if reply is not None:
-            same = isinstance(reply, Accepted) and reply.first_task_id == answer.first_task_id
+            same = isinstance(reply, Accepted) and reply.first_task_id == accepted.first_task_id
             if not same:
-                self._told(
-                    lambda: self._broken(
-                        "ReplyStable", f"{command.request_id} was answered with {answer}, then with {reply}"
+                self._run_check(
+                    lambda: self._raise_violation(
+                        "ReplyStable", f"{command.request_id} was answered with {accepted}, then with {reply}"
                     )
                 )
 
-    def _other(self, command: Submit | SubmitGraph | Retry) -> Submit:
+    def _new_conflicting_request(self, command: Submit | SubmitGraph | Retry) -> Submit:
         """Return a request with the same id but a different task or different dependencies."""
         spec = TaskSpec(kind="noop", name="another")
         after: tuple[Dependency, ...] = ()
         array: ArraySpec | None = None
-        if self._world.plan.orders and isinstance(command, Submit) and self._random.random() < 0.5:
+        if self._world.plan.constraints and isinstance(command, Submit) and self._random.random() < 0.5:
             spec, array = command.spec, command.array
             after = (*command.after, Dependency(self._accepted[0][1].first_task_id, False, Condition.ANY))
             self._world.trace.count("same id, other dependencies")
@@ -324,63 +330,65 @@ class Client:
         return Submit(command.request_id, digest, 0, spec, array, after)
 
     async def _cancel(self) -> None:
-        _, answer = self._random.choice(self._accepted)
-        if answer.job_id is not None and self._random.random() < 0.5:
-            await self._propose(Cancel(job_id=answer.job_id, reason="test"))
+        _, accepted = self._random.choice(self._accepted)
+        if accepted.job_id is not None and self._random.random() < 0.5:
+            await self._propose(Cancel(job_id=accepted.job_id, reason="test"))
         else:
-            await self._propose(Cancel(task_id=self._random.choice(answer.task_ids), reason="test"))
+            await self._propose(Cancel(task_id=self._random.choice(accepted.task_ids), reason="test"))
 
     async def _read(self) -> None:
-        ledger = self._world.checks.ledger
-        floor = ledger.floor
+        invariants = self._world.checker.scheduler
+        min_read_index = invariants.min_read_index
 
-        async def work(called: Host) -> tuple[int, int]:
-            host = cast("SimulatedNode", called)
-            return await host.node.read_barrier(timeout=CALL_TIMEOUT_S), host.raw.state.term
+        async def handler(server: Host) -> tuple[int, int]:
+            host = cast("SimulatedNode", server)
+            return await host.node.read_barrier(timeout=RPC_TIMEOUT_S), host.raw.state.term
 
         try:
             # Pick any node. Deposed leaders matter most, because they may still believe that they lead.
-            answer: tuple[int, int] | None = await self._world.network.call(
-                self._random.choice(self._world.store_ids), work, CALL_TIMEOUT_S
+            response: tuple[int, int] | None = await self._world.network.call(
+                self._random.choice(self._world.store_ids), handler, RPC_TIMEOUT_S
             )
         except RaftdError:
-            answer = await self._ask(work, tries=3)
-        if answer is not None:
-            index, term = answer
-            if self._term_read and term > self._term_read:
+            response = await self._call_with_retries(handler, max_attempts=3)
+        if response is not None:
+            index, term = response
+            if self._last_read_term and term > self._last_read_term:
                 self._world.trace.count("read after failover")
-            self._term_read = max(term, self._term_read)
-            self._told(lambda: ledger.read(floor, index))
+            self._last_read_term = max(term, self._last_read_term)
+            self._run_check(lambda: invariants.check_read(min_read_index, index))
 
     # RPCs and retries.
 
-    async def _propose(self, command: Command, *, patient: bool = True) -> Reply | None:
+    async def _propose(self, command: Command, *, retry_rejections: bool = True) -> Reply | None:
         """Resend the command until a reply arrives. Return None if the client gives up.
 
         Args:
             retry_rejections: whether to also retry after a retryable rejection.
         """
-        longest_s = 0.6
-        while (replies := await self._ask(partial(self._propose_on, [command]))) is not None:
+        backoff_s = 0.6
+        while (replies := await self._call_with_retries(partial(self._propose_on, [command]))) is not None:
             (reply,) = replies
-            if not isinstance(reply, Rejection) or not reply.retryable or not patient:
+            if not isinstance(reply, Rejection) or not reply.retryable or not retry_rejections:
                 return reply
-            await sleep(0.3 + self._random.random() * longest_s)
-            longest_s = min(2 * longest_s, LONGEST_PAUSE_S)
+            await sleep(0.3 + self._random.random() * backoff_s)
+            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
         return None
 
-    async def _propose_on(self, commands: Sequence[Command], called: Host) -> list[Reply]:
+    async def _propose_on(self, commands: Sequence[Command], server: Host) -> list[Reply]:
         """Propose commands on a node, as ``raftd.services.scheduler.submissions`` does."""
-        host = cast("SimulatedNode", called)
+        host = cast("SimulatedNode", server)
         requests = []
         for command in commands:
             request = (
-                self._aged(command, host) if isinstance(command, Submit | SubmitGraph | Retry) else command
+                self._with_creation_time(command, host)
+                if isinstance(command, Submit | SubmitGraph | Retry)
+                else command
             )
             if isinstance(request, Submit) and len(request.spec.payload) > INLINE_PAYLOAD_BYTES:
                 request = await self._with_stored_payload(request, host)
             requests.append(request)
-        return split_replies(await host.node.propose(merge_submits(requests), timeout=CALL_TIMEOUT_S))
+        return split_replies(await host.node.propose(merge_submits(requests), timeout=RPC_TIMEOUT_S))
 
     async def _with_stored_payload(self, request: Submit, host: SimulatedNode) -> Submit:
         """Offload some large payloads to blobs; ``raftd.services.scheduler.submissions`` offloads all of them.
@@ -394,52 +402,54 @@ class Client:
             request, spec=replace(request.spec, payload=b"", payload_ref=ref), payload_holders=holders
         )
 
-    def _aged(
+    def _with_creation_time(
         self, command: Submit | SubmitGraph | Retry, host: SimulatedNode
     ) -> Submit | SubmitGraph | Retry:
         """Stamp the request with its id's creation time on the cluster clock, as the node would."""
-        born_s = self._born_s.get(command.request_id)
-        if born_s is None:
+        created_s = self._created_s.get(command.request_id)
+        if created_s is None:
             return command
-        age_ms = round((self._world.loop.time() - born_s) * 1000)
+        age_ms = round((self._world.loop.time() - created_s) * 1000)
         return replace(
             command, created_ms=created_ms(age_ms, host.cluster_clock.now_ms(), host.state.settings)
         )
 
-    async def _ask(self, work: Callable[[Host], Awaitable[T]], tries: int = 1_000_000) -> T | None:
+    async def _call_with_retries(
+        self, handler: Callable[[Host], Awaitable[T]], max_attempts: int = 1_000_000
+    ) -> T | None:
         # Back off like the SDK. Otherwise clients could outpace a node with a slow log, and its queue would grow until
         # every request timed out before being written.
-        world, longest_s = self._world, 0.3
-        for _ in range(tries):
+        world, backoff_s = self._world, 0.3
+        for _ in range(max_attempts):
             if world.clients_stopped:
                 return None
             try:
-                return await world.network.call(self._target, work, CALL_TIMEOUT_S + 1)
+                return await world.network.call(self._target, handler, RPC_TIMEOUT_S + 1)
             except (OutcomeUnknown, TooManyUncommitted) as error:
                 unknown = isinstance(error, OutcomeUnknown)
                 world.trace.count("outcome unknown" if unknown else "quota refused")
             except (NoLeader, NotLeader) as error:
-                self._follow(error)
+                self._follow_leader(error)
                 await sleep(0.02)
                 continue
             except RaftdError as error:
-                world.trace.say(f"c{self._number} got the error {error.code}")
+                world.trace.log(f"c{self._client_id} got the error {error.code}")
             self._target = self._random.choice(world.store_ids)
-            await sleep(0.05 + self._random.random() * longest_s)
-            longest_s = min(2 * longest_s, LONGEST_PAUSE_S)
+            await sleep(0.05 + self._random.random() * backoff_s)
+            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
         return None
 
-    def _follow(self, _error: RaftdError) -> None:
+    def _follow_leader(self, _error: RaftdError) -> None:
         """Switch to the current node's leader, or to a random node if it has none."""
         host = self._world.machines[self._target - 1].host
         leader = 0 if host is None else host.node.leader
         self._target = leader or self._random.choice(self._world.store_ids)
 
-    def _told(self, book: Callable[[], object]) -> None:
+    def _run_check(self, check: Callable[[], object]) -> None:
         try:
-            book()
-        except Broken as error:
-            self._world.checks.fail(error.invariant, str(error), error)
+            check()
+        except ModelViolation as error:
+            self._world.checker.fail(error.invariant, str(error), error)
 
-    def _broken(self, invariant: str, what: str) -> None:
-        raise Broken(invariant, what)
+    def _raise_violation(self, invariant: str, message: str) -> None:
+        raise ModelViolation(invariant, message)

@@ -17,12 +17,12 @@ class MachineClock:
         wall_offset_ms: wall clock error.
     """
 
-    def __init__(self, now_s: Callable[[], float], start_ms: int, wall_off_ms: int) -> None:
+    def __init__(self, now_s: Callable[[], float], start_ms: int, wall_offset_ms: int) -> None:
         self._now_s = now_s
         self._since_s = now_s()
         self._start_ms = float(start_ms)
         self.rate = 1.0
-        self.wall_off_ms = wall_off_ms
+        self.wall_offset_ms = wall_offset_ms
 
     def set_rate(self, rate: float) -> None:
         """Set the clock rate; above 1, the clock runs fast."""
@@ -39,7 +39,7 @@ class MachineClock:
 
     def wall_ms(self) -> int:
         """Return the wall-clock time, which may be skewed and may jump."""
-        return EPOCH_MS + int(self._now_s() * 1000) + self.wall_off_ms
+        return EPOCH_MS + int(self._now_s() * 1000) + self.wall_offset_ms
 
     def until_s(self, monotonic_ms: int) -> float:
         """Return the simulated seconds until the monotonic clock reaches this time, or 0 if it has."""

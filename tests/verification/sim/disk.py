@@ -59,7 +59,7 @@ class SimulatedFile:
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
         self._disk._step("write", self._path)
-        self._disk._take_space(max(0, offset + len(data) - len(self._inode.volatile)))
+        self._disk._allocate_space(max(0, offset + len(data) - len(self._inode.volatile)))
         self._disk._write(self._inode, bytes(data), offset)
 
     def sync(self) -> None:
@@ -167,25 +167,25 @@ class SimulatedDisk:
 
     def rename(self, source: str, target: str) -> None:
         directory, name = self._parent(source)
-        other, new_name = self._parent(target)
-        assert directory is other, "only renames within a directory are modelled"
+        target_directory, new_name = self._parent(target)
+        assert directory is target_directory, "only renames within a directory are modelled"
         inode = self._inode(source)
         self._step("rename", target)
-        self._give_back(directory.volatile.get(new_name))
+        self._release_space(directory.volatile.get(new_name))
         self._change(directory, (name, None), (new_name, inode))
 
     def unlink(self, path: str) -> None:
         directory, name = self._parent(path)
         inode = self._inode(path)
         self._step("unlink", path)
-        self._give_back(inode)
+        self._release_space(inode)
         self._change(directory, (name, None))
 
     def inode(self, path: str) -> FileInode:
         """Return the inode number: assigned at creation for a file, derived from the path for a directory."""
         directory, name = self._parent(path)
-        found = directory.volatile.get(name)
-        return FileInode(found.number if isinstance(found, Inode) else crc32(path.encode()), 0)
+        node = directory.volatile.get(name)
+        return FileInode(node.number if isinstance(node, Inode) else crc32(path.encode()), 0)
 
     def fsync_dir(self, path: str) -> None:
         directory = self._directory(path)
@@ -217,7 +217,7 @@ class SimulatedDisk:
                 survive.
         """
         before = self._used_bytes()
-        self._settle(self.root, choose, names, [0])
+        self._apply_crash(self.root, choose, names, [0])
         if self.free_bytes is not None:
             # The crash may have rolled back file creations or removals.
             self.free_bytes = max(0, self.free_bytes + before - self._used_bytes())
@@ -258,24 +258,24 @@ class SimulatedDisk:
 
     # Implementation.
 
-    def _step(self, what: str, path: str) -> None:
-        number = self.step_count
-        if self.crash_at is not None and number >= self.crash_at:
-            raise SimulatedCrash(f"stopped before step {number}: {what} {path}")
+    def _step(self, operation: str, path: str) -> None:
+        step = self.step_count
+        if self.crash_at is not None and step >= self.crash_at:
+            raise SimulatedCrash(f"stopped before step {step}: {operation} {path}")
         self.step_count += 1
-        self.trace.append((what, path))
-        code = self.fail_at.get(number, 0) or (self.fail_on(what, path) if self.fail_on else 0)
+        self.trace.append((operation, path))
+        code = self.fail_at.get(step, 0) or (self.fail_on(operation, path) if self.fail_on else 0)
         if code:
             raise OSError(code, os.strerror(code), path)
 
-    def _take_space(self, length: int) -> None:
+    def _allocate_space(self, length: int) -> None:
         if self.free_bytes is None:
             return
         if length > self.free_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         self.free_bytes -= length
 
-    def _give_back(self, node: Inode | Directory | None) -> None:
+    def _release_space(self, node: Inode | Directory | None) -> None:
         if self.free_bytes is not None and isinstance(node, Inode):
             self.free_bytes += len(node.volatile)
 
@@ -296,7 +296,7 @@ class SimulatedDisk:
         directory.pending.append(names)
         _apply(directory.volatile, names)
 
-    def _settle(
+    def _apply_crash(
         self, directory: Directory, choose: Choose, names: Callable[[int], int], counter: list[int]
     ) -> None:
         for change in directory.pending[: names(len(directory.pending))]:
@@ -305,7 +305,7 @@ class SimulatedDisk:
         directory.volatile = dict(directory.durable)
         for _, node in sorted(directory.volatile.items()):
             if isinstance(node, Directory):
-                self._settle(node, choose, names, counter)
+                self._apply_crash(node, choose, names, counter)
                 continue
             for sector, content in sorted(node.pending.items()):
                 if choose(counter[0]):
@@ -324,10 +324,10 @@ class SimulatedDisk:
         self.fail_on = None
 
     def _inodes(self, directory: Directory) -> list[Inode]:
-        found: list[Inode] = []
+        inodes: list[Inode] = []
         for node in directory.volatile.values():
-            found.extend(self._inodes(node) if isinstance(node, Directory) else [node])
-        return found
+            inodes.extend(self._inodes(node) if isinstance(node, Directory) else [node])
+        return inodes
 
     def _parent(self, path: str) -> tuple[Directory, str]:
         parent, _, name = path.rpartition("/")

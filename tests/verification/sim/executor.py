@@ -25,7 +25,7 @@ from raftd.slot.frames import (
     StoreBlob,
 )
 from tests.raftd.executor.slot_world import FakeProcess
-from tests.verification.sim.blobs import content_of
+from tests.verification.sim.blobs import file_content
 from tests.verification.sim.clock import MachineClock
 from tests.verification.sim.loop import NO_PROCESS, SimulatedLoop, sleep
 from tests.verification.sim.trace import Trace
@@ -36,28 +36,28 @@ if TYPE_CHECKING:
 Ts = TypeVarTuple("Ts")
 
 KINDS = ("fail", "noop", "python", "sleep")
-LONGEST_S = 2.0
+MAX_DURATION_S = 2.0
 QUEUE_SIZE = 40
 KILLED = 9
 """Wait status of a process killed by SIGKILL."""
 
 
-class Running:
+class RunningAttempts:
     """Ground truth: every attempt that is running in the cluster, even if no node knows about it.
 
     Args:
         on_overlap: called if an attempt starts while another attempt of the same task is running.
     """
 
-    def __init__(self, one_at_a_time: Callable[[int, str, str], None]) -> None:
+    def __init__(self, on_overlap: Callable[[int, str, str], None]) -> None:
         self._running: dict[int, list[str]] = {}
-        self._one_at_a_time = one_at_a_time
+        self._on_overlap = on_overlap
 
     def begin(self, task_id: int, token: str) -> None:
         """Record that an attempt has started."""
         tokens = self._running.setdefault(task_id, [])
         if tokens:
-            self._one_at_a_time(task_id, tokens[-1], token)
+            self._on_overlap(task_id, tokens[-1], token)
         tokens.append(token)
 
     def end(self, task_id: int, token: str) -> None:
@@ -86,12 +86,12 @@ class SlotProcess(FakeProcess):
         self.lease_ms = 0
         self.lease_expired = False
         self.on_sent: Callable[[], None] = lambda: None
-        self.on_begin: Callable[[RunRequest, float], None] = lambda request, takes_s: None
-        self.doom: tuple[str, Callable[[], None]] | None = None
-        self.written = 0
+        self.on_begin: Callable[[RunRequest, float], None] = lambda request, duration_s: None
+        self.failpoint: tuple[str, Callable[[], None]] | None = None
+        self.output_task_id = 0
         self._supervisor = supervisor
         self._random = supervisor.random
-        self._began_ms = 0
+        self._started_ms = 0
         self._stops: set[str] = set()
         self._output_files: dict[str, tuple[str, int, int, int]] = {}
 
@@ -105,7 +105,7 @@ class SlotProcess(FakeProcess):
         if len(self.queue) == 1:
             self._wake()
         else:
-            self._meet_doom("queue")
+            self._hit_failpoint("queue")
         return True
 
     def receive(self, frame: Frame) -> None:
@@ -115,7 +115,7 @@ class SlotProcess(FakeProcess):
         elif isinstance(frame, BlobResponse):
             token, name = frame.question.split()
             if self.running is not None and self.running.token == token and not frame.error:
-                self._output_files[name] = (frame.digest, len(content_of(name.encode())), 0o600, 10**18)
+                self._output_files[name] = (frame.digest, len(file_content(name.encode())), 0o600, 10**18)
         else:
             self.proceed()
             self._wake()
@@ -127,7 +127,7 @@ class SlotProcess(FakeProcess):
             if self.running is not None:
                 self._finish(self.running)
             else:
-                self._begin_next()
+                self._start_next()
 
     # --- called by the supervisor -----------------------------------------------------------------------------------
 
@@ -141,14 +141,14 @@ class SlotProcess(FakeProcess):
         """Handle SIGTERM: stop the running attempt if ``raftd`` requested it. Some attempts ignore the signal."""
         request = self.running
         if request is not None and request.token in self._stops and self._random.random() < 0.9:
-            self._supervisor.later(self._random.random() * 0.3, self._finish, request, "stopped")
+            self._supervisor.call_later(self._random.random() * 0.3, self._finish, request, "stopped")
 
     def kill(self) -> None:
         """Kill the process and its running attempt."""
         self._record_end()
         self.die()
 
-    def end_interpreter(self) -> None:
+    def kill_interpreter(self) -> None:
         """Kill only the interpreter. The slot blocks until ``raftd`` has handled the crash."""
         if not self.is_dead and not self.is_blocked:
             self._supervisor.trace.count("interpreter died")
@@ -159,9 +159,9 @@ class SlotProcess(FakeProcess):
     # --- attempts ---------------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        self._supervisor.later(self._random.choice((0.0, 0.0005)), self._begin_next)
+        self._supervisor.call_later(self._random.choice((0.0, 0.0005)), self._start_next)
 
-    def _begin_next(self) -> None:
+    def _start_next(self) -> None:
         frame_count = len(self.frames)
         request = self.take(self._supervisor.clock.boottime_ms())
         if len(self.frames) > frame_count:
@@ -170,20 +170,20 @@ class SlotProcess(FakeProcess):
         if request is None:
             return
         self._supervisor.running.begin(request.task_id, request.token)
-        self._began_ms, self.written = self._supervisor.clock.boottime_ms(), request.task_id
-        takes_s = LONGEST_S * self._random.random() ** 3
+        self._started_ms, self.output_task_id = self._supervisor.clock.boottime_ms(), request.task_id
+        duration_s = MAX_DURATION_S * self._random.random() ** 3
         if request.kind == "noop":
-            takes_s = 0.0005
+            duration_s = 0.0005
         elif request.kind == "sleep":
-            takes_s = int(request.args[0]) / 1000
-        self._supervisor.later(takes_s, self._finish, request)
+            duration_s = int(request.args[0]) / 1000
+        self._supervisor.call_later(duration_s, self._finish, request)
         self._output_files = {}
         if request.kind != "noop" and self._random.random() < self._supervisor.blobs:
             name = self._file_name(request)
             self.frames.append(StoreBlob(f"{request.token} {name}", name.encode()))
             self.on_sent()
-        self.on_begin(request, takes_s)
-        self._meet_doom("begin")
+        self.on_begin(request, duration_s)
+        self._hit_failpoint("begin")
 
     def _finish(self, request: RunRequest, outcome: Outcome = "succeeded") -> None:
         """Finish an attempt if it is still running."""
@@ -193,7 +193,7 @@ class SlotProcess(FakeProcess):
         if request.kind == "fail" and outcome == "succeeded" and random.random() < 0.7:
             outcome = "failed"
         report = EndReport(request.token, outcome, has_output=random.random() < 0.1)
-        report.started_at_ms, report.ended_at_ms = self._began_ms, self._supervisor.clock.boottime_ms()
+        report.started_at_ms, report.ended_at_ms = self._started_ms, self._supervisor.clock.boottime_ms()
         if request.kind == "python" and outcome == "succeeded" and self._supervisor.missing_module:
             report.outcome, report.measured = (
                 "failed",
@@ -210,12 +210,12 @@ class SlotProcess(FakeProcess):
                 else:
                     report.result, report.path = "file", self._file_name(request).encode()
         if not report.has_output:
-            self.written = 0
+            self.output_task_id = 0
         self._record_end()
         self.end(report)
         self.on_sent()
-        self._meet_doom("end")
-        self._begin_next()
+        self._hit_failpoint("end")
+        self._start_next()
 
     def _file_name(self, request: RunRequest) -> str:
         """Choose a file name for ``file_content``. Names can repeat, which produces duplicate blobs."""
@@ -227,10 +227,10 @@ class SlotProcess(FakeProcess):
         if self.running is not None:
             self._supervisor.running.end(self.running.task_id, self.running.token)
 
-    def _meet_doom(self, moment: str) -> None:
-        if self.doom is not None and self.doom[0] == moment:
-            doom, self.doom = self.doom[1], None
-            doom()
+    def _hit_failpoint(self, trigger: str) -> None:
+        if self.failpoint is not None and self.failpoint[0] == trigger:
+            inject, self.failpoint = self.failpoint[1], None
+            inject()
 
 
 class Supervisor:
@@ -246,9 +246,9 @@ class Supervisor:
     """
 
     def __init__(
-        self, loop: SimulatedLoop, clock: MachineClock, random: Random, running: Running, trace: Trace
+        self, loop: SimulatedLoop, clock: MachineClock, random: Random, running: RunningAttempts, trace: Trace
     ) -> None:
-        self.late_s = 0.0
+        self.kill_delay_s = 0.0
         self.blobs = 0.0
         self.missing_module = ""
         self.clock = clock
@@ -258,12 +258,14 @@ class Supervisor:
         self._loop = loop
         self._pool: SimulatedPool | None = None  # the connected raftd's pool
         self._slots: dict[int, SlotProcess] = {}  # processes whose exit has not been reported
-        self._wanted: set[int] = set()
+        self._enabled: set[int] = set()
         self._serial = 0
         self._deadline_ms = 0  # 0 if there is no lease
         self._timer: asyncio.TimerHandle | None = None
 
-    def later(self, delay_s: float, callback: Callable[[*Ts], object], *args: *Ts) -> asyncio.TimerHandle:
+    def call_later(
+        self, delay_s: float, callback: Callable[[*Ts], object], *args: *Ts
+    ) -> asyncio.TimerHandle:
         """Call a function after this many simulated seconds, even if ``raftd`` is paused or dead."""
         return self._loop.call_at(self._loop.time() + delay_s, callback, *args, context=NO_PROCESS)
 
@@ -275,7 +277,7 @@ class Supervisor:
             await sleep(0.01)
         self._pool = pool
         self._deadline_ms = 0
-        self._wanted = set(range(slot_count))
+        self._enabled = set(range(slot_count))
         for index in range(slot_count):
             self._spawn(index)
 
@@ -304,22 +306,24 @@ class Supervisor:
     def term(self, serial: int) -> None:
         process = self._find(serial)
         if process is not None:
-            self.later(self.random.random() * 0.005, process.terminate)
+            self.call_later(self.random.random() * 0.005, process.terminate)
 
     def kill(self, serial: int) -> None:
         process = self._find(serial)
         if process is not None:
-            self.later(self.random.random() * 0.03 + self.late_s, self._end, process, ExitCause.KILLED)
+            self.call_later(
+                self.random.random() * 0.03 + self.kill_delay_s, self._kill_slot, process, ExitCause.KILLED
+            )
 
     def set_added(self, index: int, enabled: bool) -> None:
         if not self._is_connected():
             return
         if not enabled:
-            self._wanted.discard(index)
+            self._enabled.discard(index)
             if index in self._slots:
-                self._end(self._slots[index], ExitCause.KILLED)
-        elif index not in self._wanted:
-            self._wanted.add(index)
+                self._kill_slot(self._slots[index], ExitCause.KILLED)
+        elif index not in self._enabled:
+            self._enabled.add(index)
             if index not in self._slots:
                 self._spawn(index)
 
@@ -328,61 +332,65 @@ class Supervisor:
         return self._pool is not None and not self._pool.process.fenced
 
     def _find(self, serial: int) -> SlotProcess | None:
-        found = [process for process in self._slots.values() if process.serial == serial]
-        return found[0] if found and self._is_connected() else None
+        matches = [process for process in self._slots.values() if process.serial == serial]
+        return matches[0] if matches and self._is_connected() else None
 
     # --- slots ------------------------------------------------------------------------------------------------------
 
-    def break_one(self) -> None:
+    def inject_crash(self) -> None:
         """Kill a slot or only its interpreter, now or at a failpoint that random timing would rarely hit."""
         alive = [process for process in self._slots.values() if not process.is_dead]
         busy = [process for process in alive if process.running is not None]
         if not alive:
             return
         process = self.random.choice(busy or alive)
-        doom = self.random.choice((partial(self._end, process, ExitCause.EXITED), process.end_interpreter))
-        moment = self.random.choice(("now", "now", "begin", "end", "queue", "queue"))
-        if moment == "now":
-            doom()
+        inject = self.random.choice(
+            (partial(self._kill_slot, process, ExitCause.EXITED), process.kill_interpreter)
+        )
+        trigger = self.random.choice(("now", "now", "begin", "end", "queue", "queue"))
+        if trigger == "now":
+            inject()
         else:
-            process.doom = (moment, doom)
+            process.failpoint = (trigger, inject)
 
     def _spawn(self, index: int) -> None:
         assert self._pool is not None
         self._serial += 1
         process = self._slots[index] = SlotProcess(self, index, self._serial)
         self._pool.process.call_soon(self._pool.on_started, process)
-        self.later(0.02 + self.random.random() * 0.05, process.start)
+        self.call_later(0.02 + self.random.random() * 0.05, process.start)
 
-    def _end(self, process: SlotProcess, cause: ExitCause) -> None:
+    def _kill_slot(self, process: SlotProcess, cause: ExitCause) -> None:
         if not process.is_dead:
             self.trace.count("busy slot killed" if process.running is not None else "idle slot killed")
             if process.queue:
                 self.trace.count("slot killed with attempts in its queue")
             process.kill()
-            self.later(self.random.random() * 0.02, self._report_end, process, cause)
+            self.call_later(self.random.random() * 0.02, self._report_exit, process, cause)
 
-    def _report_end(self, process: SlotProcess, cause: ExitCause) -> None:
+    def _report_exit(self, process: SlotProcess, cause: ExitCause) -> None:
         pool = self._pool
         if pool is not None and self._slots.get(process.index) is process:
             del self._slots[process.index]
             pool.process.call_soon(pool.on_exited, process.index, process.serial, KILLED, cause)
-            if process.index in self._wanted:
+            if process.index in self._enabled:
                 self._spawn(process.index)
 
-    def _outlived(self) -> list[SlotProcess]:
+    def _slots_past_node_lease(self) -> list[SlotProcess]:
         return [process for process in self._slots.values() if process.lease_expired and not process.is_dead]
 
     def _start_timer(self) -> None:
         """Arm the timer for the next lease deadline."""
         if self._timer is not None:
             self._timer.cancel()
-        deadlines_ms = [process.lease_ms for process in self._outlived()]
+        deadlines_ms = [process.lease_ms for process in self._slots_past_node_lease()]
         if self._deadline_ms:
             deadlines_ms.append(self._deadline_ms)
         self._timer = None
         if deadlines_ms:
-            self._timer = self.later(self.clock.until_s(min(deadlines_ms)) + self.late_s, self._check_lease)
+            self._timer = self.call_later(
+                self.clock.until_s(min(deadlines_ms)) + self.kill_delay_s, self._check_lease
+            )
 
     def _check_lease(self) -> None:
         now_ms = self.clock.boottime_ms()
@@ -390,11 +398,11 @@ class Supervisor:
             self._deadline_ms = 0
             for process in self._slots.values():
                 process.lease_expired = True
-        for process in self._outlived():
+        for process in self._slots_past_node_lease():
             if now_ms < process.lease_ms:
                 self.trace.count("attempt outlived the lease of its node")
                 continue
             if process.running is not None:
                 self.trace.count("lease ended during an attempt")
-            self._end(process, ExitCause.EXPIRED)
+            self._kill_slot(process, ExitCause.EXPIRED)
         self._start_timer()

@@ -56,7 +56,7 @@ class Process:
         self.fenced = False
         self.paused = False
         self.dead = False
-        self.held: list[asyncio.Handle] = []
+        self.deferred: list[asyncio.Handle] = []
         self.context = contextvars.copy_context()
         self.context.run(OWNER.set, self)
         self._tasks: list[asyncio.Task[Any]] = []
@@ -91,7 +91,7 @@ class Process:
             if not self.fenced:
                 self.loop.callback_failed(error)
 
-    def own(self, task: asyncio.Task[Any]) -> None:
+    def register_task(self, task: asyncio.Task[Any]) -> None:
         """Register a task to be cancelled when the process dies."""
         self._tasks.append(task)
         if len(self._tasks) % _PRUNE_COUNT == 0:
@@ -104,8 +104,8 @@ class Process:
     def resume(self) -> None:
         """Resume the process, running its deferred callbacks first."""
         self.paused = False
-        held, self.held = self.held, []
-        self.loop.put_first(held)
+        deferred, self.deferred = self.deferred, []
+        self.loop.put_first(deferred)
 
     def kill(self) -> None:
         """Kill the process.
@@ -143,10 +143,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._now_s = 0.0
         self._callbacks: deque[asyncio.Handle] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
-        self._timer_number = 0
+        self._timer_sequence = 0
         self._cancelled_count = 0
         self._events_now = 0
-        self._second_began = 0
+        self._events_before_second = 0
         self.set_exception_handler(self._on_exception)
 
     # Methods that asyncio requires.
@@ -171,8 +171,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
-        self._timer_number += 1
-        heapq.heappush(self._timers, (when, self._timer_number, handle))
+        self._timer_sequence += 1
+        heapq.heappush(self._timers, (when, self._timer_sequence, handle))
         return handle
 
     def create_task(self, coro: Any, **settings: Any) -> asyncio.Task[Any]:
@@ -180,7 +180,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         context = settings.get("context")
         owner = OWNER.get() if context is None else context.get(OWNER)
         if owner is not None:
-            owner.own(task)
+            owner.register_task(task)
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
@@ -220,7 +220,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         owner: Process | None = handle._context.get(OWNER)
         if owner is not None:
             if owner.paused:
-                owner.held.append(handle)
+                owner.deferred.append(handle)
                 return
             if owner.dead:
                 return
@@ -246,8 +246,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             raise Livelock("no callback is left, but the run has not ended")
         now_s = max(self._now_s, timers[0][0])
         if int(now_s) != int(self._now_s):
-            self._second_began = self.event_count
-        elif self.event_count - self._second_began > STORM_EVENTS:
+            self._events_before_second = self.event_count
+        elif self.event_count - self._events_before_second > STORM_EVENTS:
             raise Livelock(f"message storm: {STORM_EVENTS} callbacks in one second, at {now_s} s")
         self._now_s = now_s
         self._events_now = 0

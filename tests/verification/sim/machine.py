@@ -54,10 +54,10 @@ from tests.verification.sim.disk import SimulatedDisk
 from tests.verification.sim.executor import KINDS, Supervisor
 from tests.verification.sim.loop import Process, sleep
 from tests.verification.sim.network import AttachPipe, Host
-from tests.verification.sim.plan import CLUSTER_ID, DATA, Plan, genesis_entry, name_of
-from tests.verification.sim.settings_operator import own_labels
+from tests.verification.sim.plan import CLUSTER_ID, DATA_DIR, Plan, genesis_entry, node_name
+from tests.verification.sim.settings_operator import initial_labels
 from tests.verification.sim.slots import SimulatedPool
-from tests.verification.sim.storage import Durable, NotOnTheMedium, SteppedStorage, WatchedLog
+from tests.verification.sim.storage import CheckedLog, DurableState, SteppedStorage, UnsyncedWrite
 
 if TYPE_CHECKING:
     from tests.verification.sim.world import SimulatedWorld
@@ -69,7 +69,7 @@ STOP_S = 1.5
 """How long a stopping node waits for its attempts."""
 
 
-class WatchedApplier(Applier):
+class CheckedApplier(Applier):
     """The real applier, reporting every applied entry and its effects to the invariant checker."""
 
     def __init__(
@@ -78,23 +78,23 @@ class WatchedApplier(Applier):
         super().__init__(machine, clock, applied)
         self._host = host
         self._effects: tuple[object, ...] = ()
-        self.on_effects(self._keep)
+        self.on_effects(self._capture_effects)
 
-    def _keep(self, _index: int, effects: Sequence[object]) -> None:
+    def _capture_effects(self, _index: int, effects: Sequence[object]) -> None:
         self._effects = tuple(effects)
 
     def apply(self, entry: Entry) -> tuple[Reply, ...]:
         self._effects = ()
         replies = super().apply(entry)
-        self._host.world.checks.applied(self._host, entry, replies, self._effects)
+        self._host.world.checker.on_applied(self._host, entry, replies, self._effects)
         return replies
 
     def restore(self, state: State, index: int, term: int) -> None:
         super().restore(state, index, term)
-        self._host.world.checks.restored(self._host)
+        self._host.world.checker.on_restored(self._host)
 
 
-class WatchedFiles:
+class CheckedSnapshotFiles:
     """Implements ``raftd.node.snapshots.SnapshotFiles``, reporting every new snapshot to the invariant checker."""
 
     def __init__(self, host: SimulatedNode, store: Store) -> None:
@@ -113,8 +113,8 @@ class WatchedFiles:
         reader = file.open()
         body = b"".join(iter(lambda: reader.read(1 << 20), b""))
         reader.close()
-        self._host.world.checks.same_snapshot(self._host.name, snapshot.index, body)
-        self._host.machine.durable.snapshot_named(snapshot.index)
+        self._host.world.checker.check_snapshot(self._host.name, snapshot.index, body)
+        self._host.machine.durable.record_snapshot(snapshot.index)
         self._host.world.trace.count("snapshot taken")
         return snapshot
 
@@ -122,7 +122,7 @@ class WatchedFiles:
         return self._store.open(snapshot)
 
 
-class WatchedStorage(SteppedStorage):
+class CheckedStorage(SteppedStorage):
     """Node storage that reports every appended entry to the invariant checker."""
 
     host: SimulatedNode
@@ -138,18 +138,18 @@ class WatchedStorage(SteppedStorage):
     ) -> None:
         if not self.host.process.fenced:
             if install is not None:
-                place = install.snapshot
-                self.host.world.checks.installs(self.host, place.index)
+                snapshot = install.snapshot
+                self.host.world.checker.on_installing(self.host, snapshot.index)
             if entries:
-                self.host.world.checks.taken(self.host, entries)
+                self.host.world.checker.on_appended(self.host, entries)
         super().submit(number, hard_state, entries, must_sync, install, acknowledges)
 
     def _write(self, group: Any) -> None:
         if not isinstance(group, list) or group[0].install is None:
             super()._write(group)
             return
-        place = group[0].install.snapshot
-        self.host.machine.durable.installing = (place.index, place.term)
+        snapshot = group[0].install.snapshot
+        self.host.machine.durable.installing = (snapshot.index, snapshot.term)
         super()._write(group)
 
 
@@ -162,71 +162,71 @@ class SnapshotStream:
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
         network, receiver = self._host.world.network, announcement.receiver
 
-        async def begin(called: Host) -> tuple[SimulatedNode, IncomingSnapshot]:
-            return cast("SimulatedNode", called), cast("SimulatedNode", called).snapshots.begin(announcement)
+        async def begin(server: Host) -> tuple[SimulatedNode, IncomingSnapshot]:
+            return cast("SimulatedNode", server), cast("SimulatedNode", server).snapshots.begin(announcement)
 
-        other, intake = await network.between(self._host, receiver, begin)
+        peer, incoming = await network.call_peer(self._host, receiver, begin)
 
         # If the stream breaks while the receiver is writing, `abort` must wait for that write.
-        one_at_a_time = asyncio.Lock()
+        lock = asyncio.Lock()
 
         async def abort() -> None:
-            async with one_at_a_time:
-                await intake.abort()
+            async with lock:
+                await incoming.abort()
 
-        def same(work: Callable[[], Awaitable[None]]) -> Callable[[Host], Awaitable[None]]:
+        def bind_to_peer(work: Callable[[], Awaitable[None]]) -> Callable[[Host], Awaitable[None]]:
             async def step(host: Host) -> None:
-                if host is not other:
+                if host is not peer:
                     raise Unavailable("that process has ended")
-                async with one_at_a_time:
+                async with lock:
                     await work()
 
             return step
 
         try:
             async for chunk in chunks:
-                await network.between(self._host, receiver, same(partial(intake.write, chunk)))
-            await network.between(self._host, receiver, same(intake.finish))
+                await network.call_peer(self._host, receiver, bind_to_peer(partial(incoming.write, chunk)))
+            await network.call_peer(self._host, receiver, bind_to_peer(incoming.finish))
         finally:
-            if not other.process.fenced:
-                other.process.start(abort)
+            if not peer.process.fenced:
+                peer.process.start(abort)
 
 
-class Calls:
+class SimulatedMemberClient:
     """Implements ``raftd.node.protocols.MemberClient`` over the simulated network."""
 
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
 
     async def read_index(self, leader: int, timeout_s: float) -> int:
-        async def ask(host: Host) -> int:
+        async def handler(host: Host) -> int:
             return await cast("SimulatedNode", host).node.read_index(
                 timeout=timeout_s, reader=self._host.store_id
             )
 
-        index = await self._host.world.network.between(self._host, leader, ask)
+        index = await self._host.world.network.call_peer(self._host, leader, handler)
         self._host.world.trace.count("follower read")
         return index
 
-    async def exchange_digest(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
-        async def ask(host: Host) -> StateDigest:
-            return cast("SimulatedNode", host).comparison.receive(self._host.store_id, own)
+    async def exchange_digest(self, member: int, local_digest: StateDigest, _timeout_s: float) -> StateDigest:
+        async def handler(host: Host) -> StateDigest:
+            return cast("SimulatedNode", host).consistency_checker.receive(self._host.store_id, local_digest)
 
-        found = await self._host.world.network.between(self._host, member, ask)
-        if found.index == own.index:
+        remote_digest = await self._host.world.network.call_peer(self._host, member, handler)
+        if remote_digest.index == local_digest.index:
             self._host.world.trace.count("states compared")
-        return found
+        return remote_digest
 
     async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
         """Accept every node."""
 
     async def hand_off_output(self, remote: RemoteNode, *_: object, **__: object) -> int:
-        async def ask(_: Host) -> int:
+        async def handler(_: Host) -> int:
             return 0  # simulated tasks print nothing
 
         if remote.store_id == self._host.store_id:
             return 0
-        return await self._host.world.network.between(self._host, remote.store_id, ask)
+        return await self._host.world.network.call_peer(self._host, remote.store_id, handler)
 
 
 class SimulatedNode:
@@ -246,18 +246,18 @@ class SimulatedNode:
         self.seen_configuration = Configuration(())
         recovered = directory.recovered
         self.cluster_clock = cluster_clock = ClusterClock(machine.clock)
-        begin = load_initial_state(directory)
-        if begin.snapshot is None:
-            begin = replace(begin, state=State(plan.settings))
-        self.state_machine: StateMachine = StateMachine(begin.state)
+        initial = load_initial_state(directory)
+        if initial.snapshot is None:
+            initial = replace(initial, state=State(plan.settings))
+        self.state_machine: StateMachine = StateMachine(initial.state)
         self.members: MemberDirectory = MemberDirectory(self.state_machine, machine.store_id)
-        self.applier = WatchedApplier(self, self.state_machine, cluster_clock, begin.applied)
+        self.applier = CheckedApplier(self, self.state_machine, cluster_clock, initial.applied)
         view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
-        log = WatchedLog(directory.log, machine.disk, machine.durable)
-        self.storage = WatchedStorage(
+        log = CheckedLog(directory.log, machine.disk, machine.durable)
+        self.storage = CheckedStorage(
             log,
             self._on_durable,
-            self._fatal,
+            self._on_fatal,
             process=process,
             latency_s=machine.disk_latency_s,
             on_full=self._on_full,
@@ -265,12 +265,12 @@ class SimulatedNode:
         self.storage.host = self
         self.raw = RawNode(
             plan.raft_config(machine.store_id, machine.random.randrange),
-            begin.configuration,
+            initial.configuration,
             recovered.hard_state,
             view,
-            applied=begin.applied[0],
-            on_transition=self._transition,
-            snapshot=begin.snapshot,
+            applied=initial.applied[0],
+            on_transition=self._on_transition,
+            snapshot=initial.snapshot,
         )
         loop = RaftLoop(
             raw=self.raw,
@@ -281,14 +281,14 @@ class SimulatedNode:
             clock=machine.clock,
             cluster_clock=cluster_clock,
             tick_ms=plan.tick_ms,
-            on_fatal=self._fatal,
+            on_fatal=self._on_fatal,
             random_u64=lambda: machine.random.getrandbits(64),
         )
-        self.node: RaftNode = RaftNode(loop, Calls(self))
+        self.node: RaftNode = RaftNode(loop, SimulatedMemberClient(self))
         self.blobs = NodeBlobs(self)
         self.member = MemberContext(
             config=NodeConfig(
-                Path(DATA),
+                Path(DATA_DIR),
                 snapshot_entries=plan.snapshot_entries,
                 snapshot_log_bytes=1 << 40,
                 kept_entries=plan.kept_entries,
@@ -298,41 +298,43 @@ class SimulatedNode:
             node=self.node,
             applier=self.applier,
             members=self.members,
-            client=Calls(self),
+            client=SimulatedMemberClient(self),
             blobs=self.blobs.cluster,
             clock=machine.clock,
             cluster_clock=cluster_clock,
         )
-        self._make_duties(plan)
-        self._make_executor(plan)
+        self._create_components(plan)
+        self._create_executor(plan)
 
-    def _make_duties(self, plan: Plan) -> None:
+    def _create_components(self, plan: Plan) -> None:
         self.snapshots = SnapshotManager(
-            WatchedFiles(self, self.directory.snapshots),
+            CheckedSnapshotFiles(self, self.directory.snapshots),
             SnapshotStream(self),
             self.applier,
             self.node.loop,
             self.member.config,
-            self._elsewhere,
+            self._run_blocking,
             chunk_bytes=plan.chunk_bytes,
         )
-        self.comparison = ConsistencyChecker(self.member)
-        self.upkeep, self.departures, self.cleanup = self.blobs.duties(self.member)
-        self.membership = MembershipManager(self.member, self.departures)
-        self.own_membership = MembershipMonitor(self.member, self.directory, self._set_peers)
+        self.consistency_checker = ConsistencyChecker(self.member)
+        self.blob_repairer, self.decommissioner, self.blob_gc = self.blobs.create_background_tasks(
+            self.member
+        )
+        self.membership = MembershipManager(self.member, self.decommissioner)
+        self.membership_monitor = MembershipMonitor(self.member, self.directory, self._set_peers)
         self.leadership = Leadership(self.member)
         self.sessions = self.leadership.sessions
-        self.history = ChangeFeed(plan.max_changes)
-        self.history.listen_to(self.applier)
+        self.change_feed = ChangeFeed(plan.max_changes)
+        self.change_feed.listen_to(self.applier)
 
-    def _make_executor(self, plan: Plan) -> None:
+    def _create_executor(self, plan: Plan) -> None:
         machine = self.machine
         config = ExecutorConfig(
             node=NodeConfig(
-                Path(DATA),
+                Path(DATA_DIR),
                 listen=f"{machine.name}:1",
                 slots=plan.slots,
-                labels=own_labels(plan.seed, machine.store_id),
+                labels=initial_labels(plan.seed, machine.store_id),
                 stop_grace_ms=GRACE_MS,
             ),
             store_id=machine.store_id,
@@ -342,7 +344,7 @@ class SimulatedNode:
             heartbeat_ms=plan.settings.lease_ms // 3,
         )
         self.pool = SimulatedPool(
-            config, self.process, machine.supervisor, self.blobs, self.world.checks.fail
+            config, self.process, machine.supervisor, self.blobs, self.world.checker.fail
         )
         self.attach = self.pool.attach = AttachLoop(
             config,
@@ -372,16 +374,16 @@ class SimulatedNode:
         """Start the node and its background tasks."""
         self.storage.start()
         self.node.loop.start(self.leadership, self.snapshots)
-        self.world.network.up(self)
+        self.world.network.add_host(self)
         self.process.start(self._attach)
-        self.process.start(self.own_membership.run)
+        self.process.start(self.membership_monitor.run)
         self.process.start(self.membership.run)
-        self.process.start(self.departures.run)
-        self.process.start(self.comparison.run)
-        self.process.start(self.comparison.propose_checks)
+        self.process.start(self.decommissioner.run)
+        self.process.start(self.consistency_checker.run)
+        self.process.start(self.consistency_checker.propose_checks)
         if self.world.plan.blobs:
-            self.process.start(self.upkeep.run)
-            self.process.start(self.cleanup.run)
+            self.process.start(self.blob_repairer.run)
+            self.process.start(self.blob_gc.run)
 
     async def stop(self) -> None:
         """Stop the node gracefully."""
@@ -398,7 +400,7 @@ class SimulatedNode:
         try:
             await self.attach.run()
         except StorageError as error:
-            self._fatal(error)
+            self._on_fatal(error)
 
     async def _stop_executor(self) -> None:
         """Stop all attempts and report their outcomes, like ``raftd.executor.executor.Executor.stop``."""
@@ -413,43 +415,45 @@ class SimulatedNode:
 
     def send(self, messages: Sequence[Message]) -> None:
         if not self.process.fenced:
-            self.world.checks.sent(self, messages)
+            self.world.checker.on_sent(self, messages)
             self.world.network.send(self, messages)
 
     # Methods of ``tests.verification.sim.network.Host``.
 
-    def hear(self, message: Message) -> None:
+    def deliver(self, message: Message) -> None:
         self.node.loop.deliver((message,))
 
-    def unreachable(self, store_id: int) -> None:
+    def on_unreachable(self, store_id: int) -> None:
         self.node.loop.report_unreachable(store_id)
 
-    def ended(self, store_id: int) -> None:
+    def on_peer_exited(self, store_id: int) -> None:
         self.node.loop.report_exited(store_id)
 
     async def serve_attach(self, stream: AttachPipe) -> None:
         try:
             await self.sessions.serve(stream, stream.write)
         except RaftdError as error:
-            stream.refuse(error)
+            stream.abort(error)
 
     # Methods of ``raftd.executor.config.AttachTransport``.
 
     async def connect(self, _leader_name: str, address: str, /) -> AttachPipe:
         network, server_id = self.world.network, self.world.by_name(address.partition(":")[0]).store_id
         await sleep(network.delay_s())
-        if network.drops(self.store_id, server_id) or network.drops(server_id, self.store_id):
+        if network.is_partitioned(self.store_id, server_id) or network.is_partitioned(
+            server_id, self.store_id
+        ):
             await sleep(30)
         if self.process.fenced:
             raise Unavailable("this process has ended")
         return network.open_pipe(self, server_id)
 
-    async def _elsewhere(self, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
+    async def _run_blocking(self, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a blocking disk operation after a short delay (implements ``raftd.node.snapshots.ThreadRunner``)."""
         await sleep(self.machine.random.random() * 0.003)
         if self.process.fenced:
             raise ShuttingDown("this process has ended")
-        return work(*args, **named)
+        return work(*args, **kwargs)
 
     async def _set_peers(self, _members: Sequence[RemoteNode]) -> None:
         """Do nothing: the simulated network needs no connections."""
@@ -461,7 +465,7 @@ class SimulatedNode:
 
     def segment_count(self) -> int:
         """Return the number of published log segments."""
-        names = self.machine.disk.listdir(f"{DATA}/log")
+        names = self.machine.disk.listdir(f"{DATA_DIR}/log")
         return sum(parse_segment_name(name) is not None for name in names)
 
     async def _next_incarnation(self) -> int:
@@ -474,13 +478,13 @@ class SimulatedNode:
         if not self.process.fenced:
             self.node.loop.durable(number)
 
-    def _transition(self, transition: Transition) -> None:
+    def _on_transition(self, transition: Transition) -> None:
         if not self.process.fenced:
-            self.world.checks.transition(self, transition)
+            self.world.checker.on_transition(self, transition)
 
-    def _fatal(self, error: BaseException) -> None:
+    def _on_fatal(self, error: BaseException) -> None:
         if not self.process.fenced:
-            self.machine.fatal(self, error)
+            self.machine.on_fatal(self, error)
 
 
 class Machine:
@@ -489,7 +493,7 @@ class Machine:
     def __init__(self, world: SimulatedWorld, store_id: int, *, joins: bool = False) -> None:
         self.world = world
         self.store_id = store_id
-        self.name = name_of(store_id)
+        self.name = node_name(store_id)
         self.random = Random(f"{world.plan.seed}/machine/{store_id}")
         self.disk = SimulatedDisk()
         self.clock = MachineClock(
@@ -502,27 +506,27 @@ class Machine:
         self.supervisor.blobs = world.plan.blobs
         self.host: SimulatedNode | None = None
         self.start_count = 0
-        self.damaged = False
+        self.corrupted = False
         """Whether corruption was injected, in which case the node may refuse to start."""
-        self.gone = False
+        self.lost = False
         """Whether the node is permanently down because its disk is corrupt or lost."""
         self.retired = False
         """Whether the node was removed from the cluster."""
-        self.slow_ms = (1, 4)
+        self.disk_latency_ms = (1, 4)
         self.on_next_write: Callable[[], None] | None = None
         """Called in the middle of the next write."""
         self.disk_errno: dict[str, int] = {}
         hard_state = HardState(0, 0, 0) if joins else HardState(1, 0, 1)
         entries = [] if joins else [genesis_entry(world.plan)]
         init_directory(
-            DATA,
+            DATA_DIR,
             Identity(CLUSTER_ID, store_id, self.name),
             hard_state,
             entries,
             fs=self.disk,
             segment_bytes=world.plan.segment_bytes,
         )
-        self.durable = Durable(RecoveredLog(hard_state, entries, None))
+        self.durable = DurableState(RecoveredLog(hard_state, entries, None))
 
     @property
     def up(self) -> bool:
@@ -531,20 +535,20 @@ class Machine:
 
     def disk_latency_s(self) -> float:
         """Return the latency of the next write."""
-        least, most = self.slow_ms
-        takes_s = (least + self.random.random() * (most - least)) / 1000
+        min_ms, max_ms = self.disk_latency_ms
+        duration_s = (min_ms + self.random.random() * (max_ms - min_ms)) / 1000
         if self.on_next_write is not None:
             on_next_write, self.on_next_write = self.on_next_write, None
-            self.world.later(takes_s * self.random.random(), on_next_write)
-        return takes_s
+            self.world.call_later(duration_s * self.random.random(), on_next_write)
+        return duration_s
 
     def set_disk_errno(self, errno_by_step: dict[str, int]) -> None:
         """Make these disk operations fail from now on."""
         self.disk_errno = errno_by_step
-        self.disk.fail_on = self._refuse if errno_by_step else None
+        self.disk.fail_on = self._choose_errno if errno_by_step else None
 
-    def _refuse(self, what: str, _path: str) -> int:
-        code = self.disk_errno.get(what, 0)
+    def _choose_errno(self, operation: str, _path: str) -> int:
+        code = self.disk_errno.get(operation, 0)
         if code and self.random.randrange(3) == 0:
             self.world.trace.count("disk full" if code == errno.ENOSPC else "fsync failed")
             return code
@@ -554,50 +558,50 @@ class Machine:
 
     def start(self) -> None:
         """Start the node, unless it is already running or cannot start."""
-        if self.host is None and not (self.gone or self.retired or self.world.ended):
+        if self.host is None and not (self.lost or self.retired or self.world.ended):
             self.start_count += 1
             process = Process(self.world.loop, f"{self.name}.{self.start_count}")
             process.call_soon(self._boot, process)
 
     def _boot(self, process: Process) -> None:
-        if self.host is not None or self.gone or self.retired or self.world.ended:
+        if self.host is not None or self.lost or self.retired or self.world.ended:
             return
         world = self.world
         if self._has_unfinished_snapshot():
             world.trace.count("interrupted snapshot")
-        self.disk.fail_on = self._refuse if self.disk_errno else None
+        self.disk.fail_on = self._choose_errno if self.disk_errno else None
         try:
             directory = DataDirectory.open(
-                DATA,
+                DATA_DIR,
                 fs=self.disk,
                 segment_bytes=world.plan.segment_bytes,
                 kept_entries=world.plan.kept_entries,
             )
         except (CorruptStore, LostEntries) as error:
-            self._refused(error)
+            self._on_corrupt_store(error)
             return
         except StorageFailed:
-            world.trace.say(f"{self.name} cannot start: its disk returns errors")
+            world.trace.log(f"{self.name} cannot start: its disk returns errors")
             self.disk.kill_process()
-            world.later(1.0, self.start)
+            world.call_later(1.0, self.start)
             return
         recovered = directory.recovered
-        world.trace.say(
+        world.trace.log(
             f"{self.name} starts, incarnation {directory.incarnation}, {recovered.hard_state}, "
             f"{len(recovered.entries)} entries, torn {recovered.torn_tail is not None}"
         )
         newest = directory.snapshots.newest
-        world.checks.recovered(self, recovered, 0 if newest is None else newest.index)
+        world.checker.on_recovered(self, recovered, 0 if newest is None else newest.index)
         if recovered.base_index:
             world.trace.count("started from a compacted log")
-        if self.damaged and self.world.checks.failure is None:
+        if self.corrupted and self.world.checker.failure is None:
             world.trace.count("damage went unnoticed")
         self.host = SimulatedNode(self, process, directory)
-        world.checks.begins(self.host, recovered)
+        world.checker.on_started(self.host, recovered)
         self.host.start()
 
     def _has_unfinished_snapshot(self) -> bool:
-        directory = f"{DATA}/snapshots"
+        directory = f"{DATA_DIR}/snapshots"
         return self.disk.exists(directory) and any(
             name.endswith(".tmp") for name in self.disk.listdir(directory)
         )
@@ -608,13 +612,13 @@ class Machine:
         if self.host is not None:
             self.kill(power=False)
 
-    def _refused(self, error: CorruptStore | LostEntries) -> None:
-        self.world.trace.say(f"{self.name} refuses to start: {error.message}")
-        self.gone = True
-        if self.damaged:
+    def _on_corrupt_store(self, error: CorruptStore | LostEntries) -> None:
+        self.world.trace.log(f"{self.name} refuses to start: {error.message}")
+        self.lost = True
+        if self.corrupted:
             self.world.trace.count("lost end refused" if isinstance(error, LostEntries) else "damage refused")
         else:
-            self.world.checks.fail("NoFalseDamage", f"a crash was reported as damage: {error.message}")
+            self.world.checker.fail("NoFalseDamage", f"a crash was reported as damage: {error.message}")
 
     # Shutdown.
 
@@ -623,8 +627,8 @@ class Machine:
         host = self.host
         if host is None:
             return
-        self._end(host, silently=silently or power)
-        if host.storage.writes:
+        self._on_exit(host, silently=silently or power)
+        if host.storage.is_writing:
             self.world.trace.count("write in progress at a crash")
         segments = host.segment_count()
         host.storage.crash(self.disk, self.random)
@@ -634,17 +638,17 @@ class Machine:
             self._power_off()
         else:
             self.disk.kill_process()
-        self.world.later(self.random.random() * 0.02, lambda: self.supervisor.disconnect(host.pool))
+        self.world.call_later(self.random.random() * 0.02, lambda: self.supervisor.disconnect(host.pool))
 
     def _power_off(self) -> None:
         self.blob_disk.power_off()
-        kept = self.random.choice((0, 500, 900, 1000))
+        survival_per_mille = self.random.choice((0, 500, 900, 1000))
         pending = self.disk.pending_sectors()
         survived = 0
 
         def choose(_: int) -> bool:
             nonlocal survived
-            reached = self.random.randrange(1000) < kept
+            reached = self.random.randrange(1000) < survival_per_mille
             survived += reached
             return reached
 
@@ -652,36 +656,36 @@ class Machine:
         if pending and survived:
             self.world.trace.count("unsynced write survived")
 
-    def stop(self, back_s: float) -> None:
+    def stop(self, downtime_s: float) -> None:
         """Stop the node gracefully, and restart it after the given delay."""
         host = self.host
         if host is not None:
-            host.process.start(lambda: self._stop(host, back_s))
+            host.process.start(lambda: self._stop(host, downtime_s))
 
-    async def _stop(self, host: SimulatedNode, back_s: float) -> None:
+    async def _stop(self, host: SimulatedNode, downtime_s: float) -> None:
         await host.stop()
         if not host.process.fenced:
             self.world.trace.count("stopped gracefully")
-            self._end(host, silently=False)
+            self._on_exit(host, silently=False)
             self.disk.kill_process()
-            self.world.later(back_s, self.start)
+            self.world.call_later(downtime_s, self.start)
 
-    def fatal(self, host: SimulatedNode, error: BaseException) -> None:
+    def on_fatal(self, host: SimulatedNode, error: BaseException) -> None:
         """Handle a node that exits with a fatal error."""
-        self.world.trace.say(f"{self.name} ends itself: {type(error).__name__}")
-        if isinstance(error, NotOnTheMedium):
-            self.world.checks.fail("DurableBeforeSend", f"{self.name}: {error}", error)
+        self.world.trace.log(f"{self.name} ends itself: {type(error).__name__}")
+        if isinstance(error, UnsyncedWrite):
+            self.world.checker.fail("DurableBeforeSend", f"{self.name}: {error}", error)
         elif not isinstance(error, StorageFailed):
-            self.world.checks.fail("NodeKeepsRunning", f"{self.name} ended itself: {error!r}", error)
-        self._end(host, silently=False)
+            self.world.checker.fail("NodeKeepsRunning", f"{self.name} ended itself: {error!r}", error)
+        self._on_exit(host, silently=False)
         self.disk.kill_process()
         self.supervisor.disconnect(host.pool)
-        self.world.later(0.5, self.start)
+        self.world.call_later(0.5, self.start)
 
-    def _end(self, host: SimulatedNode, *, silently: bool) -> None:
+    def _on_exit(self, host: SimulatedNode, *, silently: bool) -> None:
         self.host = None
         rolled = host.directory.log.segment_sequence - host.first_segment
         self.world.trace.count("segment rolled", rolled)
         host.process.kill()
-        self.world.network.down(host, silently=silently)
-        self.world.checks.ends(host)
+        self.world.network.remove_host(host, silently=silently)
+        self.world.checker.on_exited(host)

@@ -20,9 +20,9 @@ from tests.verification.sim.trace import Trace
 
 T = TypeVar("T")
 
-KEPT_FOR_REPLAY = 60
-BETWEEN_S = 10.0
-BROKEN_S = 0.5
+REPLAY_BUFFER_SIZE = 60
+PEER_TIMEOUT_S = 10.0
+RESET_DELAY_S = 0.5
 
 
 class Host(Protocol):
@@ -36,20 +36,20 @@ class Host(Protocol):
     def process(self) -> Process:
         """The node's simulated process."""
 
-    def hear(self, message: Message) -> None:
+    def deliver(self, message: Message) -> None:
         """Receive a Raft message."""
 
-    def unreachable(self, store_id: int) -> None:
+    def on_unreachable(self, store_id: int) -> None:
         """Handle a Raft message that could not be delivered."""
 
-    def ended(self, store_id: int) -> None:
+    def on_peer_exited(self, store_id: int) -> None:
         """Handle the exit of a peer's process."""
 
     async def serve_attach(self, stream: AttachPipe) -> None:
         """Serve a stream that an executor has opened."""
 
 
-class Conditions:
+class NetworkConditions:
     """Current network quality, degraded by faults.
 
     Attributes:
@@ -62,17 +62,17 @@ class Conditions:
     """
 
     def __init__(self) -> None:
-        self.least_s = 0.0005
-        self.most_s = 0.004
-        self.calm()
+        self.min_delay_s = 0.0005
+        self.max_delay_s = 0.004
+        self.heal()
 
-    def calm(self) -> None:
+    def heal(self) -> None:
         """Restore a healthy network."""
         self.drop = 0
         self.duplicate = 0
         self.reorder = False
         self.late = 0
-        self.lose_answers = 0
+        self.drop_responses = 0
 
 
 class Network:
@@ -80,8 +80,8 @@ class Network:
 
     def __init__(self, loop: SimulatedLoop, random: Random, trace: Trace) -> None:
         self.loop = loop
-        self.conditions = Conditions()
-        self.cuts: set[tuple[int, int]] = set()
+        self.conditions = NetworkConditions()
+        self.blocked_links: set[tuple[int, int]] = set()
         self.hosts: dict[int, Host] = {}
         self.on_acknowledged: Callable[[Host], None] = lambda _: None
         """Called when a node receives an acknowledgement of its entries."""
@@ -89,7 +89,7 @@ class Network:
         self._random = random
         self._trace = trace
         self._last_s: dict[tuple[int, int], float] = {}
-        self._old: list[Message] = []
+        self._replay_buffer: list[Message] = []
         self._pipes: dict[AttachPipe, None] = {}
 
     # Raft messages.
@@ -100,99 +100,101 @@ class Network:
             return
         conditions, random = self.conditions, self._random
         for message in messages:
-            self._remember(message)
-            if (message.sender, message.receiver) in self.cuts:
+            self._save_for_replay(message)
+            if (message.sender, message.receiver) in self.blocked_links:
                 continue
             if conditions.drop and random.randrange(1000) < conditions.drop:
                 self._trace.count("message dropped")
                 continue
-            self._carry(message)
+            self._transmit(message)
             if conditions.duplicate and random.randrange(1000) < conditions.duplicate:
                 self._trace.count("duplicate delivered")
-                self._carry(message)
+                self._transmit(message)
 
     def replay(self, count: int) -> None:
         """Redeliver old messages."""
-        for message in self._random.sample(self._old, min(count, len(self._old))):
+        for message in self._random.sample(self._replay_buffer, min(count, len(self._replay_buffer))):
             self._trace.count("replay delivered")
             self.loop.call_later(self._random.random() * 0.05, self._deliver, message, context=NO_PROCESS)
 
-    def forget_old(self) -> None:
-        self._old.clear()
+    def clear_replay_buffer(self) -> None:
+        self._replay_buffer.clear()
 
-    def _remember(self, message: Message) -> None:
-        if len(self._old) < KEPT_FOR_REPLAY:
-            self._old.append(message)
+    def _save_for_replay(self, message: Message) -> None:
+        if len(self._replay_buffer) < REPLAY_BUFFER_SIZE:
+            self._replay_buffer.append(message)
         elif self._random.randrange(8) == 0:
-            self._old[self._random.randrange(KEPT_FOR_REPLAY)] = message
+            self._replay_buffer[self._random.randrange(REPLAY_BUFFER_SIZE)] = message
 
-    def _carry(self, message: Message) -> None:
+    def _transmit(self, message: Message) -> None:
         conditions = self.conditions
         when = self.loop.time() + self.delay_s()
         if conditions.late and self._random.randrange(1000) < conditions.late:
             when += self._random.random() * 3
             self._trace.count("reordered")
         else:
-            way = (message.sender, message.receiver)
-            last = self._last_s.get(way, 0.0)
+            link = (message.sender, message.receiver)
+            last = self._last_s.get(link, 0.0)
             if when < last:
                 if conditions.reorder:
                     self._trace.count("reordered")
                 else:
                     when = last
-            self._last_s[way] = max(last, when)
+            self._last_s[link] = max(last, when)
         self.loop.call_at(when, self._deliver, message, context=NO_PROCESS)
 
     def _deliver(self, message: Message) -> None:
-        if (message.sender, message.receiver) in self.cuts:
+        if (message.sender, message.receiver) in self.blocked_links:
             return
         host = self.hosts.get(message.receiver)
         if host is None:
             sender = self.hosts.get(message.sender)
             if sender is not None and self._random.randrange(4) == 0:
-                sender.process.call_soon(sender.unreachable, message.receiver)
+                sender.process.call_soon(sender.on_unreachable, message.receiver)
             return
-        self._trace.say(line_of(message))
-        host.process.call_soon(host.hear, message)
+        self._trace.log(format_message(message))
+        host.process.call_soon(host.deliver, message)
         if isinstance(message, AppendEntriesReply) and message.success and not message.heartbeat:
             self.on_acknowledged(host)
 
     def delay_s(self) -> float:
         """Return the latency of the next delivery."""
         conditions = self.conditions
-        return conditions.least_s + self._random.random() * (conditions.most_s - conditions.least_s)
+        return conditions.min_delay_s + self._random.random() * (
+            conditions.max_delay_s - conditions.min_delay_s
+        )
 
     # Partitions.
 
-    def cut(self, sender: int, receiver: int) -> None:
+    def partition(self, sender: int, receiver: int) -> None:
         """Create a one-way partition from sender to receiver."""
-        self.cuts.add((sender, receiver))
+        self.blocked_links.add((sender, receiver))
 
     def heal(self) -> None:
         """Heal all partitions, and break streams that lost data, as ``raftd.transport.partitions`` does."""
-        self.cuts.clear()
+        self.blocked_links.clear()
         for pipe in tuple(self._pipes):
-            if pipe.swallowed:
+            if pipe.lost_data:
                 pipe.fail(Unavailable("the network to this node was cut"))
 
-    def heal_one(self, store_id: int) -> None:
+    def heal_node(self, store_id: int) -> None:
         """Heal all partitions that involve this node."""
-        self.cuts = {cut for cut in self.cuts if store_id not in cut}
+        self.blocked_links = {link for link in self.blocked_links if store_id not in link}
         for pipe in tuple(self._pipes):
-            if pipe.swallowed and store_id in (pipe.client.store_id, pipe.server.store_id):
+            if pipe.lost_data and store_id in (pipe.client.store_id, pipe.server.store_id):
                 pipe.fail(Unavailable("the network to this node was cut"))
 
-    def drops(self, sender: int, receiver: int) -> bool:
+    def is_partitioned(self, sender: int, receiver: int) -> bool:
         """Return whether this direction is partitioned."""
-        return (sender, receiver) in self.cuts
+        return (sender, receiver) in self.blocked_links
 
     # Node lifecycle.
 
-    def up(self, host: Host) -> None:
+    def add_host(self, host: Host) -> None:
         """Make a node reachable."""
         self.hosts[host.store_id] = host
 
-    def down(self, host: Host, *, silently: bool) -> None:
+    def remove_host(self, host: Host, *, silently: bool) -> None:
         """Make a node unreachable.
 
         Args:
@@ -201,29 +203,29 @@ class Network:
         if self.hosts.get(host.store_id) is host:
             del self.hosts[host.store_id]
         if not silently:
-            for other in self.hosts.values():
+            for peer in self.hosts.values():
                 self.loop.call_later(
-                    self.delay_s(), self._notice_end, other, host.store_id, context=NO_PROCESS
+                    self.delay_s(), self._notify_exit, peer, host.store_id, context=NO_PROCESS
                 )
         for call in tuple(self.calls):
             if call.host is host:
-                call.broken(self.delay_s() if not silently else 1.0)
+                call.break_connection(self.delay_s() if not silently else 1.0)
         for pipe in tuple(self._pipes):
             if pipe.client is host or pipe.server is host:
-                pipe.end_lost(silently)
+                pipe.on_endpoint_exited(silently)
 
-    def _notice_end(self, host: Host, ended: int) -> None:
+    def _notify_exit(self, host: Host, store_id: int) -> None:
         """Notify a node that a peer's process has exited, unless they are partitioned."""
-        if ended not in self.hosts and not self.drops(ended, host.store_id):
+        if store_id not in self.hosts and not self.is_partitioned(store_id, host.store_id):
             self._trace.count("end of a process noticed")
-            host.process.call_soon(host.ended, ended)
+            host.process.call_soon(host.on_peer_exited, store_id)
 
     # RPCs.
 
     async def call(
         self,
         store_id: int,
-        work: Callable[[Host], Awaitable[T]],
+        handler: Callable[[Host], Awaitable[T]],
         timeout_s: float,
         *,
         breaks_after_s: float | None = None,
@@ -244,27 +246,27 @@ class Network:
             raise Unavailable("no node listens at this address")
         call = _Call(self, host, breaks_after_s)
         self.calls[call] = None
-        answer: asyncio.Future[T] = self.loop.create_future()
+        response: asyncio.Future[T] = self.loop.create_future()
 
         async def serve() -> None:
             try:
-                result = await work(host)
+                result = await handler(host)
             except RaftdError as error:
-                call.answer(_setter(answer, None, error))
+                call.respond(_make_resolver(response, None, error))
             else:
-                call.answer(_setter(answer, result, None))
+                call.respond(_make_resolver(response, result, None))
 
-        call.on_broken = _setter(answer, None, OutcomeUnknown("the connection broke"))
+        call.on_broken = _make_resolver(response, None, OutcomeUnknown("the connection broke"))
         host.process.start(serve)
         try:
             async with asyncio.timeout(timeout_s):
-                return await answer
+                return await response
         except TimeoutError:
             raise OutcomeUnknown("no answer came in time") from None
         finally:
             self.calls.pop(call, None)
 
-    async def between(self, sender: Host, store_id: int, work: Callable[[Host], Awaitable[T]]) -> T:
+    async def call_peer(self, sender: Host, store_id: int, handler: Callable[[Host], Awaitable[T]]) -> T:
         """Send an RPC from one node to another, subject to partitions.
 
         Raises:
@@ -273,19 +275,19 @@ class Network:
         """
         if sender.process.fenced:
             raise Unavailable("this process has ended")
-        if self.drops(sender.store_id, store_id):
-            await sleep(BROKEN_S)
+        if self.is_partitioned(sender.store_id, store_id):
+            await sleep(RESET_DELAY_S)
             raise Unavailable("the network between them is cut")
         # A lost response fails the RPC after ``RESET_DELAY_S``, like a broken TCP connection.
-        result = await self.call(store_id, work, BETWEEN_S, breaks_after_s=BROKEN_S)
-        if self.drops(store_id, sender.store_id):
-            await sleep(BROKEN_S)
+        result = await self.call(store_id, handler, PEER_TIMEOUT_S, breaks_after_s=RESET_DELAY_S)
+        if self.is_partitioned(store_id, sender.store_id):
+            await sleep(RESET_DELAY_S)
             raise Unavailable("the network between them is cut")
         return result
 
-    def loses_answer(self) -> bool:
+    def should_drop_response(self) -> bool:
         """Decide whether to drop the next RPC response."""
-        lost = self._random.randrange(1000) < self.conditions.lose_answers
+        lost = self._random.randrange(1000) < self.conditions.drop_responses
         if lost:
             self._trace.count("answer lost")
         return lost
@@ -306,7 +308,7 @@ class Network:
         server.process.start(lambda: server.serve_attach(pipe))
         return pipe
 
-    def forget_pipe(self, pipe: AttachPipe) -> None:
+    def remove_pipe(self, pipe: AttachPipe) -> None:
         """Stop tracking a closed stream."""
         self._pipes.pop(pipe, None)
 
@@ -318,15 +320,15 @@ class _Call:
         self.host = host
         self.on_broken: Callable[[], None] = lambda: None
 
-    def answer(self, tell: Callable[[], None]) -> None:
+    def respond(self, resolve: Callable[[], None]) -> None:
         if self.host.process.fenced:
             return
-        if not self._network.loses_answer():
-            self._network.loop.call_later(self._network.delay_s(), tell, context=NO_PROCESS)
+        if not self._network.should_drop_response():
+            self._network.loop.call_later(self._network.delay_s(), resolve, context=NO_PROCESS)
         elif self._breaks_after_s is not None:
-            self.broken(self._breaks_after_s)
+            self.break_connection(self._breaks_after_s)
 
-    def broken(self, after_s: float) -> None:
+    def break_connection(self, after_s: float) -> None:
         self._network.loop.call_later(after_s, self.on_broken, context=NO_PROCESS)
 
 
@@ -340,7 +342,7 @@ class AttachPipe:
     def __init__(self, network: Network, client: Host, server: Host) -> None:
         self.client = client
         self.server = server
-        self.swallowed = False
+        self.lost_data = False
         self._network = network
         self._up = _Inbox[AttachUp]()
         self._down = _Inbox[AttachDown]()
@@ -351,7 +353,7 @@ class AttachPipe:
     async def send(self, message: AttachUp) -> None:
         if self._down.stopped:
             raise Unavailable("the stream has ended")
-        self._carry(True, lambda: self._up.put(message))
+        self._transmit(True, lambda: self._up.put(message))
 
     async def receive(self) -> AttachDown:
         message = await self._down.take()
@@ -361,8 +363,8 @@ class AttachPipe:
 
     async def close(self) -> None:
         self._down.end(None)
-        self._carry(True, lambda: self._up.end(None))
-        self._network.forget_pipe(self)
+        self._transmit(True, lambda: self._up.end(None))
+        self._network.remove_pipe(self)
 
     # The leader's side of the stream.
 
@@ -376,36 +378,36 @@ class AttachPipe:
         return message
 
     async def write(self, message: AttachDown) -> None:
-        self._carry(False, lambda: self._down.put(message))
+        self._transmit(False, lambda: self._down.put(message))
 
-    def refuse(self, error: RaftdError) -> None:
+    def abort(self, error: RaftdError) -> None:
         """Abort the stream from the leader's side."""
-        self._carry(False, lambda: self._down.end(error))
+        self._transmit(False, lambda: self._down.end(error))
 
     # Faults.
 
     def fail(self, error: RaftdError) -> None:
         """Break the connection and notify both ends."""
-        self._network.forget_pipe(self)
+        self._network.remove_pipe(self)
         self.client.process.call_soon(self._down.end, error)
         self.server.process.call_soon(self._up.end, None)
 
-    def end_lost(self, silently: bool) -> None:
+    def on_endpoint_exited(self, silently: bool) -> None:
         """Close the stream because one end has exited. Unless ``silently``, notify the other end."""
-        self._network.forget_pipe(self)
-        if silently or self.swallowed:
+        self._network.remove_pipe(self)
+        if silently or self.lost_data:
             return
         after_s = self._network.delay_s()
         error = Unavailable("the connection broke")
         self.client.process.call_later(after_s, self._down.end, error)
         self.server.process.call_later(after_s, self._up.end, None)
 
-    def _carry(self, up: bool, deliver: Callable[[], None]) -> None:
+    def _transmit(self, up: bool, deliver: Callable[[], None]) -> None:
         sender, receiver = (self.client, self.server) if up else (self.server, self.client)
         if sender.process.fenced:
             return
-        self.swallowed = self.swallowed or self._network.drops(sender.store_id, receiver.store_id)
-        if self.swallowed:
+        self.lost_data = self.lost_data or self._network.is_partitioned(sender.store_id, receiver.store_id)
+        if self.lost_data:
             return
         when = max(self._network.loop.time() + self._network.delay_s(), self._last_s[up])
         self._last_s[up] = when
@@ -447,8 +449,10 @@ class _Inbox(Generic[T]):
         return self._messages.popleft()
 
 
-def _setter(future: asyncio.Future[T], result: T | None, error: RaftdError | None) -> Callable[[], None]:
-    def tell() -> None:
+def _make_resolver(
+    future: asyncio.Future[T], result: T | None, error: RaftdError | None
+) -> Callable[[], None]:
+    def resolve() -> None:
         if future.done():
             return
         if error is not None:
@@ -456,30 +460,30 @@ def _setter(future: asyncio.Future[T], result: T | None, error: RaftdError | Non
         else:
             future.set_result(cast(T, result))
 
-    return tell
+    return resolve
 
 
-def line_of(message: Message) -> str:
+def format_message(message: Message) -> str:
     """Format a message as a trace line."""
-    way = f"{message.sender}>{message.receiver} t{message.term}"
+    link = f"{message.sender}>{message.receiver} t{message.term}"
     match message:
         case AppendEntries():
-            what = "beat" if message.heartbeat else f"append +{len(message.entries)}"
+            kind = "beat" if message.heartbeat else f"append +{len(message.entries)}"
             return (
-                f"{way} {what} after {message.prev_log_index}/{message.prev_log_term} commit {message.leader_commit} "
+                f"{link} {kind} after {message.prev_log_index}/{message.prev_log_term} commit {message.leader_commit} "
                 f"round {message.round}"
             )
         case AppendEntriesReply():
             if message.heartbeat:
-                return f"{way} answers heartbeat round {message.round}"
+                return f"{link} answers heartbeat round {message.round}"
             if message.success:
-                return f"{way} acknowledges {message.match_index}"
-            return f"{way} refuses {message.reject_index} hint {message.hint_index}/{message.hint_term}"
+                return f"{link} acknowledges {message.match_index}"
+            return f"{link} refuses {message.reject_index} hint {message.hint_index}/{message.hint_term}"
         case RequestVote():
             kind = "pre-vote" if message.pre_vote else "vote"
-            return f"{way} asks for a {kind} with {message.last_log_index}/{message.last_log_term}"
+            return f"{link} asks for a {kind} with {message.last_log_index}/{message.last_log_term}"
         case RequestVoteReply():
             kind = "pre-vote" if message.pre_vote else "vote"
-            return f"{way} {'grants' if message.granted else 'refuses'} a {kind}"
+            return f"{link} {'grants' if message.granted else 'refuses'} a {kind}"
         case _:
-            return f"{way} {message}"
+            return f"{link} {message}"

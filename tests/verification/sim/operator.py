@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from tests.verification.sim.machine import Machine, SimulatedNode
     from tests.verification.sim.world import SimulatedWorld
 
-MOST_MACHINES = 9
+MAX_MACHINES = 9
 """Maximum number of machines per run, including removed ones."""
-MOST_VOTERS = 5
-CHANGE_S = 4.0
+MAX_VOTERS = 5
+CHANGE_TIMEOUT_S = 4.0
 
 
 class Operator:
@@ -30,7 +30,7 @@ class Operator:
         self._world = world
         self._random = Random(f"{world.plan.seed}/operator")
         self._busy = False
-        self._waiting: list[Machine] = []
+        self._joining: list[Machine] = []
         """Machines that are running but have not joined yet."""
         self._being_removed: set[str] = set()
         """Members whose removal was requested."""
@@ -47,8 +47,8 @@ class Operator:
 
     async def transfer(self) -> None:
         """Transfer leadership to a random member."""
-        to = self._random.choice(("", *(member.name for member in self._members())))
-        if await self._ask(lambda host: host.membership.transfer(to, timeout=CHANGE_S)):
+        target = self._random.choice(("", *(member.name for member in self._members())))
+        if await self._call_leader(lambda host: host.membership.transfer(target, timeout=CHANGE_TIMEOUT_S)):
             self._world.trace.count("leadership transferred")
 
     def can_lose(self, name: str) -> bool:
@@ -65,90 +65,96 @@ class Operator:
         hosts = self._world.hosts
         if hosts:
             host = self._random.choice(hosts)
-            host.process.start(lambda: _take(host))
+            host.process.start(lambda: _take_snapshot(host))
 
     def retire_non_members(self) -> None:
         """Shut down the machines that the remaining members have removed."""
-        remaining = self._remaining()
-        known = {member.store_id for member in _newest(remaining).state.members} if remaining else set()
+        remaining = self._remaining_hosts()
+        member_ids = (
+            {member.store_id for member in _most_up_to_date(remaining).state.members} if remaining else set()
+        )
         for machine in self._world.machines:
-            if known and machine.store_id not in known:
+            if member_ids and machine.store_id not in member_ids:
                 machine.retire()
 
     async def _change(self) -> None:
         random, members = self._random, self._members()
         voters = [member for member in members if member.voter]
-        what = random.choice(("add", "add", "replace", "remove", "promote"))
-        if what == "remove" and len(voters) > 1:
+        action = random.choice(("add", "add", "replace", "remove", "promote"))
+        if action == "remove" and len(voters) > 1:
             # Remove a member with a lost disk first: removing a healthy voter could cost the quorum.
-            lost = [member for member in members if self._world.by_name(member.name).gone]
+            lost = [member for member in members if self._world.by_name(member.name).lost]
             await self._remove(random.choice(lost or members))
-        elif what == "promote":
+        elif action == "promote":
             learners = [member.name for member in members if not member.voter]
             if learners:
                 name = random.choice(learners)
-                await self._ask(lambda host: host.membership.promote(name, timeout=CHANGE_S))
-        elif what == "replace" and voters:
+                await self._call_leader(lambda host: host.membership.promote(name, timeout=CHANGE_TIMEOUT_S))
+        elif action == "replace" and voters:
             await self._add(random.choice(voters).name)
-        elif len(voters) < MOST_VOTERS:
+        elif len(voters) < MAX_VOTERS:
             await self._add("")
-        gone = set().union(*(host.state.removed_stores for host in self._remaining()))
+        removed_ids = set().union(*(host.state.removed_stores for host in self._remaining_hosts()))
         for machine in self._world.machines:
-            if machine.store_id in gone:
-                self._world.later(0.5 + random.random() * 3, machine.retire)
+            if machine.store_id in removed_ids:
+                self._world.call_later(0.5 + random.random() * 3, machine.retire)
 
     async def _add(self, replaces: str) -> None:
         world = self._world
-        if not self._waiting and len(world.machines) < MOST_MACHINES:
-            self._waiting.append(world.add_machine())
-        if not self._waiting:
+        if not self._joining and len(world.machines) < MAX_MACHINES:
+            self._joining.append(world.add_machine())
+        if not self._joining:
             return
-        machine = self._waiting[0]
+        machine = self._joining[0]
         machine.start()
-        world.copies.should_leave(replaces)
+        world.blob_invariants.record_removal_request(replaces)
         learner = self._random.random() < 0.2
-        added = await self._ask(
+        added = await self._call_leader(
             lambda host: host.membership.add(
                 machine.name,
                 machine.store_id,
                 f"{machine.name}:1",
                 learner=learner,
                 replaces=replaces,
-                timeout=CHANGE_S,
+                timeout=CHANGE_TIMEOUT_S,
             )
         )
         if added or any(member.store_id == machine.store_id for member in self._members()):
             world.trace.count("member added")
-            self._waiting.remove(machine)
+            self._joining.remove(machine)
 
     async def _remove(self, member: MemberRecord) -> None:
-        self._world.copies.should_leave(member.name)
+        self._world.blob_invariants.record_removal_request(member.name)
         self._being_removed.add(member.name)
-        led = any(host.node.is_leader and host.store_id == member.store_id for host in self._world.hosts)
-        if await self._ask(lambda host: host.membership.remove(member.name, timeout=CHANGE_S)):
-            self._world.trace.count("leader removed" if led else "member removed")
+        was_leader = any(
+            host.node.is_leader and host.store_id == member.store_id for host in self._world.hosts
+        )
+        if await self._call_leader(
+            lambda host: host.membership.remove(member.name, timeout=CHANGE_TIMEOUT_S)
+        ):
+            self._world.trace.count("leader removed" if was_leader else "member removed")
 
-    async def _ask(self, what: Callable[[SimulatedNode], Awaitable[object]]) -> bool:
+    async def _call_leader(self, request: Callable[[SimulatedNode], Awaitable[object]]) -> bool:
         """Send a request to the apparent leader; return whether it is known to have succeeded."""
         leaders = [host.store_id for host in self._world.hosts if host.node.is_leader]
         if not leaders:
             return False
 
-        async def work(host: Host) -> object:
-            return await what(cast("SimulatedNode", host))
+        async def handler(host: Host) -> object:
+            return await request(cast("SimulatedNode", host))
 
         try:
-            await self._world.network.call(self._random.choice(leaders), work, CHANGE_S + 1)
+            await self._world.network.call(self._random.choice(leaders), handler, CHANGE_TIMEOUT_S + 1)
         except RaftdError as error:
-            self._world.trace.say(f"the operator got the error {error.code}: {error.message}")
+            self._world.trace.log(f"the operator got the error {error.code}: {error.message}")
             return False
         return True
 
     def _members(self) -> tuple[MemberRecord, ...]:
         hosts = self._world.hosts
-        return _newest(hosts).state.members if hosts else ()
+        return _most_up_to_date(hosts).state.members if hosts else ()
 
-    def _remaining(self) -> list[SimulatedNode]:
+    def _remaining_hosts(self) -> list[SimulatedNode]:
         """Return the nodes that have not applied their own removal.
 
         A removed node may be the only one to know that its removal is committed, and must then inform its peers
@@ -157,12 +163,12 @@ class Operator:
         return [host for host in self._world.hosts if host.store_id not in host.state.removed_stores]
 
 
-def _newest(hosts: Sequence[SimulatedNode]) -> SimulatedNode:
+def _most_up_to_date(hosts: Sequence[SimulatedNode]) -> SimulatedNode:
     return max(hosts, key=lambda host: host.state.applied_index)
 
 
-async def _take(host: SimulatedNode) -> None:
+async def _take_snapshot(host: SimulatedNode) -> None:
     try:
         await host.snapshots.take_snapshot()
     except RaftdError as error:
-        host.world.trace.say(f"{host.name} cannot take a snapshot: {error.code}")
+        host.world.trace.log(f"{host.name} cannot take a snapshot: {error.code}")

@@ -17,7 +17,7 @@ from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import Settings
 
 CLUSTER_ID = 0xC1
-DATA = "/data"
+DATA_DIR = "/data"
 
 FAULTS = (
     "answers",
@@ -52,7 +52,7 @@ FAULTS = (
 "long cut" and "cut from leader" occur only in runs that focus on them.
 """
 
-FAULTS_OF_COPIES = ("damaged blob", "lost disk", "members", "no room for blobs", "unreadable blobs")
+REPLICA_FAULTS = ("damaged blob", "lost disk", "members", "no room for blobs", "unreadable blobs")
 """Fault types for the "lost copies" focus."""
 
 FOCUSES = (
@@ -97,18 +97,18 @@ class Plan:
     seed: int
     faults: tuple[str, ...]
     fault_s: float
-    every_s: float = 2.0
+    fault_interval_s: float = 2.0
     nodes: int = 3
     slots: int = 1
     clients: int = 2
     outstanding: int = 2
     payload_bytes: int = 0
-    longest_ms: int = 1_000
+    max_task_ms: int = 1_000
     blobs: float = 0.0
-    orders: bool = False
-    shared: bool = False
-    steers: bool = False
-    setting_change_every_s: float = 0.0
+    constraints: bool = False
+    shared_resources: bool = False
+    job_control: bool = False
+    settings_interval_s: float = 0.0
     tick_ms: int = 50
     election_ticks: int = 8
     heartbeat_ticks: int = 2
@@ -158,32 +158,32 @@ class Plan:
         )
 
 
-def plan_of(seed: int, focus: str | None = None) -> Plan:
+def generate_plan(seed: int, focus: str | None = None) -> Plan:
     """Derive a plan from a seed.
 
     Args:
         focus: one of ``FOCUSES``, or "lost copies"; by default derived from the seed.
     """
     # Extending ``FOCUSES`` would change the plans of the seeds used in regression tests.
-    drawn = "lost copies" if seed % 8 == 1 else Random(f"{seed}/leaning").choice(FOCUSES)
-    return _focused(_drawn(seed), drawn if focus is None else focus)
+    default_focus = "lost copies" if seed % 8 == 1 else Random(f"{seed}/leaning").choice(FOCUSES)
+    return _apply_focus(_generate_base_plan(seed), default_focus if focus is None else focus)
 
 
-def _focused(plan: Plan, focus: str) -> Plan:
+def _apply_focus(plan: Plan, focus: str) -> Plan:
     random = Random(f"{plan.seed}/lean")
-    little = tuple(fault for fault in plan.faults if random.random() < 0.1)
+    extra_faults = tuple(fault for fault in plan.faults if random.random() < 0.1)
     if focus not in ("short terms", "isolated leaders"):
         # Enable dependencies, labels, multi-slot tasks and so on in most runs, because some bugs in these features take
         # many requests to appear.
-        plan = _with_orders(plan)
+        plan = _with_scheduler_features(plan)
     match focus:
         case "short terms":
             # Send one entry per message, so that a leader can die between two entries.
             return replace(
                 plan,
-                faults=tuple(sorted({"short terms", *little})),
+                faults=tuple(sorted({"short terms", *extra_faults})),
                 fault_s=15.0,
-                every_s=1.0,
+                fault_interval_s=1.0,
                 nodes=3,
                 clients=random.randrange(2),
                 max_message_bytes=1,
@@ -193,28 +193,28 @@ def _focused(plan: Plan, focus: str) -> Plan:
             # Usually disable check_quorum, so that an isolated leader does not step down.
             return replace(
                 plan,
-                faults=tuple(sorted({"isolate leader", "pause", *little})),
+                faults=tuple(sorted({"isolate leader", "pause", *extra_faults})),
                 fault_s=15.0,
-                every_s=2.5,
+                fault_interval_s=2.5,
                 nodes=3,
                 check_quorum=random.random() < 0.3,
-                longest_ms=7_000,
+                max_task_ms=7_000,
                 settings=structs.replace(plan.settings, lease_ms=1_500),
             )
         case "interrupted writes":
             return replace(
                 plan,
-                faults=tuple(sorted({"power", "blackout", *little})),
-                every_s=0.4,
+                faults=tuple(sorted({"power", "blackout", *extra_faults})),
+                fault_interval_s=0.4,
                 payload_bytes=6_000,
                 segment_bytes=16 * 1024,
             )
         case "changing members":
             return replace(
                 plan,
-                faults=tuple(sorted({"members", "transfer", *(set(little) - {"damage"})})),
+                faults=tuple(sorted({"members", "transfer", *(set(extra_faults) - {"damage"})})),
                 fault_s=12.0,
-                every_s=0.5,
+                fault_interval_s=0.5,
                 snapshot_entries=random.choice((12, 40, 100)),
                 kept_entries=random.choice((0, 3)),
             )
@@ -222,59 +222,61 @@ def _focused(plan: Plan, focus: str) -> Plan:
             # A long-running attempt has a longer lease than its node, so it can continue during a partition.
             return replace(
                 plan,
-                faults=tuple(sorted({"long cut", "pause", "transfer", *little})),
+                faults=tuple(sorted({"long cut", "pause", "transfer", *extra_faults})),
                 fault_s=40.0,
-                every_s=random.choice((4.0, 8.0)),
+                fault_interval_s=random.choice((4.0, 8.0)),
                 nodes=3,
                 clients=1,
-                longest_ms=40_000,
+                max_task_ms=40_000,
                 settings=structs.replace(plan.settings, lease_ms=750),
             )
         case "late reports":
-            return _with_late_reports(plan, little)
+            return _with_late_reports(plan, extra_faults)
         case "lost copies":
-            return _with_lost_copies(plan, little)
+            return _with_lost_replicas(plan, extra_faults)
         case _:
             return plan
 
 
-def _with_lost_copies(plan: Plan, little: tuple[str, ...]) -> Plan:
+def _with_lost_replicas(plan: Plan, extra_faults: tuple[str, ...]) -> Plan:
     """Change membership while blob replicas are being destroyed."""
-    faults = tuple(sorted({*FAULTS_OF_COPIES, *little} - {"damage"}))
-    return replace(plan, faults=faults, fault_s=14.0, every_s=0.25, clients=1, longest_ms=300, blobs=0.8)
+    faults = tuple(sorted({*REPLICA_FAULTS, *extra_faults} - {"damage"}))
+    return replace(
+        plan, faults=faults, fault_s=14.0, fault_interval_s=0.25, clients=1, max_task_ms=300, blobs=0.8
+    )
 
 
-def _with_late_reports(plan: Plan, little: tuple[str, ...]) -> Plan:
+def _with_late_reports(plan: Plan, extra_faults: tuple[str, ...]) -> Plan:
     """Make the lease outlast the retention of unreferenced blobs."""
     return replace(
         plan,
-        faults=tuple(sorted({"cut from leader", *little})),
+        faults=tuple(sorted({"cut from leader", *extra_faults})),
         fault_s=25.0,
-        every_s=5.0,
+        fault_interval_s=5.0,
         nodes=3,
         clients=1,
-        longest_ms=2_000,
+        max_task_ms=2_000,
         blobs=0.8,
         settings=structs.replace(plan.settings, lease_ms=18_000),
     )
 
 
-def _with_orders(plan: Plan) -> Plan:
+def _with_scheduler_features(plan: Plan) -> Plan:
     random = Random(f"{plan.seed}/orders")
     return replace(
         plan,
-        orders=random.random() < 0.8,
-        setting_change_every_s=random.choice((0.0, 0.3, 1.0, 3.0)),
+        constraints=random.random() < 0.8,
+        settings_interval_s=random.choice((0.0, 0.3, 1.0, 3.0)),
         slots=random.choice((plan.slots, 2, 3)),
-        shared=random.random() < 0.5,
-        steers=random.random() < 0.6,
+        shared_resources=random.random() < 0.5,
+        job_control=random.random() < 0.6,
     )
 
 
-def _drawn(seed: int) -> Plan:
+def _generate_base_plan(seed: int) -> Plan:
     random = Random(f"{seed}/plan")
-    likely = random.choice((0.15, 0.35, 0.6))
-    faults = {fault for fault in FAULTS if random.random() < likely}
+    probability = random.choice((0.15, 0.35, 0.6))
+    faults = {fault for fault in FAULTS if random.random() < probability}
     if "members" in faults:
         # With changing membership, the plan cannot know which nodes can be corrupted without losing the quorum.
         faults.discard("damage")
@@ -282,13 +284,13 @@ def _drawn(seed: int) -> Plan:
         seed=seed,
         faults=tuple(sorted(faults)),
         fault_s=random.choice((6.0, 10.0, 15.0)),
-        every_s=random.choice((0.4, 1.0, 2.5)),
+        fault_interval_s=random.choice((0.4, 1.0, 2.5)),
         nodes=random.choice((1, 3, 3, 3, 3, 3, 5)),
         slots=random.choice((1, 1, 2)),
         clients=random.choice((1, 2, 3)),
         outstanding=random.choice((1, 2, 5)),
         payload_bytes=random.choice((0, 1_500, 6_000)),
-        longest_ms=random.choice((300, 1_000, 3_000, 7_000)),
+        max_task_ms=random.choice((300, 1_000, 3_000, 7_000)),
         blobs=0.2,
         election_ticks=random.choice((8, 8, 8, 5)),
         heartbeat_ticks=random.choice((2, 2, 1)),
@@ -311,11 +313,11 @@ def _drawn(seed: int) -> Plan:
     )
 
 
-def name_of(store_id: int) -> str:
+def node_name(store_id: int) -> str:
     return f"n{store_id}"
 
 
 def genesis_entry(plan: Plan) -> Entry:
     """Return the bootstrap entry, which is identical on every node."""
-    members = tuple(Member(name_of(store), store, f"{name_of(store)}:1") for store in plan.voters)
+    members = tuple(Member(node_name(store), store, f"{node_name(store)}:1") for store in plan.voters)
     return Entry(1, 1, EntryType.CONFIGURATION, encode_genesis(Genesis(CLUSTER_ID, 1, members)))

@@ -64,18 +64,18 @@ from raftd.scheduler.state.replies import (
 )
 from tests.verification.sim.trace import Trace
 
-Answered = Sequence[tuple[Command, Reply]]
+CommandResults = Sequence[tuple[Command, Reply]]
 
 
-class Broken(AssertionError):
+class ModelViolation(AssertionError):
     """The scheduler's state differs from the model.
 
     Attributes:
         invariant: name of the violated invariant.
     """
 
-    def __init__(self, invariant: str, what: str) -> None:
-        super().__init__(what)
+    def __init__(self, invariant: str, message: str) -> None:
+        super().__init__(message)
         self.invariant = invariant
 
 
@@ -97,7 +97,7 @@ class _Task:
     token: FencingToken | None = None
     started: bool = False
     costs: tuple[int, int, int] = (0, 0, 0)
-    ended_ms: int = 0
+    finished_ms: int = 0
     purged: bool = False
     paused: bool = False
 
@@ -105,15 +105,15 @@ class _Task:
 @dataclass(slots=True)
 class _Job:
     task_ids: range
-    left: int
-    limited: bool
-    ended_ms: int = 0
+    unfinished_count: int
+    has_failure_limit: bool
+    finished_ms: int = 0
     retries: list[_Task] = field(default_factory=list)
     """Its retries and reused tasks. If there are any, its dependents may or may not be cancelled."""
     reused_count: int = 0
 
     @property
-    def reached_ids(self) -> list[int]:
+    def target_ids(self) -> list[int]:
         """The tasks affected by a job-level command: all except reused ones."""
         return [*self.task_ids, *(task.id for task in self.retries if task.id >= self.task_ids.stop)]
 
@@ -125,7 +125,7 @@ class _Node:
     eligibility: Eligibility = Eligibility.READY
 
 
-class Books:
+class ReferenceScheduler:
     """Expected state of all tasks and nodes in one run.
 
     Attributes:
@@ -142,7 +142,7 @@ class Books:
         self._dependents: dict[tuple[bool, int], list[_Task]] = {}
         self._stops: dict[FencingToken, StopReason] = {}
         # Per-entry state, cleared before each entry.
-        self._ended: list[_Task] = []
+        self._finished: list[_Task] = []
         self._affected: dict[int, _Task] = {}
         """Tasks whose dependencies need rechecking."""
         self._freed: set[int] = set()
@@ -150,8 +150,8 @@ class Books:
         self._cancelled: list[_Task] = []
         """Tasks that this entry cancelled without finishing an attempt."""
 
-    def applied(
-        self, answered: Answered, effects: Sequence[object], cluster_time_ms: int, state: State
+    def on_applied(
+        self, results: CommandResults, effects: Sequence[object], cluster_time_ms: int, state: State
     ) -> None:
         """Record and check an applied entry.
 
@@ -159,36 +159,36 @@ class Books:
             ModelViolation: the scheduler's state differs from the model.
         """
         self._now_ms = max(self._now_ms, cluster_time_ms)
-        self._ended.clear()
+        self._finished.clear()
         self._affected.clear()
         self._freed.clear()
         self._cancelled.clear()
-        self._effects(answered, effects)
-        replies = [reply for _, reply in answered]
-        for command, reply in answered:
-            self._command(command, reply, replies, state)
+        self._apply_effects(results, effects)
+        replies = [reply for _, reply in results]
+        for command, reply in results:
+            self._apply_command(command, reply, replies, state)
         # Compare only after all commands are recorded: two commands of one entry may change the same setting.
         if state.settings != self.settings:
-            raise Broken(
+            raise ModelViolation(
                 "SettingsAtomic", f"the settings are {state.settings}, but {self.settings} were requested"
             )
-        self._settle()
+        self._check_cascades()
         for task in self._cancelled:
-            self._require_cause(task, answered)
+            self._require_cause(task, results)
 
-    def purged(self, task_id: int) -> bool:
+    def is_purged(self, task_id: int) -> bool:
         """Return whether a client purged the task's record."""
         return self._tasks[task_id].purged
 
     # Effects.
 
-    def _effects(self, answered: Answered, effects: Iterable[object]) -> None:
+    def _apply_effects(self, results: CommandResults, effects: Iterable[object]) -> None:
         vacated = {
             command.token: command
-            for command, reply in answered
+            for command, reply in results
             if isinstance(command, Vacate) and not isinstance(reply, Rejection)
         }
-        expired = {reply.task_id for _, reply in answered if isinstance(reply, Expired)}
+        expired = {reply.task_id for _, reply in results if isinstance(reply, Expired)}
         for effect in effects:
             match effect:
                 case Assigned():
@@ -197,27 +197,27 @@ class Books:
                     if effect.task.state is TaskState.RESERVED:
                         task.state = TaskState.RESERVED
                 case StopRequested():
-                    waits = self._tasks[effect.task_id].state is TaskState.RESERVED
-                    if effect.reason is StopReason.WITHDRAWN and not waits:
-                        raise Broken(
+                    is_prefetched = self._tasks[effect.task_id].state is TaskState.RESERVED
+                    if effect.reason is StopReason.WITHDRAWN and not is_prefetched:
+                        raise ModelViolation(
                             "CostsCorrect", f"t{effect.task_id} was withdrawn although it has already started"
                         )
                     self._stops[effect.token] = effect.reason
                 case SlotFreed():
-                    self._attempt_ended(effect, vacated.get(effect.token))
+                    self._charge_attempt(effect, vacated.get(effect.token))
                 case TaskChanged():
-                    self._changed(effect, expired)
+                    self._on_task_changed(effect, expired)
                 case _:
                     pass
 
-    def _attempt_ended(self, effect: SlotFreed, command: Vacate | None) -> None:
+    def _charge_attempt(self, effect: SlotFreed, command: Vacate | None) -> None:
         """Charge a finished attempt as a failure, a crash or a penalty-free requeue."""
         task = self._tasks[effect.task_id]
         self._freed.add(task.id)
         stop = self._stops.pop(effect.token, None)
         outcome = AttemptOutcome.LOST if command is None else command.outcome
-        waited = task.state is TaskState.RESERVED
-        if waited:
+        was_prefetched = task.state is TaskState.RESERVED
+        if was_prefetched:
             task.state = TaskState.PENDING
         if command is not None and command.started_at_ms:
             task.started = True
@@ -228,7 +228,7 @@ class Books:
             self._trace.count("stopped by a drain")
         elif stop is StopReason.TIMED_OUT or outcome in (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT):
             failures += 1
-        elif outcome is AttemptOutcome.LOST and waited:
+        elif outcome is AttemptOutcome.LOST and was_prefetched:
             self._trace.count("lost before its turn")
         elif outcome in (AttemptOutcome.CRASHED, AttemptOutcome.LOST):
             crashes += 1
@@ -236,22 +236,22 @@ class Books:
             returns += 1
         task.costs = failures, crashes, returns
 
-    def _changed(self, effect: TaskChanged, expired: set[int]) -> None:
-        now = effect.task
+    def _on_task_changed(self, effect: TaskChanged, expired: set[int]) -> None:
+        actual = effect.task
         if effect.change is TaskChange.SUBMITTED:
-            self._tasks[now.id] = _Task(now.id, now.spec, self._now_ms, now.after)
+            self._tasks[actual.id] = _Task(actual.id, actual.spec, self._now_ms, actual.after)
             return
-        task = self._tasks[now.id]
-        if (now.failures, now.crashes, now.returns) != task.costs:
-            raise Broken(
+        task = self._tasks[actual.id]
+        if (actual.failures, actual.crashes, actual.returns) != task.costs:
+            raise ModelViolation(
                 "CostsCorrect",
-                f"t{task.id} has {(now.failures, now.crashes, now.returns)} failures, crashes and returns, "
+                f"t{task.id} has {(actual.failures, actual.crashes, actual.returns)} failures, crashes and returns, "
                 f"but should have {task.costs}",
             )
         if effect.change is TaskChange.RUNNING:
-            token = now.attempts[-1].token
+            token = actual.attempts[-1].token
             if token != task.token:
-                raise Broken(
+                raise ModelViolation(
                     "OnlyCurrentTokenAccepted",
                     f"t{task.id} was assigned with {task.token}, but runs with {token}",
                 )
@@ -266,20 +266,24 @@ class Books:
             self._require_expired(task, expired)
         elif effect.change is TaskChange.CANCELLED and task.id not in self._freed:
             self._cancelled.append(task)
-        task.state = now.state
-        if now.state.terminal:
-            self._end(task)
+        task.state = actual.state
+        if actual.state.terminal:
+            self._finish(task)
 
-    def _end(self, task: _Task) -> None:
-        task.ended_ms = self._now_ms
-        self._ended.append(task)
+    def _finish(self, task: _Task) -> None:
+        task.finished_ms = self._now_ms
+        self._finished.append(task)
 
     def _require_expired(self, task: _Task, expired: set[int]) -> None:
         spec = task.spec
-        since_ms = max(task.submitted_ms + spec.delay_ms, *(self._ended_ms(one) for one in task.after), 0)
-        fine = task.id in expired and spec.queue_timeout_ms and not task.started
-        if not fine or self._now_ms < since_ms + spec.queue_timeout_ms:
-            raise Broken(
+        since_ms = max(
+            task.submitted_ms + spec.delay_ms,
+            *(self._finished_ms(dependency) for dependency in task.after),
+            0,
+        )
+        can_expire = task.id in expired and spec.queue_timeout_ms and not task.started
+        if not can_expire or self._now_ms < since_ms + spec.queue_timeout_ms:
+            raise ModelViolation(
                 "QueueTimeouts",
                 f"t{task.id} had a queue timeout at {self._now_ms}: {spec.queue_timeout_ms} ms since {since_ms}, "
                 f"started {task.started}",
@@ -288,23 +292,23 @@ class Books:
 
     # Commands.
 
-    def _command(self, command: Command, reply: Reply, replies: Sequence[Reply], state: State) -> None:
+    def _apply_command(self, command: Command, reply: Reply, replies: Sequence[Reply], state: State) -> None:
         if isinstance(command, Submit | SubmitGraph | Retry):
-            self._submission(command, reply)
+            self._record_submission(command, reply)
             if isinstance(reply, Accepted) and not reply.duplicate:
-                self._reused(reply, state)
+                self._record_reused(reply, state)
                 if isinstance(command, Retry):
-                    self._retried(reply, state)
+                    self._record_retry(reply, state)
         elif isinstance(command, Occupy | OccupyNew):
             if isinstance(reply, Occupied):
-                self._placed(command, reply, replies)
+                self._check_placement(command, reply, replies)
         elif isinstance(command, Purge):
             if isinstance(reply, Purged):
-                self._purged(command, reply, state)
+                self._record_purge(command, reply, state)
         else:
-            self._operator_command(command, reply)
+            self._apply_operator_command(command, reply)
 
-    def _operator_command(self, command: Command, reply: Reply) -> None:
+    def _apply_operator_command(self, command: Command, reply: Reply) -> None:
         """Record an operator command or a node registration."""
         match command:
             case RegisterNode() if isinstance(reply, Registered):
@@ -319,9 +323,9 @@ class Books:
                     labels.pop(name, None)
                 self._trace.count("labels set")
             case SetPaused() if not isinstance(reply, Rejection):
-                for task_id in self._reached_by(command):
+                for task_id in self._target_ids(command):
                     self._tasks[task_id].paused = command.paused
-                    self._trace.count("tasks paused", command.paused and not self._tasks[task_id].ended_ms)
+                    self._trace.count("tasks paused", command.paused and not self._tasks[task_id].finished_ms)
             case SetSettings():
                 if isinstance(reply, SettingsUpdated):
                     changes: dict[str, Any] = dict(command.changes)
@@ -334,125 +338,145 @@ class Books:
             case _:
                 pass
 
-    def _reached_by(self, command: Cancel | SetPaused) -> list[int]:
-        return [command.task_id or 0] if command.job_id is None else self._jobs[command.job_id].reached_ids
+    def _target_ids(self, command: Cancel | SetPaused) -> list[int]:
+        return [command.task_id or 0] if command.job_id is None else self._jobs[command.job_id].target_ids
 
-    def _submission(self, command: Submit | SubmitGraph | Retry, reply: Reply) -> None:
+    def _record_submission(self, command: Submit | SubmitGraph | Retry, reply: Reply) -> None:
         if isinstance(command, SubmitGraph):
-            self._cycles(command, reply)
+            self._check_cycles(command, reply)
         if not isinstance(reply, Accepted) or reply.duplicate:
             return
-        limited, parts = self._parts(command, reply)
+        has_failure_limit, expected = self._expected_tasks(command, reply)
         if reply.job_id is not None:
-            self._jobs[reply.job_id] = _Job(reply.task_ids, reply.count, limited)
-        for task_id, (spec, after) in zip(reply.task_ids, parts, strict=True):
-            self._made(task_id, spec, after, reply.job_id)
+            self._jobs[reply.job_id] = _Job(reply.task_ids, reply.count, has_failure_limit)
+        for task_id, (spec, after) in zip(reply.task_ids, expected, strict=True):
+            self._record_task(task_id, spec, after, reply.job_id)
 
-    def _parts(
+    def _expected_tasks(
         self, command: Submit | SubmitGraph | Retry, reply: Accepted
     ) -> tuple[bool, list[tuple[TaskSpec, tuple[Dependency, ...]]]]:
         """Return whether the job has a failure limit, and each task's spec and dependencies."""
         # tests/raftd/scheduler covers how array tasks are paired and which tasks a retry selects.
-        made = [(task.spec, task.after) for task in map(self._tasks.__getitem__, reply.task_ids)]
+        created = [(task.spec, task.after) for task in map(self._tasks.__getitem__, reply.task_ids)]
         if isinstance(command, Submit):
-            limited = command.array is not None and command.array.max_failures > 0
-            if any(one.condition is Condition.EACH for one in command.after):
+            has_failure_limit = command.array is not None and command.array.max_failures > 0
+            if any(dependency.condition is Condition.EACH for dependency in command.after):
                 self._trace.count("arrays paired")
-                return limited, [(command.spec, after) for _, after in made]
+                return has_failure_limit, [(command.spec, after) for _, after in created]
             if command.replaces:  # the replacement inherits the paused flag
-                return False, [(structs.replace(command.spec, paused=made[0][0].paused), ())]
-            return limited, [(command.spec, command.after)] * reply.count
+                return False, [(structs.replace(command.spec, paused=created[0][0].paused), ())]
+            return has_failure_limit, [(command.spec, command.after)] * reply.count
         if isinstance(command, SubmitGraph):
             self._trace.count("graph accepted")
             first = reply.first_task_id
-            parts: list[tuple[TaskSpec, tuple[Dependency, ...]]] = []
+            expected: list[tuple[TaskSpec, tuple[Dependency, ...]]] = []
             for task in command.tasks:
-                within = [Dependency(first + edge.position, False, edge.condition) for edge in task.after]
-                parts.append((task.spec, (*task.after_others, *within)))
-            return command.max_failures > 0, parts
+                edges = [Dependency(first + edge.position, False, edge.condition) for edge in task.after]
+                expected.append((task.spec, (*task.after_others, *edges)))
+            return command.max_failures > 0, expected
         if command.job_id is not None:
             self._trace.count("job retried")
-            return self._jobs[command.job_id].limited, made
+            return self._jobs[command.job_id].has_failure_limit, created
         self._trace.count("submitted again")
-        old = self._tasks[command.task_id]
-        if old.spec.cron:
-            return False, made
-        if not old.state.terminal or old.purged:
-            raise Broken("TasksConserved", f"t{old.id} was resubmitted although it is {old.state.name}")
-        return False, [(old.spec, self._tasks[reply.first_task_id].after)]
+        original = self._tasks[command.task_id]
+        if original.spec.cron:
+            return False, created
+        if not original.state.terminal or original.purged:
+            raise ModelViolation(
+                "TasksConserved", f"t{original.id} was resubmitted although it is {original.state.name}"
+            )
+        return False, [(original.spec, self._tasks[reply.first_task_id].after)]
 
-    def _reused(self, reply: Accepted, state: State) -> None:
+    def _record_reused(self, reply: Accepted, state: State) -> None:
         if (record := state.jobs.get(reply.job_id or 0)) and record.reused:
             job = self._jobs[record.id]
-            job.retries += [self._tasks[one.task_id] for one in record.reused]
+            job.retries += [self._tasks[reused.task_id] for reused in record.reused]
             job.reused_count = len(record.reused)
             self._trace.count("tasks reused")
 
-    def _retried(self, reply: Accepted, state: State) -> None:
+    def _record_retry(self, reply: Accepted, state: State) -> None:
         """Record the tasks that a retry requeued. tests/raftd/scheduler covers their selection."""
         for task_id in range(reply.first_task_id, reply.task_ids.stop + reply.revived_count):
             task = self._tasks[task_id]
             if task_id not in reply.task_ids:
-                self._made(task_id, task.spec, task.after, None)
+                self._record_task(task_id, task.spec, task.after, None)
             for job_id in record.counts_in if (record := state.tasks.get(task_id)) else ():
                 if job_id in self._jobs:  # otherwise, a later command of this entry reuses the task
                     self._jobs[job_id].retries.append(task)
 
-    def _made(self, task_id: int, spec: TaskSpec, after: tuple[Dependency, ...], job_id: int | None) -> None:
+    def _record_task(
+        self, task_id: int, spec: TaskSpec, after: tuple[Dependency, ...], job_id: int | None
+    ) -> None:
         task = self._tasks[task_id]
         if task.spec != spec:
-            raise Broken("AckedKept", f"t{task_id} is {task.spec}, but {spec} was submitted")
+            raise ModelViolation("AckedKept", f"t{task_id} is {task.spec}, but {spec} was submitted")
         task.after, task.job_id = after, job_id
-        for one in after:
-            if self._is_forgotten(one):
-                raise Broken("DependenciesHold", f"t{task_id} depends on {one}, which was purged")
-            if self._ended_ms(one):
+        for dependency in after:
+            if self._is_target_purged(dependency):
+                raise ModelViolation(
+                    "DependenciesHold", f"t{task_id} depends on {dependency}, which was purged"
+                )
+            if self._finished_ms(dependency):
                 self._trace.count("depended on an ended task")
-            self._dependents.setdefault((one.job, one.target), []).append(task)
+            self._dependents.setdefault((dependency.job, dependency.target), []).append(task)
         if after:
             self._affected[task_id] = task
 
-    def _cycles(self, command: SubmitGraph, reply: Reply) -> None:
+    def _check_cycles(self, command: SubmitGraph, reply: Reply) -> None:
         try:
             TopologicalSorter(
-                {at: [edge.position for edge in task.after] for at, task in enumerate(command.tasks)}
+                {
+                    position: [edge.position for edge in task.after]
+                    for position, task in enumerate(command.tasks)
+                }
             ).prepare()
             cyclic = False
         except CycleError:
             cyclic = True
         if cyclic and isinstance(reply, Accepted):
-            raise Broken("DependenciesHold", f"{command.request_id} contains a cycle, but was accepted")
+            raise ModelViolation(
+                "DependenciesHold", f"{command.request_id} contains a cycle, but was accepted"
+            )
         if isinstance(reply, Rejection) and "cycle" in reply.message:
             self._trace.count("cycle refused")
             if not cyclic:
-                raise Broken(
+                raise ModelViolation(
                     "DependenciesHold",
                     f"{command.request_id} contains no cycle, but was refused: {reply.message}",
                 )
 
-    def _placed(self, command: Occupy | OccupyNew, reply: Occupied, replies: Sequence[Reply]) -> None:
+    def _check_placement(
+        self, command: Occupy | OccupyNew, reply: Occupied, replies: Sequence[Reply]
+    ) -> None:
         task, node = self._tasks[reply.task_id], self._nodes[command.node]
         if isinstance(command, OccupyNew):
-            made = replies[command.position]
-            if not isinstance(made, Accepted) or made.duplicate or task.id not in made.task_ids:
-                raise Broken(
-                    "PlacedAfterSubmit", f"t{task.id} was placed, but its submission was answered by {made}"
+            submit_reply = replies[command.position]
+            if (
+                not isinstance(submit_reply, Accepted)
+                or submit_reply.duplicate
+                or task.id not in submit_reply.task_ids
+            ):
+                raise ModelViolation(
+                    "PlacedAfterSubmit",
+                    f"t{task.id} was placed, but its submission was answered by {submit_reply}",
                 )
         if task.paused:
-            raise Broken("PausedStay", f"t{task.id} was placed while it was paused")
+            raise ModelViolation("PausedStay", f"t{task.id} was placed while it was paused")
         slots = {command.slot, *command.extra_slots}
         if len(slots) != task.spec.slots:
-            raise Broken("PlacedAsRequired", f"t{task.id} got the slots {slots}, but needs {task.spec.slots}")
+            raise ModelViolation(
+                "PlacedAsRequired", f"t{task.id} got the slots {slots}, but needs {task.spec.slots}"
+            )
         if len(slots) > 1:
             self._trace.count("several slots occupied")
         if node.eligibility is not Eligibility.READY:
-            raise Broken(
+            raise ModelViolation(
                 "PlacedAsRequired",
                 f"t{task.id} was placed on {command.node}, which is {node.eligibility.name}",
             )
         labels = {**node.labels, **node.set_labels}
         if any(labels.get(name) != value for name, value in task.spec.require):
-            raise Broken(
+            raise ModelViolation(
                 "PlacedAsRequired",
                 f"t{task.id} requires {task.spec.require}, but {command.node} has {labels}",
             )
@@ -461,109 +485,130 @@ class Books:
         if task.spec.require:
             self._trace.count("required label found")
         if self._now_ms < task.submitted_ms + task.spec.delay_ms:
-            raise Broken("DependenciesHold", f"t{task.id} was placed before its delay had passed")
-        for one in task.after:
-            self._trace.count("ran after a failure", one.condition is Condition.FAILED)
-            if not self._ended_ms(one) or self._has_wrong_end(one):
-                raise Broken(
-                    "DependenciesHold", f"t{task.id} was placed before its dependency {one} was fulfilled"
+            raise ModelViolation("DependenciesHold", f"t{task.id} was placed before its delay had passed")
+        for dependency in task.after:
+            self._trace.count("ran after a failure", dependency.condition is Condition.FAILED)
+            if not self._finished_ms(dependency) or self._violates_condition(dependency):
+                raise ModelViolation(
+                    "DependenciesHold",
+                    f"t{task.id} was placed before its dependency {dependency} was fulfilled",
                 )
 
-    def _purged(self, command: Purge, reply: Purged, state: State) -> None:
-        refused = {name for name, _ in reply.refused}
-        gone = [task_id for task_id in command.task_ids if f"t{task_id}" not in refused]
+    def _record_purge(self, command: Purge, reply: Purged, state: State) -> None:
+        rejected = {name for name, _ in reply.refused}
+        purged_ids = [task_id for task_id in command.task_ids if f"t{task_id}" not in rejected]
         for job_id in command.job_ids:
-            if f"j{job_id}" not in refused:
-                gone += [task for task in self._jobs[job_id].task_ids if not self._tasks[task].purged]
+            if f"j{job_id}" not in rejected:
+                purged_ids += [task for task in self._jobs[job_id].task_ids if not self._tasks[task].purged]
         if command.ended_before_ms:
-            gone += self._purged_by_age(command, state)
-        for task_id in gone:
+            purged_ids += self._purged_by_age(command, state)
+        for task_id in purged_ids:
             task = self._tasks[task_id]
             if not task.state.terminal or task.purged:
-                raise Broken("TasksConserved", f"t{task_id} was purged while it was {task.state.name}")
+                raise ModelViolation(
+                    "TasksConserved", f"t{task_id} was purged while it was {task.state.name}"
+                )
             if state.tasks.get(task_id) is not None:
-                raise Broken("TasksConserved", f"t{task_id} was purged, but still exists")
+                raise ModelViolation("TasksConserved", f"t{task_id} was purged, but still exists")
             task.purged = True
-        if reply.count != len(gone):
-            raise Broken("TasksConserved", f"{reply.count} tasks were purged, but {len(gone)} are gone")
-        self._trace.count("purged", len(gone))
-        self._trace.count("purge refused", len(refused))
+        if reply.count != len(purged_ids):
+            raise ModelViolation(
+                "TasksConserved", f"{reply.count} tasks were purged, but {len(purged_ids)} are gone"
+            )
+        self._trace.count("purged", len(purged_ids))
+        self._trace.count("purge refused", len(rejected))
 
     def _purged_by_age(self, command: Purge, state: State) -> list[int]:
-        old = [
+        candidates = [
             task
             for task in self._tasks.values()
-            if task.state.terminal and not task.purged and task.ended_ms < command.ended_before_ms
+            if task.state.terminal and not task.purged and task.finished_ms < command.ended_before_ms
             if not command.states or task.state in command.states
         ]
-        kept = [task for task in old if state.tasks.get(task.id) is not None]
-        if any(task not in self._ended for task in kept):
-            raise Broken("TasksConserved", f"{[task.id for task in kept]} should have been purged")
-        return [task.id for task in old if task not in kept]
+        survivors = [task for task in candidates if state.tasks.get(task.id) is not None]
+        if any(task not in self._finished for task in survivors):
+            raise ModelViolation(
+                "TasksConserved", f"{[task.id for task in survivors]} should have been purged"
+            )
+        return [task.id for task in candidates if task not in survivors]
 
     # Cascading cancellation.
 
-    def _settle(self) -> None:
+    def _check_cascades(self) -> None:
         """Check that tasks whose dependency failed are cancelled in the same entry."""
-        for task in self._ended:
-            self._look_at_dependents(False, task.id)
+        for task in self._finished:
+            self._mark_dependents(False, task.id)
             job = None if task.job_id is None else self._jobs[task.job_id]
             if job is not None:
-                job.left -= 1
-                if not job.left and task.job_id is not None:
-                    job.ended_ms = self._now_ms
-                    self._look_at_dependents(True, task.job_id)
+                job.unfinished_count -= 1
+                if not job.unfinished_count and task.job_id is not None:
+                    job.finished_ms = self._now_ms
+                    self._mark_dependents(True, task.job_id)
         for task in self._affected.values():
             if self._cannot_run(task) and not self._waits_for_retries(task):
                 if task.state is not TaskState.CANCELLED:
-                    raise Broken(
+                    raise ModelViolation(
                         "DependenciesHold", f"t{task.id} is {task.state.name}, but a dependency has failed"
                     )
                 self._trace.count("cancelled with its dependency")
 
-    def _look_at_dependents(self, job: bool, target: int) -> None:
+    def _mark_dependents(self, job: bool, target: int) -> None:
         for task in self._dependents.get((job, target), ()):
             self._affected[task.id] = task
 
-    def _require_cause(self, task: _Task, answered: Answered) -> None:
-        asked = any(
-            isinstance(command, Cancel) and task.id in self._reached_by(command) for command, _ in answered
+    def _require_cause(self, task: _Task, results: CommandResults) -> None:
+        requested = any(
+            isinstance(command, Cancel) and task.id in self._target_ids(command) for command, _ in results
         )
         if task.spec.cron:
-            new = [
-                command.spec for command, _ in answered if isinstance(command, Submit) and command.replaces
+            replacements = [
+                command.spec for command, _ in results if isinstance(command, Submit) and command.replaces
             ]
-            asked |= (task.spec.owner, task.spec.name) in [(spec.owner, spec.name) for spec in new]
-        limited = any(job.limited and task.id in job.reached_ids for job in self._jobs.values())
-        if not asked and not limited and not self._cannot_run(task) and not self._waits_for_retries(task):
-            raise Broken("DependenciesHold", f"t{task.id} was cancelled without a reason")
+            requested |= (task.spec.owner, task.spec.name) in [
+                (spec.owner, spec.name) for spec in replacements
+            ]
+        has_failure_limit = any(
+            job.has_failure_limit and task.id in job.target_ids for job in self._jobs.values()
+        )
+        if (
+            not requested
+            and not has_failure_limit
+            and not self._cannot_run(task)
+            and not self._waits_for_retries(task)
+        ):
+            raise ModelViolation("DependenciesHold", f"t{task.id} was cancelled without a reason")
 
     def _waits_for_retries(self, task: _Task) -> bool:
-        return any(one.job and self._jobs[one.target].retries for one in task.after)
+        return any(dependency.job and self._jobs[dependency.target].retries for dependency in task.after)
 
     def _cannot_run(self, task: _Task) -> bool:
-        return any(self._ended_ms(one) and self._has_wrong_end(one) for one in task.after)
+        return any(
+            self._finished_ms(dependency) and self._violates_condition(dependency)
+            for dependency in task.after
+        )
 
-    def _has_wrong_end(self, one: Dependency) -> bool:
-        if one.condition is Condition.FAILED:  # a failed job may since have been retried successfully
-            return self._has_succeeded(one) and not (one.job and self._jobs[one.target].retries)
-        return one.condition is Condition.OK and not self._has_succeeded(one)
+    def _violates_condition(self, dependency: Dependency) -> bool:
+        if dependency.condition is Condition.FAILED:  # a failed job may since have been retried successfully
+            return self._has_succeeded(dependency) and not (
+                dependency.job and self._jobs[dependency.target].retries
+            )
+        return dependency.condition is Condition.OK and not self._has_succeeded(dependency)
 
-    def _ended_ms(self, one: Dependency) -> int:
+    def _finished_ms(self, dependency: Dependency) -> int:
         """Return when the dependency finished, or 0 if it has not."""
-        return (self._jobs if one.job else self._tasks)[one.target].ended_ms
+        return (self._jobs if dependency.job else self._tasks)[dependency.target].finished_ms
 
-    def _has_succeeded(self, one: Dependency) -> bool:
-        if one.job:
-            job = self._jobs[one.target]
+    def _has_succeeded(self, dependency: Dependency) -> bool:
+        if dependency.job:
+            job = self._jobs[dependency.target]
             tasks = (*map(self._tasks.__getitem__, job.task_ids), *job.retries)
             return (
                 sum(task.state is TaskState.SUCCEEDED for task in tasks)
                 == len(job.task_ids) + job.reused_count
             )
-        return self._tasks[one.target].state is TaskState.SUCCEEDED
+        return self._tasks[dependency.target].state is TaskState.SUCCEEDED
 
-    def _is_forgotten(self, one: Dependency) -> bool:
-        if one.job:
-            return all(self._tasks[task_id].purged for task_id in self._jobs[one.target].task_ids)
-        return self._tasks[one.target].purged
+    def _is_target_purged(self, dependency: Dependency) -> bool:
+        if dependency.job:
+            return all(self._tasks[task_id].purged for task_id in self._jobs[dependency.target].task_ids)
+        return self._tasks[dependency.target].purged

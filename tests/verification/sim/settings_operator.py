@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 
 LABELS = ("disk", "zone")
 """Every node has both labels, each with the value 0 or 1. Some tasks require the value 1 for one label or both."""
-OFFERS = {"gpus": "0,1", "mem": "8G"}
+CAPACITY_LABELS = {"gpus": "0,1", "mem": "8G"}
 """Every node's capacity. The operator lowers it temporarily."""
 TIMEOUT_S = 2.0
 
 
-def own_labels(seed: int, store_id: int) -> dict[str, str]:
+def initial_labels(seed: int, store_id: int) -> dict[str, str]:
     """Return the labels from a node's own configuration."""
     random = Random(f"{seed}/labels/{store_id}")
-    return {name: random.choice("01") for name in LABELS} | OFFERS
+    return {name: random.choice("01") for name in LABELS} | CAPACITY_LABELS
 
 
-class Steward:
+class SettingsOperator:
     """Changes cluster settings and node labels during a run."""
 
     def __init__(self, world: SimulatedWorld) -> None:
@@ -42,42 +42,48 @@ class Steward:
 
     async def run(self, until_s: float) -> None:
         """Make random changes until the deadline."""
-        while self._world.plan.setting_change_every_s:
-            await sleep(self._random.expovariate(1 / self._world.plan.setting_change_every_s))
+        while self._world.plan.settings_interval_s:
+            await sleep(self._random.expovariate(1 / self._world.plan.settings_interval_s))
             if self._world.loop.time() >= until_s:
                 return
-            state = self._state()
+            state = self._latest_state()
             if state is not None and state.nodes:
-                await self._say((self._something(state),))
+                await self._propose((self._random_command(state),))
 
-    async def release(self) -> None:
+    async def unblock(self) -> None:
         """Keep making all nodes eligible, resuming paused tasks and cancelling schedules until the run finishes."""
         while not self._world.clients_stopped:
-            state = self._state()
+            state = self._latest_state()
             if state is not None:
-                words = [word for node in state.nodes.values() for word in self._releasing(state, node)]
-                words += [
+                commands = [
+                    command
+                    for node in state.nodes.values()
+                    for command in self._unblock_commands(state, node)
+                ]
+                commands += [
                     SetPaused(False, task_id) for task_id in tasks_for_job(state.indexes.paused, 0, limit=20)
                 ]
-                words += [Cancel(task.id) for task, _ in state.schedules()][:20]
-                if words:
-                    await self._say(tuple(words))
+                commands += [Cancel(task.id) for task, _ in state.schedules()][:20]
+                if commands:
+                    await self._propose(tuple(commands))
             await sleep(0.5)
 
-    def _something(self, state: State) -> Command:
+    def _random_command(self, state: State) -> Command:
         random = self._random
         name = random.choice(sorted(state.nodes))
-        what = random.randrange(10)
-        if what < 3:
+        roll = random.randrange(10)
+        if roll < 3:
             return SetEligibility(name, Eligibility.READY)
-        if what < 4:
+        if roll < 4:
             return SetEligibility(name, Eligibility.CORDONED)
-        if what < 6:
+        if roll < 6:
             deadline_ms = random.choice((0, 1, state.cluster_time_ms + random.choice((50, 500, 2_000))))
             return SetEligibility(name, Eligibility.DRAINING, deadline_ms)
-        if what < 8:
-            if self._world.plan.shared and random.random() < 0.5:
-                return SetLabels(name, (random.choice((("gpus", "1"), ("mem", "4G"), *OFFERS.items())),))
+        if roll < 8:
+            if self._world.plan.shared_resources and random.random() < 0.5:
+                return SetLabels(
+                    name, (random.choice((("gpus", "1"), ("mem", "4G"), *CAPACITY_LABELS.items())),)
+                )
             label = random.choice(LABELS)
             if random.random() < 0.3:
                 return SetLabels(name, (), (label,))
@@ -88,38 +94,38 @@ class Steward:
             ("reserve_depth", random.choice((0, 1, 2, 8))),
             ("max_dependencies", random.choice((3, 1_000))),
         )
-        chosen = random.sample(changes, random.choice((1, 2)))
+        selection = random.sample(changes, random.choice((1, 2)))
         if random.random() < 0.25:
             # One invalid setting must cause the whole request to be rejected.
-            chosen.append(("max_graph", 0))
-        return SetSettings(tuple((setting, int(value)) for setting, value in chosen))
+            selection.append(("max_graph", 0))
+        return SetSettings(tuple((setting, int(value)) for setting, value in selection))
 
-    def _releasing(self, state: State, node: Node) -> list[Command]:
+    def _unblock_commands(self, state: State, node: Node) -> list[Command]:
         if node.health is not Health.UP or node.store_id in state.removed_stores:
             return []
-        words: list[Command] = []
+        commands: list[Command] = []
         if node.eligibility is not Eligibility.READY:
-            words.append(SetEligibility(node.name, Eligibility.READY))
-        wanted = dict.fromkeys(LABELS, "1") | OFFERS
-        if wanted != {name: dict(node.all_labels).get(name) for name in wanted}:
-            words.append(SetLabels(node.name, tuple(sorted(wanted.items()))))
-        return words
+            commands.append(SetEligibility(node.name, Eligibility.READY))
+        required_labels = dict.fromkeys(LABELS, "1") | CAPACITY_LABELS
+        if required_labels != {name: dict(node.all_labels).get(name) for name in required_labels}:
+            commands.append(SetLabels(node.name, tuple(sorted(required_labels.items()))))
+        return commands
 
-    def _state(self) -> State | None:
+    def _latest_state(self) -> State | None:
         """Return the most up-to-date node's state, or None if all nodes are down."""
         hosts = self._world.hosts
         return max(hosts, key=lambda host: host.state.applied_index).state if hosts else None
 
-    async def _say(self, words: tuple[Command, ...]) -> None:
+    async def _propose(self, commands: tuple[Command, ...]) -> None:
         """Send commands to an apparent leader. The scheduler invariants check their effects."""
         leaders = [host.store_id for host in self._world.hosts if host.node.is_leader]
         if not leaders:
             return
 
-        async def work(host: Host) -> object:
-            return await cast("SimulatedNode", host).node.propose(words, timeout=TIMEOUT_S)
+        async def handler(host: Host) -> object:
+            return await cast("SimulatedNode", host).node.propose(commands, timeout=TIMEOUT_S)
 
         try:
-            await self._world.network.call(self._random.choice(leaders), work, TIMEOUT_S + 1)
+            await self._world.network.call(self._random.choice(leaders), handler, TIMEOUT_S + 1)
         except RaftdError as error:
-            self._world.trace.say(f"the steward got the error {error.code}")
+            self._world.trace.log(f"the steward got the error {error.code}")

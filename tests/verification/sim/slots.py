@@ -23,7 +23,7 @@ from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken
 from raftd.slot.frames import Frame, RunRequest
 from tests.raftd.executor.slot_world import check_agreement
-from tests.verification.sim.blobs import NodeBlobs, content_of
+from tests.verification.sim.blobs import NodeBlobs, file_content
 from tests.verification.sim.executor import SlotProcess, Supervisor
 from tests.verification.sim.loop import Process, sleep
 
@@ -33,11 +33,11 @@ T = TypeVar("T")
 EVENTS = ("set_deadline", "assign", "stop", "discard", "shut_down", "on_stored")
 """Core events that come from neither a slot process nor a timer."""
 
-PAUSE_S = 0.002
+READ_DELAY_S = 0.002
 WAITS_EVERY = 8
 """Attempts whose token is a multiple of this spend half their duration waiting for other tasks."""
 
-HAVE_BEGUN = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.CRASHED)
+STARTED_OUTCOMES = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.CRASHED)
 """Outcomes that only a started attempt can have."""
 
 
@@ -50,7 +50,7 @@ class SimulatedLink:
         self.serial = process.serial
         self.queue = self
         self._pool = pool
-        self._will_read = False
+        self._read_scheduled = False
         process.on_sent = self._read_soon
         if process.frames:
             self._read_soon()
@@ -80,26 +80,26 @@ class SimulatedLink:
         self.drain_output()
 
     def drain_output(self) -> None:
-        task_id, self.process.written = self.process.written, 0
+        task_id, self.process.output_task_id = self.process.output_task_id, 0
         if task_id:
             output = self._pool.current_output(cast(SlotLink, self))
-            is_right = output is not None and output.key[0] == task_id
-            self._pool.require("OutputBelongs", is_right, f"another attempt gets the output of t{task_id}")
+            is_valid = output is not None and output.key[0] == task_id
+            self._pool.require("OutputBelongs", is_valid, f"another attempt gets the output of t{task_id}")
 
     def close(self) -> None:
         self.process.on_sent = lambda: None
 
     def _read_soon(self) -> None:
-        if not self._will_read:
-            self._will_read = True
+        if not self._read_scheduled:
+            self._read_scheduled = True
             self._pool.process.call_soon(self._read)
 
     def _read(self) -> None:
-        self._will_read = False
+        self._read_scheduled = False
         frames, self.process.frames = self.process.frames, []
         if frames and self._pool.on_frames(cast(SlotLink, self), frames):
-            self._will_read = True
-            self._pool.process.call_later(PAUSE_S, self._read)
+            self._read_scheduled = True
+            self._pool.process.call_later(READ_DELAY_S, self._read)
 
 
 class SimulatedResults(BlobTransfers):
@@ -113,13 +113,13 @@ class SimulatedResults(BlobTransfers):
         await sleep(3 * self._random.random() ** 4)
         if self._random.random() < 0.1:
             return "the disk is damaged"
-        return await self._put(content_of(path), task_id)
+        return await self._put(file_content(path), task_id)
 
     def remove_file(self, path: bytes) -> None:
         """Do nothing: there is no file."""
 
 
-class EnoughMemory(OomMonitor):
+class NullOomMonitor(OomMonitor):
     """Never reports an OOM kill. The real monitor would inspect the machine that runs the test."""
 
     def __init__(self) -> None:
@@ -129,7 +129,7 @@ class EnoughMemory(OomMonitor):
         return reason
 
 
-class AcceptingCore(SlotCore):
+class TrackingCore(SlotCore):
     """The real core, instrumented to add assigned attempts to ``accepted`` and remove discarded ones."""
 
     def __init__(self, pool: SlotPool, config: ExecutorConfig, accepted: set[FencingToken]) -> None:
@@ -168,16 +168,16 @@ class SimulatedPool(SlotPool):
             supervisor.clock.boottime_ms,
             SimulatedResults(blobs, supervisor.random),
             OutputStore(config.node.data_dir, 0),
-            EnoughMemory(),
+            NullOomMonitor(),
         )
         self.process = process
         self.control = supervisor
         self._on_violation = on_violation
         self._accepted: set[FencingToken] = set()
-        self.core = AcceptingCore(self, config, self._accepted)
+        self.core = TrackingCore(self, config, self._accepted)
         for event in EVENTS:
             setattr(self.core, event, self._check_after(getattr(self.core, event)))
-        self._begun: set[FencingToken] = set()
+        self._started: set[FencingToken] = set()
         self._is_busy = False
 
     def on_started(self, process: SlotProcess) -> None:
@@ -185,31 +185,31 @@ class SimulatedPool(SlotPool):
         self._links[process.index] = cast(SlotLink, SimulatedLink(process, self))
         process.on_begin = self._on_begin
 
-    def _on_begin(self, request: RunRequest, takes_s: float) -> None:
+    def _on_begin(self, request: RunRequest, duration_s: float) -> None:
         token = FencingToken(*map(int, request.token.split(".")))
-        self._begun.add(token)
+        self._started.add(token)
         if token.counter % WAITS_EVERY == 0 and request.kind != "noop":
-            self.process.start(lambda: self._wait(token, takes_s / 2))
+            self.process.start(lambda: self._wait(token, duration_s / 2))
 
-    async def _wait(self, token: FencingToken, for_s: float) -> None:
+    async def _wait(self, token: FencingToken, duration_s: float) -> None:
         """Declare an attempt as waiting, so that other tasks can run in its place."""
         try:
             with self.core.declare_waiting(token):
-                self._check()
-                await sleep(for_s)
+                self._check_tracking()
+                await sleep(duration_s)
         except (StaleToken, TooManyWaiting):  # already finished, or too many are waiting
             return
 
     # Checks.
 
-    def require(self, invariant: str, holds: bool, otherwise: str) -> None:
+    def require(self, invariant: str, condition: bool, message: str) -> None:
         """Record a violation unless the condition holds."""
-        if not holds and not self.process.fenced:
-            self._on_violation(invariant, f"{self._config.name}: {otherwise}")
+        if not condition and not self.process.fenced:
+            self._on_violation(invariant, f"{self._config.name}: {message}")
 
     def _check_after(self, event: Callable[P, T]) -> Callable[P, T]:
         def checked(*args: P.args, **kwargs: P.kwargs) -> T:
-            with self._busy():
+            with self._defer_checks():
                 return event(*args, **kwargs)
 
         return checked
@@ -218,37 +218,39 @@ class SimulatedPool(SlotPool):
         return super().call_later(delay_ms, self._check_after(callback))
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
-        with self._busy():
+        with self._defer_checks():
             return super().on_frames(link, frames)
 
     def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
-        with self._busy():
+        with self._defer_checks():
             super()._disconnect(link, outcome, reason)
 
     @contextmanager
-    def _busy(self) -> Iterator[None]:
+    def _defer_checks(self) -> Iterator[None]:
         """Defer checks until the outermost block exits, because the pool may handle several events inside it."""
         was_busy, self._is_busy = self._is_busy, True
         yield
         self._is_busy = was_busy
         if not was_busy:
-            self._check()
+            self._check_tracking()
 
     def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
         if ended is not None:
-            self._check_end(ended)
+            self._check_outcome(ended)
         super().end_attempt(attempt, ended, can_defer)
 
-    def _check_end(self, ended: AttemptEnded) -> None:
+    def _check_outcome(self, ended: AttemptEnded) -> None:
         self.require("EndsOnce", ended.token in self._accepted, f"{ended.token} ends again, or was discarded")
         self._accepted.discard(ended.token)
-        has_begun = ended.token in self._begun
-        is_right = has_begun == (ended.started_at_ms > 0) and (has_begun or ended.outcome not in HAVE_BEGUN)
+        has_started = ended.token in self._started
+        is_valid = has_started == (ended.started_at_ms > 0) and (
+            has_started or ended.outcome not in STARTED_OUTCOMES
+        )
         self.require(
-            "EndsAsItWas", is_right, f"{ended.token} had {'' if has_begun else 'not '}begun: {ended}"
+            "EndsAsItWas", is_valid, f"{ended.token} had {'' if has_started else 'not '}begun: {ended}"
         )
 
-    def _check(self) -> None:
+    def _check_tracking(self) -> None:
         processes = {index: cast(SimulatedLink, link).process for index, link in self._links.items()}
         try:
             assert self.core.tokens() == self._accepted, "an attempt is neither here nor reported"

@@ -19,21 +19,21 @@ from raftd.storage.wal import Wal
 from raftd.storage.writer_thread import FULL_RETRY_S, IDLE_FLUSH_S, DurableLog, StorageThread
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.verification.sim.loop import Process
-from tests.verification.sim.plan import DATA
+from tests.verification.sim.plan import DATA_DIR
 
 _PREPARE_S = 0.002
-LOG = f"{DATA}/log"
+LOG = f"{DATA_DIR}/log"
 
 
-class NotOnTheMedium(AssertionError):
+class UnsyncedWrite(AssertionError):
     """The WAL reported a write as durable before the disk synced it."""
 
 
-Place = tuple[int, int]
+LogPosition = tuple[int, int]
 """Index and term of an entry."""
 
 
-class Durable:
+class DurableState:
     """The state that a store must retain across any crash.
 
     Attributes:
@@ -48,12 +48,12 @@ class Durable:
     def __init__(self, recovered: RecoveredLog) -> None:
         self.hard_state = recovered.hard_state
         self.terms = [0, *(entry.term for entry in recovered.entries)]
-        self.covered = 0
+        self.snapshot_index = 0
         self.votes = (
             {recovered.hard_state.term: recovered.hard_state.vote} if recovered.hard_state.vote else {}
         )
-        self.writing: tuple[Place | None, HardState | None, Sequence[Entry]] | None = None
-        self.installing: Place | None = None
+        self.writing: tuple[LogPosition | None, HardState | None, Sequence[Entry]] | None = None
+        self.installing: LogPosition | None = None
 
     @property
     def last_index(self) -> int:
@@ -62,21 +62,21 @@ class Durable:
 
     def has(self, index: int, term: int) -> bool:
         """Return whether that entry is durable, in the log or, if it is committed, in a snapshot."""
-        if 0 < index <= self.covered:
+        if 0 < index <= self.snapshot_index:
             return True
         return 0 <= index < len(self.terms) and self.terms[index] == term
 
-    def snapshot_named(self, index: int) -> None:
+    def record_snapshot(self, index: int) -> None:
         """Record that a local snapshot is synced and published."""
-        self.covered = max(self.covered, index)
+        self.snapshot_index = max(self.snapshot_index, index)
 
-    def synced(self) -> None:
+    def record_sync(self) -> None:
         """Record that the in-flight write is durable."""
         assert self.writing is not None, "a write began before the last one was synced"
         base, hard_state, entries = self.writing
         self.writing = None
         if base is not None:
-            self._replaced(base)
+            self._reset_to_snapshot(base)
         for entry in entries:
             del self.terms[entry.index :]
             self.terms.append(entry.term)
@@ -85,13 +85,13 @@ class Durable:
             if hard_state.vote:
                 self.votes[hard_state.term] = hard_state.vote
 
-    def _replaced(self, base: Place) -> None:
+    def _reset_to_snapshot(self, base: LogPosition) -> None:
         index, term = base
         self.terms = [*self.terms[:index], *[0] * (index - len(self.terms)), term]
-        self.covered = max(self.covered, index)
+        self.snapshot_index = max(self.snapshot_index, index)
         self.installing = None
 
-    def came_back(self, recovered: RecoveredLog, newest: int) -> str:
+    def check_recovery(self, recovered: RecoveredLog, snapshot_index: int) -> str:
         """Compare the recovered log with the model. Return a description of any mismatch, or an empty string.
 
         A correct log contains everything that was synced, with or without the in-flight write.
@@ -102,46 +102,56 @@ class Durable:
         Args:
             snapshot_index: last index of the newest recovered snapshot; 0 for none.
         """
-        before = self.covered
-        self.covered = max(before, newest)
-        if self._differs(recovered) and self.writing is not None:
-            kept = (self.hard_state, list(self.terms), dict(self.votes), self.installing)
-            self.synced()
-            if self._differs(recovered):
-                self.hard_state, self.terms, self.votes, self.installing = kept
-        if self._differs(recovered) and self.installing is not None and newest == self.installing[0]:
+        expected_index = self.snapshot_index
+        self.snapshot_index = max(expected_index, snapshot_index)
+        if self._find_mismatch(recovered) and self.writing is not None:
+            checkpoint = (self.hard_state, list(self.terms), dict(self.votes), self.installing)
+            self.record_sync()
+            if self._find_mismatch(recovered):
+                self.hard_state, self.terms, self.votes, self.installing = checkpoint
+        if (
+            self._find_mismatch(recovered)
+            and self.installing is not None
+            and snapshot_index == self.installing[0]
+        ):
             index, term = self.installing
-            old = self.hard_state
+            previous = self.hard_state
             self.hard_state = HardState(
-                max(old.term, term), old.vote if old.term >= term else 0, max(old.commit, index)
+                max(previous.term, term),
+                previous.vote if previous.term >= term else 0,
+                max(previous.commit, index),
             )
-            self._replaced((index, term))
+            self._reset_to_snapshot((index, term))
         self.writing = self.installing = None
-        if newest < before:
-            return f"a snapshot up to {before} was complete, but {newest} was recovered"
-        return self._differs(recovered)
+        if snapshot_index < expected_index:
+            return f"a snapshot up to {expected_index} was complete, but {snapshot_index} was recovered"
+        return self._find_mismatch(recovered)
 
-    def _differs(self, recovered: RecoveredLog) -> str:
+    def _find_mismatch(self, recovered: RecoveredLog) -> str:
         if recovered.hard_state != self.hard_state:
             return f"{self.hard_state} was synced, but {recovered.hard_state} was recovered"
         base = recovered.base_index
-        found = [entry.term for entry in recovered.entries]
-        if base > self.covered or self.terms[base + 1 :] != found or self.last_index != recovered.last_index:
+        recovered_terms = [entry.term for entry in recovered.entries]
+        if (
+            base > self.snapshot_index
+            or self.terms[base + 1 :] != recovered_terms
+            or self.last_index != recovered.last_index
+        ):
             return (
-                f"entries of the terms {self.terms} were synced (a snapshot covers {self.covered}), "
-                f"but {found} were recovered after {base}"
+                f"entries of the terms {self.terms} were synced (a snapshot covers {self.snapshot_index}), "
+                f"but {recovered_terms} were recovered after {base}"
             )
         return ""
 
 
-class WatchedLog:
+class CheckedLog:
     """Wraps ``wal.Wal``, and checks after every write that the disk really synced it."""
 
-    def __init__(self, wal: Wal, disk: SimulatedDisk, durable: Durable) -> None:
+    def __init__(self, wal: Wal, disk: SimulatedDisk, durable: DurableState) -> None:
         self._wal = wal
         self._disk = disk
         self._durable = durable
-        self._held: HardState | None = None
+        self._buffered_state: HardState | None = None
 
     @property
     def needs_flush(self) -> bool:
@@ -152,26 +162,30 @@ class WatchedLog:
         return self._wal.bytes_written
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool) -> None:
-        hard_state = hard_state if hard_state is not None else self._held
+        hard_state = hard_state if hard_state is not None else self._buffered_state
         if not entries and not sync:
-            self._held = hard_state
+            self._buffered_state = hard_state
             self._wal.append(hard_state, entries, sync=sync)
             return
         self._durable.writing = (None, hard_state, entries)
         self._wal.append(hard_state, entries, sync=sync)
-        self._synced()
+        self._check_synced()
 
     def flush(self) -> None:
-        if self._held is not None:
-            self._durable.writing = (None, self._held, ())
+        if self._buffered_state is not None:
+            self._durable.writing = (None, self._buffered_state, ())
             self._wal.flush()
-            self._synced()
+            self._check_synced()
 
     def install(self, snapshot: Snapshot, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         base = (snapshot.index, snapshot.term)
-        self._durable.writing = (base, hard_state if hard_state is not None else self._held, entries)
+        self._durable.writing = (
+            base,
+            hard_state if hard_state is not None else self._buffered_state,
+            entries,
+        )
         self._wal.install(snapshot, hard_state, entries)
-        self._synced()
+        self._check_synced()
 
     def acknowledge(self) -> None:
         self._wal.acknowledge()
@@ -189,12 +203,12 @@ class WatchedLog:
         self.flush()
         self._wal.close()
 
-    def _synced(self) -> None:
-        self._held = None
+    def _check_synced(self) -> None:
+        self._buffered_state = None
         pending = self._disk.pending_sectors(LOG)
         if pending:
-            raise NotOnTheMedium(f"a write was reported as durable, but {pending} of its sectors are not")
-        self._durable.synced()
+            raise UnsyncedWrite(f"a write was reported as durable, but {pending} of its sectors are not")
+        self._durable.record_sync()
 
 
 class SteppedStorage(StorageThread):
@@ -218,12 +232,12 @@ class SteppedStorage(StorageThread):
         super().__init__(log, on_done, on_failure, on_full=on_full, clock=process.loop.time)
         self._process = process
         self._latency_s = latency_s
-        self._under_way: Callable[[], object] | None = None
-        self._idle_number = 0
+        self._in_flight: Callable[[], object] | None = None
+        self._idle_generation = 0
         self._failed = False
 
     def start(self) -> None:
-        self._rest()
+        self._enter_idle()
 
     def submit(
         self,
@@ -237,78 +251,78 @@ class SteppedStorage(StorageThread):
         if self._process.fenced or self._failed:
             return
         super().submit(number, hard_state, entries, must_sync, install, acknowledges)
-        if self._under_way is None:
-            self._begin()
+        if self._in_flight is None:
+            self._start_write()
 
     def compact(self, index: int) -> None:
         if self._process.fenced or self._failed:
             return
         super().compact(index)
-        if self._under_way is None:
-            self._begin()
+        if self._in_flight is None:
+            self._start_write()
 
     def close(self, timeout_s: float | None = None) -> bool:
         """Flush all submitted writes and close the log."""
         if self._failed or self._process.fenced:
             return True
-        written = self._under_way is None or self._try(self._under_way)
+        written = self._in_flight is None or self._run_guarded(self._in_flight)
         while written and self.has_queued and not self._failed:
-            written = self._try(self._next_write())
+            written = self._run_guarded(self._next_write())
         # Writes blocked by a full disk may be dropped, because they were never acknowledged.
         with suppress(StorageFull):
-            self._try(self._log.close)
+            self._run_guarded(self._log.close)
         self._failed = True
         return True
 
     @property
-    def writes(self) -> bool:
+    def is_writing(self) -> bool:
         """Return whether a write is in progress."""
-        return self._under_way is not None
+        return self._in_flight is not None
 
     def crash(self, disk: SimulatedDisk, random: Random) -> None:
         """Crash the thread in the middle of its current write."""
         disk.crash_at = disk.step_count + random.choice((0, 1, 1, 2, 3, 4, 6, 8))
-        work = self._under_way or self._log.preallocate_step
+        operation = self._in_flight or self._log.preallocate_step
         # The crash is intended, and storage errors no longer matter to a dead process.
         with suppress(SimulatedCrash, StorageError):
-            work()
+            operation()
         self._failed = True
 
-    def _begin(self) -> None:
-        self._idle_number += 1
+    def _start_write(self) -> None:
+        self._idle_generation += 1
         try:
             write = self._next_write()
         except StorageError as error:
             self._fail(error)
             return
-        self._under_way = write
-        self._process.call_later(self._latency_s(), self._finish, write)
+        self._in_flight = write
+        self._process.call_later(self._latency_s(), self._finish_write, write)
 
     def _next_write(self) -> Callable[[], object]:
         group = self._next_group()
         assert group is not None, "nothing closes the queue"
         return lambda: self._write_or_requeue(group)
 
-    def _try_again(self) -> object:
+    def _retry_write(self) -> object:
         """Retry the write at the head of the queue, which failed on a full disk."""
         return self._next_write()()
 
-    def _finish(self, write: Callable[[], object]) -> None:
-        if self._under_way is not write:
+    def _finish_write(self, write: Callable[[], object]) -> None:
+        if self._in_flight is not write:
             return
-        may_go_on = self._try(write)
-        self._under_way = None
+        written = self._run_guarded(write)
+        self._in_flight = None
         if self._failed:
             return
-        if not may_go_on:
-            self._under_way = again = self._try_again
-            self._process.call_later(FULL_RETRY_S, self._finish, again)
+        if not written:
+            self._in_flight = retry = self._retry_write
+            self._process.call_later(FULL_RETRY_S, self._finish_write, retry)
         elif self.has_queued:
-            self._begin()
+            self._start_write()
         else:
-            self._rest()
+            self._enter_idle()
 
-    def _try(self, work: Callable[[], object]) -> object:
+    def _run_guarded(self, operation: Callable[[], object]) -> object:
         """Call the function and return its result.
 
         ``StorageFull`` propagates. Any other storage error is passed to ``on_failure`` and stops the storage.
@@ -316,10 +330,10 @@ class SteppedStorage(StorageThread):
         if self._failed:
             return None
         try:
-            return work()
+            return operation()
         except StorageFull:
             raise
-        except (StorageError, ValueError, NotOnTheMedium) as error:
+        except (StorageError, ValueError, UnsyncedWrite) as error:
             self._fail(error)
             return None
 
@@ -329,35 +343,35 @@ class SteppedStorage(StorageThread):
 
     # Idle-time work.
 
-    def _rest(self) -> None:
-        self._idle_number += 1
+    def _enter_idle(self) -> None:
+        self._idle_generation += 1
         if self._disk_full:
-            self._process.call_later(FULL_RETRY_S, self._look, self._idle_number)
+            self._process.call_later(FULL_RETRY_S, self._poll_free_space, self._idle_generation)
             return
-        self._process.call_later(_PREPARE_S, self._prepare, self._idle_number)
+        self._process.call_later(_PREPARE_S, self._prepare, self._idle_generation)
         if self._log.needs_flush:
-            self._process.call_later(IDLE_FLUSH_S, self._flush_held, self._idle_number)
+            self._process.call_later(IDLE_FLUSH_S, self._flush_buffered, self._idle_generation)
 
-    def _prepare(self, idle_number: int) -> None:
-        if idle_number != self._idle_number or self._failed or self._under_way is not None:
+    def _prepare(self, generation: int) -> None:
+        if generation != self._idle_generation or self._failed or self._in_flight is not None:
             return
         try:
-            more = self._log.preallocate_step()
+            has_more = self._log.preallocate_step()
         except StorageFull:
             self._set_full(True)
-            self._rest()
+            self._enter_idle()
             return
         except StorageError as error:
             self._fail(error)
             return
-        if more:
-            self._process.call_later(_PREPARE_S, self._prepare, idle_number)
+        if has_more:
+            self._process.call_later(_PREPARE_S, self._prepare, generation)
 
-    def _look(self, idle_number: int) -> None:
-        if idle_number == self._idle_number and self._under_way is None and not self._failed:
-            self._try(self._probe_space)
-            self._rest()
+    def _poll_free_space(self, generation: int) -> None:
+        if generation == self._idle_generation and self._in_flight is None and not self._failed:
+            self._run_guarded(self._probe_space)
+            self._enter_idle()
 
-    def _flush_held(self, idle_number: int) -> None:
-        if idle_number == self._idle_number and self._under_way is None:
-            self._try(self._flush)
+    def _flush_buffered(self, generation: int) -> None:
+        if generation == self._idle_generation and self._in_flight is None:
+            self._run_guarded(self._flush)

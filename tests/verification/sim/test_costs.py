@@ -13,7 +13,7 @@ from tests.verification.sim.plan import Plan
 from tests.verification.sim.world import SimulatedWorld
 
 
-class CalmWorld(SimulatedWorld):
+class BurstWorld(SimulatedWorld):
     """Three nodes that run one large array of ``noop`` tasks.
 
     Attributes:
@@ -23,18 +23,18 @@ class CalmWorld(SimulatedWorld):
     task_count = 2_000
     entry_count = 0
 
-    async def _phases(self) -> None:
+    async def _run_phases(self) -> None:
         for machine in self.machines:
             machine.start()
-        await self._until(lambda: self._settled_leader() is not None, 30, "RecoversInTime", "a leader")
-        leader = self._settled_leader()
+        await self._wait_until(lambda: self._stable_leader() is not None, 30, "RecoversInTime", "a leader")
+        leader = self._stable_leader()
         assert leader is not None
         await sleep(5)  # by then, all executors are attached
         first_index = leader.raw.state.log.last_index
         spec, array = TaskSpec("noop"), ArraySpec(0, self.task_count - 1)
         submit = Submit("burst", request_digest(spec, array), 0, spec, array)
         await leader.process.spawn(leader.node.propose([submit], timeout=10))
-        await self._drains()
+        await self._wait_until_drained()
         assert leader.state.indexes.count(TaskState.SUCCEEDED) == self.task_count
         self.entry_count = leader.raw.state.log.last_index - first_index
 
@@ -48,10 +48,10 @@ class IdleWorld(SimulatedWorld):
 
     wakes_per_s: tuple[float, ...] = ()
 
-    async def _phases(self) -> None:
+    async def _run_phases(self) -> None:
         for machine in self.machines:
             machine.start()
-        await self._until(lambda: self._settled_leader() is not None, 30, "RecoversInTime", "a leader")
+        await self._wait_until(lambda: self._stable_leader() is not None, 30, "RecoversInTime", "a leader")
         await sleep(5)
         wakes: set[tuple[str, float]] = set()
         check = self.loop.after_event
@@ -64,10 +64,12 @@ class IdleWorld(SimulatedWorld):
         self.loop.after_event = count
         await sleep(100)
         self.loop.after_event = check
-        leader = self._settled_leader()
+        leader = self._stable_leader()
         assert leader is not None
         names = sorted({name for name, _ in wakes}, key=lambda name: (name != leader.process.name, name))
-        self.wakes_per_s = tuple(sum(name == one for one, _ in wakes) / 100 for name in names)
+        self.wakes_per_s = tuple(
+            sum(name == process_name for process_name, _ in wakes) / 100 for name in names
+        )
 
 
 def test_an_idle_node_wakes_up_for_little_more_than_heartbeats() -> None:
@@ -93,6 +95,6 @@ def test_an_idle_node_wakes_up_for_little_more_than_heartbeats() -> None:
 
 
 def test_the_ends_and_placements_of_many_short_tasks_share_log_entries() -> None:
-    world = CalmWorld(Plan(seed=1, faults=(), fault_s=0, clients=0))
+    world = BurstWorld(Plan(seed=1, faults=(), fault_s=0, clients=0))
     world.run().check()
     assert 0 < world.entry_count < 0.05 * world.task_count

@@ -9,7 +9,7 @@ from raftd.scheduler.state.commands import Cancel, SetLabels
 from raftd.scheduler.state.model import Needs, TaskSpec, TaskState
 from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
-from tests.verification.sim.shared_world import SharedWorld
+from tests.verification.sim.scenario import Scenario
 
 SEEDS = range(min(EFFORT, 5))
 
@@ -25,38 +25,44 @@ LARGE = (
 )
 
 
-def sleeps(ms: int, owner: str, needs: Needs | None = None, slots: int = 1) -> TaskSpec:
+def sleep_spec(ms: int, owner: str, needs: Needs | None = None, slots: int = 1) -> TaskSpec:
     return TaskSpec("sleep", (str(ms),), owner=owner, needs=needs, slots=slots)
 
 
-class LargeTasks(SharedWorld):
+class LargeTasks(Scenario):
     async def play(self) -> None:
         for number, needs in enumerate(SMALL):
-            await self.submit(sleeps(170 + 60 * number, f"owner {number}", needs), 600)
+            await self.submit(sleep_spec(170 + 60 * number, f"owner {number}", needs), 600)
         await sleep(1)
-        large = [await self.submit(sleeps(100, "anna", needs, slots)) for slots, needs in LARGE]
-        old = await self.leader()
-        self.by_name(old.name).kill(power=False)
-        self.by_name(old.name).start()
+        large = [await self.submit(sleep_spec(100, "anna", needs, slots)) for slots, needs in LARGE]
+        leader = await self.leader()
+        self.by_name(leader.name).kill(power=False)
+        self.by_name(leader.name).start()
         for task_id in large:
-            await self.reaches(task_id, TaskState.SUCCEEDED, 15)
+            await self.wait_for_state(task_id, TaskState.SUCCEEDED, 15)
         queue = (await self.leader()).state.indexes.queue
         assert len(queue) == len(SMALL), "small tasks of each sort still wait"
 
 
-class Children(SharedWorld):
+class NestedTasks(Scenario):
     async def play(self) -> None:
-        parents = [await self.submit(sleeps(600_000, "anna", Needs(5120, 1000))) for _ in self.machines]
-        await self.reaches(parents[-1], TaskState.RUNNING, 5)
-        large = await self.submit(sleeps(100, "ben", Needs(8192, 2000)))
-        await self.submit(sleeps(300, "ben"), 300)
+        parents = [await self.submit(sleep_spec(600_000, "anna", Needs(5120, 1000))) for _ in self.machines]
+        await self.wait_for_state(parents[-1], TaskState.RUNNING, 5)
+        large = await self.submit(sleep_spec(100, "ben", Needs(8192, 2000)))
+        await self.submit(sleep_spec(300, "ben"), 300)
         await sleep(1)
         # The planner holds this parent's node for the large task, and only that node can run the child.
-        attempt = next(one for one in [self.task(one).attempts[-1] for one in parents] if one.node == "n1")
-        await self.do(SetLabels("n1", (("home", ""),)))
+        attempt = next(
+            attempt
+            for attempt in [self.task(parent).attempts[-1] for parent in parents]
+            if attempt.node == "n1"
+        )
+        await self.propose(SetLabels("n1", (("home", ""),)))
         host = self.by_name("n1").host
         assert host is not None
-        child = await self.submit(replace(sleeps(100, "anna", Needs(2048, 1000)), require=(("home", ""),)))
+        child = await self.submit(
+            replace(sleep_spec(100, "anna", Needs(2048, 1000)), require=(("home", ""),))
+        )
         await sleep(2)
         assert not self.task(child).attempts
 
@@ -65,16 +71,16 @@ class Children(SharedWorld):
                 await sleep(60)
 
         host.process.start(wait)
-        await self.reaches(child, TaskState.SUCCEEDED, 5)
-        await self.do(Cancel(parents[0]))
-        await self.reaches(large, TaskState.SUCCEEDED, 10)
+        await self.wait_for_state(child, TaskState.SUCCEEDED, 5)
+        await self.propose(Cancel(parents[0]))
+        await self.wait_for_state(large, TaskState.SUCCEEDED, 10)
 
 
-class LateOwner(SharedWorld):
+class LateOwner(Scenario):
     async def play(self) -> None:
-        await self.submit(sleeps(20, "anna"), 2_000)
+        await self.submit(sleep_spec(20, "anna"), 2_000)
         await sleep(1)
-        await self.submit(sleeps(20, "ben"), 1_200)
+        await self.submit(sleep_spec(20, "ben"), 1_200)
         await sleep(0.5)
         jobs = (await self.leader()).state.jobs
         before = [job.succeeded for job in jobs.values()]
@@ -85,6 +91,6 @@ class LateOwner(SharedWorld):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("world", [LargeTasks, Children, LateOwner])
-def test_no_task_and_no_owner_starves(world: type[SharedWorld], seed: int) -> None:
+@pytest.mark.parametrize("world", [LargeTasks, NestedTasks, LateOwner])
+def test_no_task_and_no_owner_starves(world: type[Scenario], seed: int) -> None:
     world(seed).run().check()

@@ -5,34 +5,34 @@ import pytest
 from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from tests.support import EFFORT
-from tests.verification.sim.shared_world import SharedWorld
+from tests.verification.sim.scenario import Scenario
 
 SEEDS = range(min(EFFORT, 5))
 
 CALL = TaskSpec("python", ("3.11",), program="a")
 
 
-class UnequalNodes(SharedWorld):
+class HeterogeneousNodes(Scenario):
     async def play(self) -> None:
         self.by_name("n1").supervisor.missing_module = "numpy"
-        await self.do(SetLabels("n2", (("python", "3.12"),)))
+        await self.propose(SetLabels("n2", (("python", "3.12"),)))
         first = await self.submit(CALL, 60)
-        await self.reaches(first + 20, TaskState.SUCCEEDED, 30)
+        await self.wait_for_state(first + 20, TaskState.SUCCEEDED, 30)
         leader = self.by_name((await self.leader()).name)
         leader.kill(power=False)
         leader.start()
         calls = range(first, first + 60)
         for task_id in calls:
-            await self.reaches(task_id, TaskState.SUCCEEDED, 30)
+            await self.wait_for_state(task_id, TaskState.SUCCEEDED, 30)
         nodes = [attempt.node for task_id in calls for attempt in self.task(task_id).attempts]
         assert "n2" not in nodes
         assert 0 < nodes.count("n1") < 30
         self.by_name("n3").supervisor.missing_module = "numpy"
-        await self.reaches(last := await self.submit(CALL), TaskState.FAILED, 30)
+        await self.wait_for_state(last := await self.submit(CALL), TaskState.FAILED, 30)
         assert "missing on n1, n3" in self.task(last).reason
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", SEEDS)
 def test_calls_find_the_node_that_can_run_them_under_each_leader(seed: int) -> None:
-    UnequalNodes(seed).run().check()
+    HeterogeneousNodes(seed).run().check()

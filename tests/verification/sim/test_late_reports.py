@@ -16,30 +16,30 @@ from tests.verification.sim.plan import Plan
 from tests.verification.sim.world import SimulatedWorld
 
 
-class Story(SimulatedWorld):
+class ThreeTaskWorld(SimulatedWorld):
     """Three nodes with one task each."""
 
-    async def begin(self, task_ms: int) -> tuple[SimulatedNode, SimulatedNode, SimulatedNode]:
+    async def start_tasks(self, task_ms: int) -> tuple[SimulatedNode, SimulatedNode, SimulatedNode]:
         """Start the nodes and the tasks. Return the nodes, the leader first."""
         for machine in self.machines:
             machine.start()
         await sleep(5)  # by then, all executors are attached
-        leader, one, other = sorted(self.hosts, key=lambda host: not host.node.is_leader)
+        leader, first_follower, second_follower = sorted(self.hosts, key=lambda host: not host.node.is_leader)
         spec = TaskSpec("sleep", (str(task_ms),))
         submits = [Submit(name, request_digest(spec, None), 0, spec, None) for name in "abc"]
         await leader.process.spawn(leader.node.propose(submits, timeout=10))
-        return leader, one, other
+        return leader, first_follower, second_follower
 
 
-class CutOffFromLeader(Story):
-    async def _phases(self) -> None:
-        leader, late, _ = await self.begin(2_000)
+class PartitionedFromLeader(ThreeTaskWorld):
+    async def _run_phases(self) -> None:
+        leader, late, _ = await self.start_tasks(2_000)
         await sleep(1)
-        self.network.cut(late.store_id, leader.store_id)
-        self.network.cut(leader.store_id, late.store_id)
+        self.network.partition(late.store_id, leader.store_id)
+        self.network.partition(leader.store_id, late.store_id)
         await sleep(5 * GRACE_S)
         self.network.heal()
-        await self._drains()
+        await self._wait_until_drained()
         await sleep(2 * GRACE_S)
         [task] = [task for task in leader.state.tasks.values() if task.attempts[0].node == late.name]
         assert (task.state, len(task.attempts)) == (TaskState.SUCCEEDED, 1)
@@ -53,41 +53,41 @@ class CutOffFromLeader(Story):
 
 def test_a_result_and_a_file_are_kept_however_late_the_end_is_reported() -> None:
     settings = Settings(lease_ms=60_000, blob_retention_ms=1_000)
-    CutOffFromLeader(Plan(seed=1, faults=(), fault_s=0, blobs=1.0, settings=settings)).run().check()
+    PartitionedFromLeader(Plan(seed=1, faults=(), fault_s=0, blobs=1.0, settings=settings)).run().check()
 
 
-class SlowToRecord(Story):
-    async def _phases(self) -> None:
-        leader, *_ = await self.begin(100)
-        await self._drains()
+class SlowToRecord(ThreeTaskWorld):
+    async def _run_phases(self) -> None:
+        leader, *_ = await self.start_tasks(100)
+        await self._wait_until_drained()
         for task in leader.state.tasks.values():
             assert isinstance(task.result, BlobRef)
             assert sum(host.blobs.local.stat(task.result.digest) is not None for host in self.hosts) >= 2
 
 
 def test_copies_are_kept_however_late_their_holders_are_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
-    enter = NodeBlobs._enter
+    record_blob = NodeBlobs._record_blob
 
-    async def enter_late(blobs: NodeBlobs, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+    async def record_late(blobs: NodeBlobs, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         await sleep(5 * GRACE_S if holders and task_id else 0)
-        await enter(blobs, ref, holders, task_id)
+        await record_blob(blobs, ref, holders, task_id)
 
-    monkeypatch.setattr(NodeBlobs, "_enter", enter_late)
+    monkeypatch.setattr(NodeBlobs, "_record_blob", record_late)
     SlowToRecord(Plan(seed=1, faults=(), fault_s=0, blobs=1.0)).run().check()
 
 
-class ElectionsWhileNodeIsDead(Story):
-    async def _phases(self) -> None:
-        leader, dead, other = await self.begin(600_000)
+class ElectionsWhileNodeIsDead(ThreeTaskWorld):
+    async def _run_phases(self) -> None:
+        leader, dead, follower = await self.start_tasks(600_000)
         await sleep(60)  # now the attempts have leases of 6 s
         dead.machine.kill(power=True)
-        await self._until(
+        await self._wait_until(
             lambda: leader.state.nodes[dead.name].health is Health.UNREACHABLE, 3, "Test", "a loss"
         )
         for _ in range(4):
             await sleep(2)
-            await leader.process.spawn(leader.membership.transfer(other.name, timeout=5))
-            leader, other = other, leader
+            await leader.process.spawn(leader.membership.transfer(follower.name, timeout=5))
+            leader, follower = follower, leader
         assert leader.state.nodes[dead.name].health is Health.LOST
 
 

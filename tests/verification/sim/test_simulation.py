@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftd.node.raft_node import RaftNode
-from tests.verification.sim.checks import Violation
-from tests.verification.sim.plan import plan_of
+from tests.verification.sim.plan import generate_plan
+from tests.verification.sim.raft_invariants import Violation
 from tests.verification.sim.world import run
 
 ROOT = Path(__file__).parents[3]
@@ -23,13 +23,13 @@ pytestmark = pytest.mark.timeout(600)
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_seed_breaks_an_invariant(seed: int) -> None:
-    run(plan_of(seed)).check()
+    run(generate_plan(seed)).check()
 
 
 @pytest.mark.ci
 def test_seed_10227() -> None:
     """A reordering network and a large window of small appends once caused an endless storm of messages."""
-    run(replace(plan_of(10227), steers=False)).check()
+    run(replace(generate_plan(10227), job_control=False)).check()
 
 
 @pytest.mark.ci
@@ -38,19 +38,19 @@ def test_seed_510325() -> None:
 
     The state then contains the value of the second command. The simulator must not compare it with that of the first.
     """
-    run(replace(plan_of(510325), steers=False)).check()
+    run(replace(generate_plan(510325), job_control=False)).check()
 
 
 @pytest.mark.ci
 def test_seed_124879663() -> None:
     """A member was replaced although the log was too full to record the new copies of its blobs."""
-    run(replace(plan_of(124879663), steers=False)).check()
+    run(replace(generate_plan(124879663), job_control=False)).check()
 
 
 def test_a_crashed_rpc_handler_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(RaftNode, "read_barrier")
     with pytest.raises(Violation, match="read_barrier"):
-        run(plan_of(0)).check()
+        run(generate_plan(0)).check()
 
 
 def test_a_seed_gives_the_same_trace_in_every_process() -> None:
@@ -62,6 +62,6 @@ def test_a_seed_gives_the_same_trace_in_every_process() -> None:
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": "1"},
     )
-    here = run(plan_of(3))
+    here = run(generate_plan(3))
     here.check()
     assert ran.stdout.splitlines()[-1] == f"trace hash {here.digest}"

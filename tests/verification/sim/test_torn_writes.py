@@ -7,20 +7,20 @@ import pytest
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
-from tests.verification.sim.shared_world import SharedWorld
+from tests.verification.sim.scenario import Scenario
 
 SEEDS = range(min(EFFORT, 5))
 
 LARGE = TaskSpec("sleep", ("10",), payload=b"x" * 3_000)
 
 
-class TornWrites(SharedWorld):
+class TornWrites(Scenario):
     async def play(self) -> None:
         for _ in range(200):
             leader = await self.leader()
-            follower = next(one for one in self.machines if one.name != leader.name)
+            follower = next(machine for machine in self.machines if machine.name != leader.name)
             follower.on_next_write = partial(follower.kill, power=True)
-            await self.reaches(await self.submit(LARGE), TaskState.SUCCEEDED, 30)
+            await self.wait_for_state(await self.submit(LARGE), TaskState.SUCCEEDED, 30)
             follower.start()
             await sleep(2)  # it catches up, so its next write is the next submission
             if self.trace.counters["torn tail"] >= 2:

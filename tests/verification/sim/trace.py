@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from hashlib import blake2b
 
-EXPECTED = (
+EXPECTED_EVENTS = (
     "acknowledged submissions",
     "answer lost",
     "attempt crashed",
@@ -123,30 +123,30 @@ class Trace:
         sink: optional callback that receives each line.
     """
 
-    def __init__(self, now_s: Callable[[], float], tell: Callable[[str], None] | None = None) -> None:
+    def __init__(self, now_s: Callable[[], float], sink: Callable[[str], None] | None = None) -> None:
         self._now_s = now_s
-        self._tell = tell
+        self._sink = sink
         self._hash = blake2b(digest_size=16)
         self.counters: Counter[str] = Counter()
         self.line_count = 0
 
     @property
-    def told(self) -> bool:
+    def has_sink(self) -> bool:
         """Whether lines are passed to a sink."""
-        return self._tell is not None
+        return self._sink is not None
 
-    def say(self, what: str) -> None:
+    def log(self, event: str) -> None:
         """Append a timestamped line."""
-        line = f"{self._now_s():.6f} {what}"
+        line = f"{self._now_s():.6f} {event}"
         self._hash.update(line.encode())
         self._hash.update(b"\n")
         self.line_count += 1
-        if self._tell is not None:
-            self._tell(line)
+        if self._sink is not None:
+            self._sink(line)
 
-    def count(self, what: str, times: int = 1) -> None:
+    def count(self, event: str, times: int = 1) -> None:
         """Count a rare event."""
-        self.counters[what] += times
+        self.counters[event] += times
 
     def digest(self) -> str:
         """Return the hash of all lines so far."""

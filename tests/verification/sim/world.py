@@ -16,28 +16,28 @@ from tempfile import TemporaryDirectory
 
 from raftd.scheduler.state.model import TaskState
 from tests.raftd.scheduler import invariants as state_invariants
-from tests.verification.sim.blob_invariants import Copies
-from tests.verification.sim.checks import Checks, Violation
+from tests.verification.sim.blob_invariants import BlobInvariants
 from tests.verification.sim.clients import Client
-from tests.verification.sim.executor import Running
-from tests.verification.sim.faults import Faults
+from tests.verification.sim.executor import RunningAttempts
+from tests.verification.sim.faults import FaultInjector
 from tests.verification.sim.loop import NO_PROCESS, Livelock, Process, SimulatedLoop, sleep
 from tests.verification.sim.machine import Machine, SimulatedNode
 from tests.verification.sim.network import Network
 from tests.verification.sim.operator import Operator
 from tests.verification.sim.plan import Plan
-from tests.verification.sim.reference_scheduler import Broken
-from tests.verification.sim.settings_operator import Steward
+from tests.verification.sim.raft_invariants import InvariantChecker, Violation
+from tests.verification.sim.reference_scheduler import ModelViolation
+from tests.verification.sim.settings_operator import SettingsOperator
 from tests.verification.sim.trace import Trace
 
 HEAL_ELECTION_TIMEOUTS = 10
-ANSWERS_S = 180.0
-STUCK_S = 45.0
+CLIENT_TIMEOUT_S = 180.0
+STALL_TIMEOUT_S = 45.0
 """A run fails if no task finishes for this long: several times the sum of a lease, a backoff and the longest task."""
-REPAIR_S = 60.0
-BURIAL_S = 1.0
-_LOOK_S = 0.05
-_IN_MEMORY = "/dev/shm"  # the large blob store fsyncs directories, which is slow on a real disk
+REPAIR_TIMEOUT_S = 60.0
+TEARDOWN_TIMEOUT_S = 1.0
+_POLL_INTERVAL_S = 0.05
+_TMPFS = "/dev/shm"  # the large blob store fsyncs directories, which is slow on a real disk
 
 
 @dataclass(frozen=True)
@@ -67,37 +67,37 @@ class Outcome:
 class SimulatedWorld:
     """One simulated run: its machines, network, clients, faults and checks."""
 
-    def __init__(self, plan: Plan, tell: Callable[[str], None] | None = None) -> None:
+    def __init__(self, plan: Plan, sink: Callable[[str], None] | None = None) -> None:
         self.plan = plan
         self.loop = SimulatedLoop()
-        self.trace = Trace(self.loop.time, tell)
-        self.checks = Checks(plan, self.trace)
+        self.trace = Trace(self.loop.time, sink)
+        self.checker = InvariantChecker(plan, self.trace)
         self.network = Network(self.loop, Random(f"{plan.seed}/network"), self.trace)
-        self.running = Running(self._one_at_a_time)
-        self.copies = Copies(self)
+        self.running = RunningAttempts(self._on_overlap)
+        self.blob_invariants = BlobInvariants(self)
         self.files = TemporaryDirectory(
-            prefix="raftd-sim-", dir=_IN_MEMORY if os.access(_IN_MEMORY, os.W_OK) else None
+            prefix="raftd-sim-", dir=_TMPFS if os.access(_TMPFS, os.W_OK) else None
         )
         self.machines = [Machine(self, store_id) for store_id in plan.voters]
         self.operator = Operator(self)
-        self.steward = Steward(self)
+        self.settings_operator = SettingsOperator(self)
         self.fault_count = 0
         self.faults_ended = False
         self.clients_stopped = False
         self.ended = False
         """Whether the run is over, after which no process may start."""
         for machine in self.machines:
-            self.checks.installed(machine)
+            self.checker.add_machine(machine)
 
-    def later(self, after_s: float, work: Callable[[], None]) -> None:
+    def call_later(self, after_s: float, callback: Callable[[], None]) -> None:
         """Call a function after this many simulated seconds, outside of any process."""
-        self.loop.call_at(self.loop.time() + after_s, work, context=NO_PROCESS)
+        self.loop.call_at(self.loop.time() + after_s, callback, context=NO_PROCESS)
 
     def add_machine(self) -> Machine:
         """Add a machine with an empty store, ready to join the cluster."""
         machine = Machine(self, len(self.machines) + 1, joins=True)
         self.machines.append(machine)
-        self.checks.installed(machine)
+        self.checker.add_machine(machine)
         return machine
 
     @property
@@ -114,140 +114,155 @@ class SimulatedWorld:
         """The running nodes."""
         return [machine.host for machine in self.machines if machine.host is not None]
 
-    def _one_at_a_time(self, task_id: int, first: str, second: str) -> None:
-        self.checks.fail("AtMostOneRuns", f"t{task_id} was started with {second} while {first} still runs")
+    def _on_overlap(self, task_id: int, first: str, second: str) -> None:
+        self.checker.fail("AtMostOneRuns", f"t{task_id} was started with {second} while {first} still runs")
 
     # Run phases.
 
     def run(self) -> Outcome:
         """Run all phases and return the result."""
-        checks = self.checks
-        self.loop.after_event = checks.after_event
-        self.loop.after_thread = self.copies.check_holders
-        self.loop.callback_failed = lambda error: checks.fail("NodeKeepsRunning", repr(error), error)
+        checker = self.checker
+        self.loop.after_event = checker.after_event
+        self.loop.after_thread = self.blob_invariants.check_holders
+        self.loop.callback_failed = lambda error: checker.fail("NodeKeepsRunning", repr(error), error)
         try:
-            self.loop.run_until_complete(self._phases())
+            self.loop.run_until_complete(self._run_phases())
         except Violation as violation:
-            checks.failure = violation
+            checker.failure = violation
         except Livelock as livelock:
-            checks.fail("TimePasses", str(livelock), livelock)
+            checker.fail("TimePasses", str(livelock), livelock)
         finally:
-            self._end_all()
+            self._tear_down()
         return Outcome(
             self.plan,
-            checks.failure,
+            checker.failure,
             self.trace.digest(),
             self.loop.time(),
             self.loop.event_count,
             self.fault_count,
-            checks.ledger.acknowledged_count,
+            checker.scheduler.acknowledged_count,
             self.trace.counters,
         )
 
-    async def _phases(self) -> None:
+    async def _run_phases(self) -> None:
         plan = self.plan
         for machine in self.machines:
             machine.start()
-        await self._until(lambda: bool(self._settled_leader()), 30, "RecoversInTime", "a first leader")
+        await self._wait_until(lambda: bool(self._stable_leader()), 30, "RecoversInTime", "a first leader")
         until_s = self.loop.time() + plan.fault_s
         clients = [asyncio.ensure_future(Client(self, number).run(until_s)) for number in range(plan.clients)]
-        steward = asyncio.ensure_future(self.steward.run(until_s))
-        faults = Faults(self)
+        settings_operator = asyncio.ensure_future(self.settings_operator.run(until_s))
+        faults = FaultInjector(self)
         await faults.run(until_s)
         await sleep(max(0.0, until_s - self.loop.time()))
-        self.trace.say("calm")
-        faults.calm()
+        self.trace.log("calm")
+        faults.heal()
         self.faults_ended = True
-        release = asyncio.ensure_future(self.steward.release())
-        await self._heals(clients)
+        unblocker = asyncio.ensure_future(self.settings_operator.unblock())
+        await self._check_recovery(clients)
         self.clients_stopped = True
-        await steward
-        await release
+        await settings_operator
+        await unblocker
         for client in clients:
             client.cancel()
 
-    async def _heals(self, clients: list[asyncio.Task[None]]) -> None:
+    async def _check_recovery(self, clients: list[asyncio.Task[None]]) -> None:
         # Give nodes that are shutting down, or whose disk just failed, time to restart.
         await sleep(3.0)
         for machine in self.machines:
             machine.start()
         self.operator.retire_non_members()
-        limit_s = HEAL_ELECTION_TIMEOUTS * self.plan.election_timeout_s
-        await self._until(lambda: bool(self._settled_leader()), limit_s, "RecoversInTime", "a leader")
+        timeout_s = HEAL_ELECTION_TIMEOUTS * self.plan.election_timeout_s
+        await self._wait_until(lambda: bool(self._stable_leader()), timeout_s, "RecoversInTime", "a leader")
         # Clients retry while the queue is full, which can take minutes with long tasks.
-        await self._while_tasks_end(lambda: all(client.done() for client in clients), ANSWERS_S, "answers")
+        await self._wait_with_progress(
+            lambda: all(client.done() for client in clients), CLIENT_TIMEOUT_S, "answers"
+        )
         for client in clients:
             client.result()
-        await self._drains()
+        await self._wait_until_drained()
         if self.plan.blobs:
-            await self._until(
-                self.copies.are_repaired, REPAIR_S, "BlobsRepaired", "enough copies of all blobs"
+            await self._wait_until(
+                self.blob_invariants.are_repaired,
+                REPAIR_TIMEOUT_S,
+                "BlobsRepaired",
+                "enough copies of all blobs",
             )
-        await self._until(self._agreed, 20, "RecoversInTime", "equal nodes")
+        await self._wait_until(self._has_converged, 20, "RecoversInTime", "equal nodes")
         for host in self.hosts:
-            self.checks.same_state(host)
-            self._kept(host)
+            self.checker.check_state(host)
+            self._check_final_state(host)
 
-    def _settled_leader(self) -> SimulatedNode | None:
+    def _stable_leader(self) -> SimulatedNode | None:
         """Return the leader if it is the only one, no node is down, and all nodes follow it; otherwise None."""
         if self.faults_ended:
             self.operator.retire_non_members()
         leaders = [host for host in self.hosts if host.node.is_leader]
-        away = [machine for machine in self.machines if not (machine.up or machine.gone or machine.retired)]
-        if len(leaders) != 1 or away:
+        offline = [
+            machine for machine in self.machines if not (machine.up or machine.lost or machine.retired)
+        ]
+        if len(leaders) != 1 or offline:
             return None
         leader = leaders[0]
         return leader if all(host.node.leader == leader.store_id for host in self.hosts) else None
 
-    async def _drains(self) -> None:
+    async def _wait_until_drained(self) -> None:
         """Wait until all tasks have finished."""
-        await self._while_tasks_end(self._drained, STUCK_S + self.plan.longest_ms / 1000, "a task to end")
+        await self._wait_with_progress(
+            self._is_drained, STALL_TIMEOUT_S + self.plan.max_task_ms / 1000, "a task to end"
+        )
 
-    async def _while_tasks_end(self, holds: Callable[[], bool], limit_s: float, what: str) -> None:
+    async def _wait_with_progress(
+        self, condition: Callable[[], bool], timeout_s: float, description: str
+    ) -> None:
         """Wait for a condition; fail if no task finishes for ``timeout_s`` in the meantime."""
 
-        def holds_or_more_than(ended: int) -> bool:
-            return holds() or self._ended_count() > ended
+        def has_progressed(finished_count: int) -> bool:
+            return condition() or self._finished_count() > finished_count
 
-        while not holds():
-            await self._until(
-                partial(holds_or_more_than, self._ended_count()), limit_s, "RecoversInTime", what
+        while not condition():
+            await self._wait_until(
+                partial(has_progressed, self._finished_count()), timeout_s, "RecoversInTime", description
             )
 
-    def _ended_count(self) -> int:
-        ended = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
-        return max(sum(host.state.indexes.count(state) for state in ended) for host in self.hosts)
+    def _finished_count(self) -> int:
+        terminal_states = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
+        return max(sum(host.state.indexes.count(state) for state in terminal_states) for host in self.hosts)
 
-    def _drained(self) -> bool:
-        leader = self._settled_leader()
+    def _is_drained(self) -> bool:
+        leader = self._stable_leader()
         if leader is None:
             return False
         indexes = leader.state.indexes
         open_states = (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING, TaskState.SCHEDULED)
         return not any(indexes.count(state) for state in open_states)
 
-    def _agreed(self) -> bool:
+    def _has_converged(self) -> bool:
         # A removed node may be unaware of its removal. It receives no more entries, so do not wait for it.
         self.operator.retire_non_members()
         return len({(host.raw.state.log.last_index, host.applier.last_applied) for host in self.hosts}) == 1
 
-    def _kept(self, host: SimulatedNode) -> None:
+    def _check_final_state(self, host: SimulatedNode) -> None:
         try:
-            self.checks.ledger.kept(host.state)
+            self.checker.scheduler.check_final_state(host.state)
             state_invariants.check(host.state)
-        except Broken as error:
-            self.checks.fail(error.invariant, f"{host.name}: {error}", error)
+        except ModelViolation as error:
+            self.checker.fail(error.invariant, f"{host.name}: {error}", error)
         except state_invariants.InvariantBroken as error:
-            self.checks.fail("StateInvariants", f"{host.name}: {error}", error)
+            self.checker.fail("StateInvariants", f"{host.name}: {error}", error)
 
-    async def _until(self, holds: Callable[[], bool], limit_s: float, invariant: str, what: str) -> None:
-        give_up_s = self.loop.time() + limit_s
-        while not holds():
-            if self.loop.time() > give_up_s:
-                self.checks.fail(invariant, f"waited {limit_s} s for {what}: {self._situation()}")
-            await sleep(_LOOK_S)
+    async def _wait_until(
+        self, condition: Callable[[], bool], timeout_s: float, invariant: str, description: str
+    ) -> None:
+        deadline_s = self.loop.time() + timeout_s
+        while not condition():
+            if self.loop.time() > deadline_s:
+                self.checker.fail(
+                    invariant, f"waited {timeout_s} s for {description}: {self._describe_cluster()}"
+                )
+            await sleep(_POLL_INTERVAL_S)
 
-    def _situation(self) -> str:
+    def _describe_cluster(self) -> str:
         nodes = [
             f"{host.name} {host.raw.state.role} t{host.raw.state.term} leads {host.node.is_leader} "
             f"last {host.raw.state.log.last_index} commit {host.raw.state.log.commit} "
@@ -261,7 +276,7 @@ class SimulatedWorld:
         ]
         return "; ".join((*nodes, *counts))
 
-    def _end_all(self) -> None:
+    def _tear_down(self) -> None:
         """Terminate all processes and tasks, so that they cannot affect the next run."""
         self.clients_stopped = self.ended = True
         self.loop.after_event = lambda _: None
@@ -272,30 +287,30 @@ class SimulatedWorld:
         for task in tasks:
             task.cancel()
         if tasks:
-            self.loop.run_until_complete(asyncio.wait(tasks, timeout=BURIAL_S))
+            self.loop.run_until_complete(asyncio.wait(tasks, timeout=TEARDOWN_TIMEOUT_S))
         self.loop.close()
         self.files.cleanup()
 
 
-def run(plan: Plan, tell: Callable[[str], None] | None = None) -> Outcome:
+def run(plan: Plan, sink: Callable[[str], None] | None = None) -> Outcome:
     """Run a plan. The result is deterministic, even across processes.
 
     Args:
         sink: called with each trace line.
     """
     state = random.getstate()
-    collects = gc.isenabled()
+    gc_was_enabled = gc.isenabled()
     level = logging.getLogger("raftd").level
     # Garbage collection would close unreachable coroutines at nondeterministic times.
     gc.disable()
     logging.getLogger("raftd").setLevel(logging.CRITICAL + 1)
     random.seed(f"{plan.seed}/global")  # the executor draws its backoff from the global generator
     try:
-        return SimulatedWorld(plan, tell).run()
+        return SimulatedWorld(plan, sink).run()
     finally:
         random.setstate(state)
         logging.getLogger("raftd").setLevel(level)
-        if collects:
+        if gc_was_enabled:
             gc.enable()
 
 

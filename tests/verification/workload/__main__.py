@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import TypeVar
 
 from tests.support.process_cluster import ProcessCluster, show_logs, take_down
-from tests.verification.workload.job import JobReport, Sizes, run_job
+from tests.verification.workload.job import JobPlan, JobReport, run_job
 from tests.verification.workload.mixed import CONFIG, MixedReport, MixedRun
-from tests.verification.workload.run import PLUGIN, Plan, Report, again, run
+from tests.verification.workload.run import PLUGIN, Plan, Report, audit_saved_run, run
 
 R = TypeVar("R", Report, JobReport, MixedReport)
 
 
-def main(words: list[str]) -> int:
+def main(argv: list[str]) -> int:
     """Run the command line and return its exit code."""
     parser = argparse.ArgumentParser(
         prog="scripts/workload",
@@ -59,35 +59,35 @@ def main(words: list[str]) -> int:
         default=300,
         help="with --mixed: keep tasks, blobs and request ids this long (default: 300, at least 60)",
     )
-    options = parser.parse_args(words)
+    options = parser.parse_args(argv)
     if options.job:
         directory = (options.keep or Path(tempfile.mkdtemp(prefix="workload-"))).resolve()
-        report: Report | JobReport | MixedReport = _on_a_new_cluster(
-            lambda cluster: run_job(Sizes(), cluster, directory)
+        report: Report | JobReport | MixedReport = _run_on_new_cluster(
+            lambda cluster: run_job(JobPlan(), cluster, directory)
         )
     elif options.audit is not None:
-        report = again(options.audit)
+        report = audit_saved_run(options.audit)
     else:
         seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
         directory = options.keep or Path(tempfile.mkdtemp(prefix="workload-"))
         print(f"seed {seed}; history and ledger: {directory}", flush=True)
         if options.mixed:
-            choices = (directory.resolve(), seed, options.for_s, options.retention_s)
-            report = _on_a_new_cluster(
-                lambda cluster: MixedRun(cluster, *choices).run(), "--workers", "1", config=CONFIG
+            arguments = (directory.resolve(), seed, options.for_s, options.retention_s)
+            report = _run_on_new_cluster(
+                lambda cluster: MixedRun(cluster, *arguments).run(), "--workers", "1", config=CONFIG
             )
         else:
             plan = Plan(seed, options.for_s, options.clients, with_map=True)
-            report = _on_a_new_cluster(lambda cluster: run(plan, cluster, directory.resolve()))
+            report = _run_on_new_cluster(lambda cluster: run(plan, cluster, directory.resolve()))
     print(report)
     return 1 if report.failures else 0
 
 
-def _on_a_new_cluster(work: Callable[[ProcessCluster], R], *options: str, config: str = "") -> R:
+def _run_on_new_cluster(workload: Callable[[ProcessCluster], R], *options: str, config: str = "") -> R:
     with tempfile.TemporaryDirectory(prefix="wl-") as scratch:
         home = Path(scratch)
         cluster = ProcessCluster("workload", home, (PLUGIN,))
-        held = False
+        passed = False
         if config:
             (home / "nodes.toml").write_text(config)
             options += ("--config", str(home / "nodes.toml"))
@@ -96,11 +96,11 @@ def _on_a_new_cluster(work: Callable[[ProcessCluster], R], *options: str, config
             cluster.run(
                 "settings", "tasks_kept=1000000"
             )  # otherwise `map` calls would evict the audited tasks
-            report = work(cluster)
-            held = not report.failures
+            report = workload(cluster)
+            passed = not report.failures
             return report
         finally:
-            if not held:
+            if not passed:
                 show_logs(home)
             take_down(home)
 

@@ -38,13 +38,13 @@ from tests.verification.workload.history import (
     TaskView,
 )
 
-CALL_S = 4.0
+RPC_TIMEOUT_S = 4.0
 """How long a client waits for a response before retrying or moving on."""
-RESULT_S = 60.0
+RESULT_TIMEOUT_S = 60.0
 MAP_COUNT = 3_000
 MAP_PAUSE_S = 1.0
-DIRECTLY = (("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 500))
-BACKLOG_COUNT = 30
+CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 500))
+MAX_BACKLOG = 30
 """Clients stop submitting while this many tasks are unfinished.
 
 Otherwise most tasks would stay queued for the whole run and test nothing.
@@ -52,7 +52,7 @@ Otherwise most tasks would stay queued for the whole run and test nothing.
 
 DURATIONS_MS = ((60, (0, 0)), (25, (50, 300)), (10, (1_000, 2_500)), (5, (7_000, 9_000)))
 """Weights and ranges of task durations; some tasks outlive a lease."""
-AFTER_CHANCE = 0.3
+DEPENDENCY_PROBABILITY = 0.3
 """Fraction of requests with dependencies."""
 SIZES = ((16, 0), (2, 6_000), (2, 60_000), (1, 250_000))
 """Weights and sizes of inputs and results. Those above 4096 bytes are stored outside the log."""
@@ -80,27 +80,27 @@ class Request:
         array = self.submission.array
         return 1 if array is None else array.size
 
-    def asked(self) -> dict[str, Any]:
+    def params(self) -> dict[str, Any]:
         """Return the request parameters that the audit needs."""
-        one = self.submission
-        _, duration_ms, failing, dying, result_bytes = one.args
-        after = [[other.id, str(other.condition)] for other in one.after]
+        submission = self.submission
+        _, duration_ms, failing, dying, result_bytes = submission.args
+        after = [[dependency.id, str(dependency.condition)] for dependency in submission.after]
         return {
             "count": self.count,
-            "content": f"{one.kind} {' '.join(one.args[1:])} x{self.count} after {after}",
+            "content": f"{submission.kind} {' '.join(submission.args[1:])} x{self.count} after {after}",
             "after": after,
             "duration_ms": int(duration_ms),
             "failing": int(failing),
             "dying": int(dying),
             "result_bytes": int(result_bytes),
-            "retries": one.retries,
-            "run_timeout_ms": one.run_timeout_ms,
-            "max_failures": one.array.max_failures if one.array is not None else 0,
+            "retries": submission.retries,
+            "run_timeout_ms": submission.run_timeout_ms,
+            "max_failures": submission.array.max_failures if submission.array is not None else 0,
         }
 
 
 @dataclass(slots=True)
-class Shared:
+class SharedState:
     """State shared by all clients in a run."""
 
     seed: int
@@ -110,76 +110,78 @@ class Shared:
     pause_s: float
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     requests: list[Request] = field(default_factory=list)
-    ended: set[str] = field(default_factory=set)
+    finished: set[str] = field(default_factory=set)
 
     def acknowledged(self) -> list[Request]:
         """Return the acknowledged requests."""
-        return [one for one in self.requests if one.task_ids]
+        return [request for request in self.requests if request.task_ids]
 
     def backlog(self) -> int:
         """Return the number of unfinished tasks, as observed by `watch`."""
-        return sum(len(one.task_ids) for one in self.requests) - len(self.ended)
+        return sum(len(request.task_ids) for request in self.requests) - len(self.finished)
 
 
 class Client:
     """Sends random requests until `SharedState.stopping` is set and its last request has completed."""
 
-    def __init__(self, shared: Shared, number: int) -> None:
+    def __init__(self, shared: SharedState, number: int) -> None:
         self._shared = shared
         self._name = f"c{number}"
         self._random = Random(f"{shared.seed}/{self._name}")
-        self._made = 0
+        self._request_count = 0
         self._channels: dict[str, aio.Channel] = {}
 
     async def run(self) -> None:
         """Send requests sequentially, with random think times."""
         random, stopping = self._random, self._shared.stopping
         try:
-            async with AsyncClient(self._shared.endpoints, timeout_s=CALL_S) as client:
+            async with AsyncClient(self._shared.endpoints, timeout_s=RPC_TIMEOUT_S) as client:
                 while not stopping.is_set():
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(random.expovariate(1 / self._shared.pause_s)):
                             await stopping.wait()
-                    await self._ask(client, random.randrange(100))
+                    await self._send_random_request(client, random.randrange(100))
         finally:
             await asyncio.gather(*(channel.close() for channel in self._channels.values()))
 
-    async def _ask(self, client: AsyncClient, chance: int) -> None:
-        known = self._shared.acknowledged()
+    async def _send_random_request(self, client: AsyncClient, roll: int) -> None:
+        acknowledged = self._shared.acknowledged()
         # Favor recent requests, whose tasks are still changing.
-        recent = known[-20:] if self._random.random() < 0.8 else known
-        if recent and chance < 40 and self._shared.backlog() >= BACKLOG_COUNT:
-            chance = 60  # the backlog is full: read instead of submitting
-        if not recent or chance < 40:
-            first = self._new(recent)
-            similar = [self._similar(first) for _ in range(self._random.choice((0, 0, 0, 2)))]
-            requests = [Request(one) for one in (first, *similar)]
+        recent = acknowledged[-20:] if self._random.random() < 0.8 else acknowledged
+        if recent and roll < 40 and self._shared.backlog() >= MAX_BACKLOG:
+            roll = 60  # the backlog is full: read instead of submitting
+        if not recent or roll < 40:
+            first = self._new_submission(recent)
+            similar = [
+                self._new_mergeable_submission(first) for _ in range(self._random.choice((0, 0, 0, 2)))
+            ]
+            requests = [Request(submission) for submission in (first, *similar)]
             self._shared.requests += requests
             await asyncio.gather(*(self._submit(client, request) for request in requests))
-        elif chance < 48:
+        elif roll < 48:
             # Resend any client's request, possibly concurrently with the original. It must take effect only once.
             await self._submit(client, self._random.choice(self._shared.requests[-20:]))
-        elif chance < 50:
-            await self._contradict(client, self._random.choice(recent))
-        elif chance < 60:
+        elif roll < 50:
+            await self._submit_conflicting(client, self._random.choice(recent))
+        elif roll < 60:
             await self._cancel(client, self._random.choice(recent))
-        elif chance < 90:
+        elif roll < 90:
             await self._read(client, self._random.choice(self._random.choice(recent).task_ids))
         else:
-            await self._read_job(client, [one for one in recent if one.job_id])
+            await self._read_job(client, [request for request in recent if request.job_id])
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def _new(self, others: Sequence[Request]) -> m.Submission:
+    def _new_submission(self, candidates: Sequence[Request]) -> m.Submission:
         random = self._random
-        self._made += 1
-        first_ms, last_ms = _weighted(random, DURATIONS_MS)
+        self._request_count += 1
+        first_ms, last_ms = _weighted_choice(random, DURATIONS_MS)
         failing, dying = random.choice((0, 0, 0, 0, 0, 1, 2)), random.choice((0,) * 12 + (1,))
         array = None
         if random.random() < 0.15:
             array = m.ArrayRange(0, random.randrange(1, 7), random.choice((0, 0, 1)))
         duration_ms = random.randint(first_ms, last_ms)
-        size = _weighted(random, SIZES)
+        size = _weighted_choice(random, SIZES)
         numbers = (duration_ms, failing, dying, size)
         return m.Submission(
             random.choice(("workload",) * 7 + ("workload-isolated",)),
@@ -190,26 +192,26 @@ class Client:
             backoff=m.Backoff(20, 500),
             run_timeout_ms=random.choice((0,) * 9 + (1_500,)),
             array=array,
-            after=self._after(others),
-            request_id=f"{self._name}-{self._made}",
+            after=self._choose_dependencies(candidates),
+            request_id=f"{self._name}-{self._request_count}",
         )
 
-    def _similar(self, first: m.Submission) -> m.Submission:
+    def _new_mergeable_submission(self, first: m.Submission) -> m.Submission:
         """Return a submission with different arguments and payload that the leader can merge with `first`."""
-        new = self._new(())
-        return replace(first, args=new.args, payload=new.payload, request_id=new.request_id)
+        variant = self._new_submission(())
+        return replace(first, args=variant.args, payload=variant.payload, request_id=variant.request_id)
 
-    def _after(self, others: Sequence[Request]) -> tuple[m.Dependency, ...]:
+    def _choose_dependencies(self, candidates: Sequence[Request]) -> tuple[m.Dependency, ...]:
         """Choose dependencies among recently acknowledged requests, which may be pending, running or finished."""
         random = self._random
-        if not others or random.random() >= AFTER_CHANCE:
+        if not candidates or random.random() >= DEPENDENCY_PROBABILITY:
             return ()
-        found: dict[str, m.Dependency] = {}
-        for other in random.sample(others, min(len(others), random.choice((1, 1, 2, 3)))):
-            whole = bool(other.job_id) and random.random() < 0.5
-            target = other.job_id if whole else random.choice(other.task_ids)
-            found[target] = m.Dependency(target, random.choice((m.Condition.OK, m.Condition.ANY)))
-        return tuple(found.values())
+        dependencies: dict[str, m.Dependency] = {}
+        for request in random.sample(candidates, min(len(candidates), random.choice((1, 1, 2, 3)))):
+            whole_job = bool(request.job_id) and random.random() < 0.5
+            target = request.job_id if whole_job else random.choice(request.task_ids)
+            dependencies[target] = m.Dependency(target, random.choice((m.Condition.OK, m.Condition.ANY)))
+        return tuple(dependencies.values())
 
     async def _submit(self, client: AsyncClient, request: Request) -> None:
         """Resend the request with the same id until it is acknowledged."""
@@ -218,50 +220,54 @@ class Client:
             try:
                 accepted = await client.submit(request.submission)
             except RaftdError as error:
-                self._note(SUBMIT, request.request_id, invoked_ns, asked=request.asked(), error=error)
+                self._record(SUBMIT, request.request_id, invoked_ns, params=request.params(), error=error)
                 continue
             task_ids = accepted.task_ids or (accepted.task_id,)
-            answer = {
+            response = {
                 "task_ids": task_ids,
                 "job_id": accepted.job_id,
                 "fresh": not accepted.duplicate,
             }
-            self._note(SUBMIT, request.request_id, invoked_ns, asked=request.asked(), answer=answer)
+            self._record(SUBMIT, request.request_id, invoked_ns, params=request.params(), response=response)
             request.task_ids, request.job_id = task_ids, accepted.job_id
             return
 
-    async def _contradict(self, client: AsyncClient, known: Request) -> None:
+    async def _submit_conflicting(self, client: AsyncClient, original: Request) -> None:
         """Reuse an acknowledged request's id for a different request, which the cluster must reject."""
-        other = Request(
-            m.Submission("workload", (self._shared.ledger, "1", "0", "0", "1"), request_id=known.request_id)
+        request = Request(
+            m.Submission(
+                "workload", (self._shared.ledger, "1", "0", "0", "1"), request_id=original.request_id
+            )
         )
         invoked_ns = time.monotonic_ns()
         try:
-            accepted = await client.submit(other.submission)
+            accepted = await client.submit(request.submission)
         except RequestIdConflict:
-            answer: dict[str, Any] = {"conflict": True}
+            response: dict[str, Any] = {"conflict": True}
         except Unavailable as error:
-            self._note(SUBMIT, known.request_id, invoked_ns, asked=other.asked(), error=error)
+            self._record(SUBMIT, original.request_id, invoked_ns, params=request.params(), error=error)
             return
         else:
-            answer = {"task_ids": [accepted.task_id], "job_id": "", "fresh": not accepted.duplicate}
-        self._note(SUBMIT, known.request_id, invoked_ns, asked=other.asked(), answer=answer)
+            response = {"task_ids": [accepted.task_id], "job_id": "", "fresh": not accepted.duplicate}
+        self._record(SUBMIT, original.request_id, invoked_ns, params=request.params(), response=response)
 
     async def _cancel(self, client: AsyncClient, request: Request) -> None:
-        whole = bool(request.job_id) and self._random.random() < 0.5
-        target = request.job_id if whole else self._random.choice(request.task_ids)
+        whole_job = bool(request.job_id) and self._random.random() < 0.5
+        target = request.job_id if whole_job else self._random.choice(request.task_ids)
         invoked_ns = time.monotonic_ns()
         try:
             [cancelled] = await client.cancel(target)
         except RaftdError as error:
-            self._note(CANCEL, target, invoked_ns, error=error)
+            self._record(CANCEL, target, invoked_ns, error=error)
             return
         if isinstance(cancelled.error, NotFound):
-            self._note(CANCEL, target, invoked_ns, answer={"not_found": True})
+            self._record(CANCEL, target, invoked_ns, response={"not_found": True})
         elif cancelled.error is not None:
             raise AssertionError(f"cancel of {target}: {cancelled.error}")
         else:
-            self._note(CANCEL, target, invoked_ns, answer={"state": None if whole else cancelled.state})
+            self._record(
+                CANCEL, target, invoked_ns, response={"state": None if whole_job else cancelled.state}
+            )
 
     async def _read(self, client: AsyncClient, task_id: str) -> None:
         invoked_ns = time.monotonic_ns()
@@ -271,26 +277,26 @@ class Client:
             else:
                 task = await self._read_at(self._random.choice(self._shared.endpoints.addresses)[1], task_id)
         except NotFound:
-            self._note(READ, task_id, invoked_ns, answer={"not_found": True})
+            self._record(READ, task_id, invoked_ns, response={"not_found": True})
         except Unavailable as error:
-            self._note(READ, task_id, invoked_ns, error=error)
+            self._record(READ, task_id, invoked_ns, error=error)
         else:
-            self._note(READ, task_id, invoked_ns, answer={}, tasks=(TaskView.of(task),))
+            self._record(READ, task_id, invoked_ns, response={}, tasks=(TaskView.from_task(task),))
 
     async def _read_at(self, address: str, task_id: str) -> m.Task:
         """Read a task from a specific node. The SDK would use the leader, but follower reads must be correct too."""
         channel = self._channels.get(address)
         if channel is None:
-            encryption = TlsConfig(self._shared.endpoints.certificates.encode())
-            channel = self._channels[address] = open_channel(address, DIRECTLY, encryption)
-        signed = (("authorization", f"Bearer {self._shared.endpoints.token}"),)
+            tls = TlsConfig(self._shared.endpoints.certificates.encode())
+            channel = self._channels[address] = open_channel(address, CHANNEL_OPTIONS, tls)
+        metadata = (("authorization", f"Bearer {self._shared.endpoints.token}"),)
         try:
-            answer = await SchedulerStub(channel).Get(
-                GetRequest(task_id=task_id), timeout=CALL_S, metadata=signed
+            response = await SchedulerStub(channel).Get(
+                GetRequest(task_id=task_id), timeout=RPC_TIMEOUT_S, metadata=metadata
             )
         except aio.AioRpcError as error:
             raise from_rpc_error(error, address) from error
-        return wire.decode_task(answer.task)
+        return wire.decode_task(response.task)
 
     async def _read_job(self, client: AsyncClient, requests: Sequence[Request]) -> None:
         if not requests:
@@ -298,34 +304,34 @@ class Client:
         job_id = self._random.choice(requests).job_id
         invoked_ns = time.monotonic_ns()
         try:
-            tasks = [TaskView.of(task) async for task in client.tasks(job_id=job_id)]
+            tasks = [TaskView.from_task(task) async for task in client.tasks(job_id=job_id)]
         except Unavailable as error:
-            self._note(READ, job_id, invoked_ns, error=error)
+            self._record(READ, job_id, invoked_ns, error=error)
         else:
-            self._note(READ, job_id, invoked_ns, answer={}, tasks=tuple(tasks))
+            self._record(READ, job_id, invoked_ns, response={}, tasks=tuple(tasks))
 
-    def _note(
+    def _record(
         self,
-        what: str,
-        about: str,
+        kind: str,
+        subject: str,
         invoked_ns: int,
         *,
-        asked: dict[str, Any] | None = None,
-        answer: dict[str, Any] | None = None,
+        params: dict[str, Any] | None = None,
+        response: dict[str, Any] | None = None,
         tasks: tuple[TaskView, ...] = (),
         error: RaftdError | None = None,
     ) -> None:
         """Record an RPC with its response or, if its outcome is unknown, with the error."""
         if error is not None:
             if not isinstance(error, Unavailable):
-                raise AssertionError(f"{what} {about}: {error}") from error
-            asked = {**(asked or {}), "error": f"{type(error).__name__}: {error}"}
-        self._shared.history.note(
-            self._name, what, about, invoked_ns, asked=asked, answer=answer, tasks=tasks
+                raise AssertionError(f"{kind} {subject}: {error}") from error
+            params = {**(params or {}), "error": f"{type(error).__name__}: {error}"}
+        self._shared.history.record(
+            self._name, kind, subject, invoked_ns, params=params, response=response, tasks=tasks
         )
 
 
-async def map_in_chunks(shared: Shared) -> None:
+async def map_in_chunks(shared: SharedState) -> None:
     """Repeatedly ``map`` a fast function and check the results, until `SharedState.stopping` is set.
 
     These ``python`` tasks are omitted from the history.
@@ -336,37 +342,37 @@ async def map_in_chunks(shared: Shared) -> None:
             invoked_ns = time.monotonic_ns()
             results = await asyncio.to_thread(lambda: list(executor.map(hex, numbers)))
             assert results == list(map(hex, numbers)), "map has returned wrong results"
-            shared.history.note("mapper", MAP, "", invoked_ns, answer={})
+            shared.history.record("mapper", MAP, "", invoked_ns, response={})
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(shared.stopping.wait(), MAP_PAUSE_S)
 
 
-async def applied_index(shared: Shared) -> int:
+async def applied_index(shared: SharedState) -> int:
     """Return the cluster's applied index."""
-    async with AsyncClient(shared.endpoints, timeout_s=RESULT_S) as client:
+    async with AsyncClient(shared.endpoints, timeout_s=RESULT_TIMEOUT_S) as client:
         return (await client.status(recent_count=0)).read.applied_index
 
 
-async def watch(shared: Shared, since: int) -> None:
+async def watch(shared: SharedState, since: int) -> None:
     """Record all task changes after this log index, until cancelled."""
-    async with AsyncClient(shared.endpoints, timeout_s=CALL_S) as client:
+    async with AsyncClient(shared.endpoints, timeout_s=RPC_TIMEOUT_S) as client:
         async for batch in client.watch(from_index=since):
             now_ns = time.monotonic_ns()
             if batch.gap or batch.interruption is not None:
-                answer = {"gap": batch.gap, "interruption": batch.interruption or ""}
-                shared.history.note("watch", WATCH, "", now_ns, answer=answer)
+                response = {"gap": batch.gap, "interruption": batch.interruption or ""}
+                shared.history.record("watch", WATCH, "", now_ns, response=response)
             for change in batch.changes:
                 if change.task is not None and change.task.kind != "python":
                     if change.task.state.terminal:
-                        shared.ended.add(change.task.task_id)
-                    answer = {"index": change.index, "change": change.change}
-                    seen = (TaskView.of(change.task),)
-                    shared.history.note(
-                        "watch", WATCH, change.task.task_id, now_ns, answer=answer, tasks=seen
+                        shared.finished.add(change.task.task_id)
+                    response = {"index": change.index, "change": change.change}
+                    views = (TaskView.from_task(change.task),)
+                    shared.history.record(
+                        "watch", WATCH, change.task.task_id, now_ns, response=response, tasks=views
                     )
 
 
-async def find_leader(shared: Shared) -> str:
+async def find_leader(shared: SharedState) -> str:
     """Return the leader's name, or an empty string if none is found within a second."""
     async with AsyncClient(shared.endpoints, timeout_s=1.0) as client:
         try:
@@ -375,20 +381,20 @@ async def find_leader(shared: Shared) -> str:
             return ""
 
 
-async def read_the_record(shared: Shared) -> None:
+async def read_final_state(shared: SharedState) -> None:
     """Record every task's final state, and the result of each successful task."""
-    async with AsyncClient(shared.endpoints, timeout_s=RESULT_S) as client:
+    async with AsyncClient(shared.endpoints, timeout_s=RESULT_TIMEOUT_S) as client:
         invoked_ns = time.monotonic_ns()
         tasks = [task async for task in client.tasks() if task.kind != "python"]
-        views = tuple(map(TaskView.of, tasks))
-        shared.history.note("auditor", RECORD, "", invoked_ns, answer={}, tasks=views)
+        views = tuple(map(TaskView.from_task, tasks))
+        shared.history.record("auditor", RECORD, "", invoked_ns, response={}, tasks=views)
         for task in tasks:
             if task.state is m.TaskState.SUCCEEDED:
                 result = await client.result(task)
-                answer = {"result": result.decode()}
-                shared.history.note("auditor", RESULT, task.task_id, time.monotonic_ns(), answer=answer)
+                response = {"result": result.decode()}
+                shared.history.record("auditor", RESULT, task.task_id, time.monotonic_ns(), response=response)
 
 
-def _weighted(random: Random, choices: Iterable[tuple[int, Any]]) -> Any:
+def _weighted_choice(random: Random, choices: Iterable[tuple[int, Any]]) -> Any:
     weights, values = zip(*choices, strict=True)
     return random.choices(values, weights)[0]

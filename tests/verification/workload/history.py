@@ -53,20 +53,20 @@ class TaskView:
     changed_index: int
 
     @staticmethod
-    def of(task: m.Task) -> TaskView:
+    def from_task(task: m.Task) -> TaskView:
         """Extract the task fields that the history records."""
         attempts = tuple(
             AttemptView(
-                one.number,
-                one.fencing_token,
-                one.outcome,
-                one.node,
-                one.reason,
-                one.occupied_at_ms or 0,
-                one.started_at_ms or 0,
-                one.ended_at_ms or 0,
+                attempt.number,
+                attempt.fencing_token,
+                attempt.outcome,
+                attempt.node,
+                attempt.reason,
+                attempt.occupied_at_ms or 0,
+                attempt.started_at_ms or 0,
+                attempt.ended_at_ms or 0,
             )
-            for one in task.attempts
+            for attempt in task.attempts
         )
         position = task.array_index or 0
         return TaskView(
@@ -74,19 +74,19 @@ class TaskView:
         )
 
     @staticmethod
-    def from_json(found: Json) -> TaskView:
+    def from_json(data: Json) -> TaskView:
         """Parse the output of `dataclasses.asdict`."""
         attempts = tuple(
             AttemptView(
                 **{
-                    **one,
-                    "token": m.FencingToken(*one["token"]),
-                    "outcome": m.AttemptOutcome(one["outcome"]),
+                    **attempt,
+                    "token": m.FencingToken(*attempt["token"]),
+                    "outcome": m.AttemptOutcome(attempt["outcome"]),
                 }
             )
-            for one in found["attempts"]
+            for attempt in data["attempts"]
         )
-        return TaskView(**{**found, "attempts": attempts, "state": m.TaskState(found["state"])})
+        return TaskView(**{**data, "attempts": attempts, "state": m.TaskState(data["state"])})
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,10 +104,10 @@ class Event:
     """
 
     client: str
-    what: str
-    about: str
-    asked: Mapping[str, Any]
-    answer: Mapping[str, Any] | None
+    kind: str
+    subject: str
+    params: Mapping[str, Any]
+    response: Mapping[str, Any] | None
     tasks: tuple[TaskView, ...]
     invoked_ns: int
     returned_ns: int
@@ -119,8 +119,8 @@ class Event:
     @staticmethod
     def from_json(line: str) -> Event:
         """Parse an event from a JSON line."""
-        found = json.loads(line)
-        return Event(**{**found, "tasks": tuple(map(TaskView.from_json, found["tasks"]))})
+        data = json.loads(line)
+        return Event(**{**data, "tasks": tuple(map(TaskView.from_json, data["tasks"]))})
 
 
 @dataclass(slots=True)
@@ -131,20 +131,20 @@ class History:
     events: list[Event] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def note(
+    def record(
         self,
         client: str,
-        what: str,
-        about: str,
+        kind: str,
+        subject: str,
         invoked_ns: int,
         *,
-        asked: Mapping[str, Any] | None = None,
-        answer: Mapping[str, Any] | None = None,
+        params: Mapping[str, Any] | None = None,
+        response: Mapping[str, Any] | None = None,
         tasks: tuple[TaskView, ...] = (),
     ) -> None:
         """Record a request once its response arrives or the client gives up."""
         returned_ns = time.monotonic_ns()
-        event = Event(client, what, about, asked or {}, answer, tasks, invoked_ns, returned_ns)
+        event = Event(client, kind, subject, params or {}, response, tasks, invoked_ns, returned_ns)
         with self._lock:
             self.events.append(event)
             with self.path.open("a", encoding="utf-8") as file:

@@ -21,24 +21,29 @@ from raftctl.client import models as m
 from raftctl.client.errors import Unavailable
 from tests.support.process_cluster import ProcessCluster
 from tests.verification.workload import ledger
-from tests.verification.workload.progress_audit import CountsTold, Explained, ran_wrongly, untruths
+from tests.verification.workload.progress_audit import (
+    ExplanationSample,
+    ProgressSample,
+    audit_executions,
+    audit_progress,
+)
 
 T = TypeVar("T")
 
 WIDTH = 8
 """Fan-out of a diamond: one task, then this many in parallel, then one that joins them."""
-READ_S = 0.05
-EXPLAIN_S = 0.02
-CALL_S = 10.0
-SUBMIT_S = 120.0
+POLL_INTERVAL_S = 0.05
+EXPLAIN_INTERVAL_S = 0.02
+RPC_TIMEOUT_S = 10.0
+SUBMIT_TIMEOUT_S = 120.0
 """Submission timeout. Submissions must succeed even if a busy machine leaves the cluster leaderless for a while."""
-PATIENCE_S = 600.0
+RUN_TIMEOUT_S = 600.0
 PRIORITY = 1_000
 """Priority of the graph's tasks, which would otherwise queue behind the job array."""
 
 
 @dataclass(frozen=True, slots=True)
-class Sizes:
+class JobPlan:
     """Job array size, graph size, and the fractions of job progress at which to kill the leader."""
 
     job_count: int = 10_000
@@ -50,28 +55,28 @@ class Sizes:
 class JobReport:
     """Result of `run_job`: killed leaders, collected responses and violations."""
 
-    sizes: Sizes
-    took_s: float
+    plan: JobPlan
+    duration_s: float
     killed: Sequence[str]
-    counts: Sequence[CountsTold]
-    explained: Sequence[Explained]
+    counts: Sequence[ProgressSample]
+    explanations: Sequence[ExplanationSample]
     failures: Sequence[str]
 
     def __str__(self) -> str:
-        waiting = [one for one in self.explained if not one.state.terminal]
-        on_others = sum(bool(one.waits_for) for one in waiting)
+        waiting = [sample for sample in self.explanations if not sample.state.terminal]
+        blocked = sum(bool(sample.waits_for) for sample in waiting)
         lines = [
-            f"{self.sizes}",
-            f"all ended after {self.took_s:.1f} s; leaders killed: {', '.join(self.killed)}",
+            f"{self.plan}",
+            f"all ended after {self.duration_s:.1f} s; leaders killed: {', '.join(self.killed)}",
             f"progress reports: {len(self.counts)}",
-            f"explanations: {len(self.explained)}, {len(waiting)} of unfinished tasks, {on_others} with dependencies",
+            f"explanations: {len(self.explanations)}, {len(waiting)} of unfinished tasks, {blocked} with dependencies",
         ]
         if not self.failures:
             return "\n".join([*lines, "no violations"])
         return "\n".join([*lines, f"{len(self.failures)} violations:", *self.failures[:20]])
 
 
-def diamonds(count: int) -> list[tuple[int, ...]]:
+def build_diamonds(count: int) -> list[tuple[int, ...]]:
     """Return each task's dependencies in a chain of diamonds."""
     after: list[tuple[int, ...]] = [()]
     while len(after) < count:
@@ -83,76 +88,78 @@ def diamonds(count: int) -> list[tuple[int, ...]]:
     return after
 
 
-def run_job(sizes: Sizes, cluster: ProcessCluster, directory: Path, seed: int = 1) -> JobReport:
+def run_job(plan: JobPlan, cluster: ProcessCluster, directory: Path, seed: int = 1) -> JobReport:
     """Run the workload on a five-node cluster that has the workload plugin."""
     directory.mkdir(parents=True, exist_ok=True)
-    return asyncio.run(_Run(sizes, cluster, directory, seed).run())
+    return asyncio.run(_Run(plan, cluster, directory, seed).run())
 
 
 class _Run:
-    def __init__(self, sizes: Sizes, cluster: ProcessCluster, directory: Path, seed: int) -> None:
-        self._sizes = sizes
+    def __init__(self, plan: JobPlan, cluster: ProcessCluster, directory: Path, seed: int) -> None:
+        self._plan = plan
         self._cluster = cluster
         self._random = Random(seed)
         self._ledger = directory / "ledger"
-        self._counts: list[CountsTold] = []
-        self._explained: list[Explained] = []
+        self._counts: list[ProgressSample] = []
+        self._explanations: list[ExplanationSample] = []
         self._failures: list[str] = []
         self._killed: list[str] = []
-        self._over = asyncio.Event()
+        self._finished = asyncio.Event()
         self._endpoints = cluster.endpoints()
 
     async def run(self) -> JobReport:
         """Submit the job array and the graph, poll them until they finish, and audit the responses."""
-        began = time.monotonic()
-        async with AsyncClient(self._endpoints, timeout_s=SUBMIT_S) as client:
+        started_s = time.monotonic()
+        async with AsyncClient(self._endpoints, timeout_s=SUBMIT_TIMEOUT_S) as client:
             job, graph = await self._submit(client)
-            over = self._over
+            finished = self._finished
             readers = [
                 asyncio.create_task(self._read_counts(job.job_id)),
                 asyncio.create_task(self._read_counts(graph.job_id)),
                 asyncio.create_task(self._explain(job.task_ids)),
                 asyncio.create_task(self._explain(graph.task_ids)),
             ]
-            killing = asyncio.create_task(self._kill_leaders(job.job_id))
-            waits = [asyncio.create_task(self._wait(one.job_id)) for one in (job, graph)]
-            commands = [asyncio.create_task(self._wait_by_command(one.job_id)) for one in (job, graph)]
+            killer = asyncio.create_task(self._kill_leaders(job.job_id))
+            waits = [asyncio.create_task(self._wait(accepted.job_id)) for accepted in (job, graph)]
+            commands = [
+                asyncio.create_task(self._wait_by_command(accepted.job_id)) for accepted in (job, graph)
+            ]
             try:
-                async with asyncio.timeout(PATIENCE_S):
-                    await asyncio.gather(killing, *waits, *commands)
+                async with asyncio.timeout(RUN_TIMEOUT_S):
+                    await asyncio.gather(killer, *waits, *commands)
             finally:
-                over.set()
-                for work in (killing, *waits, *commands):
+                finished.set()
+                for work in (killer, *waits, *commands):
                     work.cancel()
             await asyncio.gather(*readers)
-            took_s = time.monotonic() - began
-            tasks = [task for one in (job, graph) async for task in client.tasks(job_id=one.job_id)]
-        after = diamonds(self._sizes.graph_count)
+            duration_s = time.monotonic() - started_s
+            tasks = [task for accepted in (job, graph) async for task in client.tasks(job_id=accepted.job_id)]
+        after = build_diamonds(self._plan.graph_count)
         edges = {
-            task_id: tuple(graph.task_ids[place] for place in places)
-            for task_id, places in zip(graph.task_ids, after, strict=True)
+            task_id: tuple(graph.task_ids[position] for position in positions)
+            for task_id, positions in zip(graph.task_ids, after, strict=True)
         }
-        expected = {job.job_id: self._sizes.job_count, graph.job_id: self._sizes.graph_count}
-        self._failures += untruths(expected, tasks, edges, self._counts, self._explained)
-        self._failures += ran_wrongly(tasks, edges, ledger.load(self._ledger))
+        expected = {job.job_id: self._plan.job_count, graph.job_id: self._plan.graph_count}
+        self._failures += audit_progress(expected, tasks, edges, self._counts, self._explanations)
+        self._failures += audit_executions(tasks, edges, ledger.load(self._ledger))
         return JobReport(
-            self._sizes, took_s, self._killed, self._counts, self._explained, tuple(self._failures)
+            self._plan, duration_s, self._killed, self._counts, self._explanations, tuple(self._failures)
         )
 
     async def _submit(self, client: AsyncClient) -> tuple[m.Accepted, m.Accepted]:
-        words = (str(self._ledger), "0", "0", "0", "0")
-        array = m.ArrayRange(0, self._sizes.job_count - 1)
-        job = await client.submit(m.Submission("workload", words, array=array))
-        one = m.Submission("workload", words, priority=PRIORITY)
+        args = (str(self._ledger), "0", "0", "0", "0")
+        array = m.ArrayRange(0, self._plan.job_count - 1)
+        job = await client.submit(m.Submission("workload", args, array=array))
+        submission = m.Submission("workload", args, priority=PRIORITY)
         # The root task runs for 3 s, which leaves time to request explanations for its dependents.
-        first = m.Submission("workload", (words[0], "3000", *words[2:]), priority=PRIORITY)
+        first = m.Submission("workload", (args[0], "3000", *args[2:]), priority=PRIORITY)
         conditions = (m.Condition.OK, m.Condition.ANY)
         tasks = tuple(
             m.GraphTask(
-                one if places else first,
-                tuple(m.GraphEdge(place, self._random.choice(conditions)) for place in places),
+                submission if positions else first,
+                tuple(m.GraphEdge(position, self._random.choice(conditions)) for position in positions),
             )
-            for places in diamonds(self._sizes.graph_count)
+            for positions in build_diamonds(self._plan.graph_count)
         )
         return job, await client.submit_graph(m.Graph(tasks))
 
@@ -160,78 +167,78 @@ class _Run:
 
     async def _wait(self, job_id: str) -> None:
         """Record the final progress returned by `wait_job`."""
-        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
-            told = await client.wait_job(job_id)
-            self._counts.append(CountsTold.of("wait", told))
-            if told.ended != told.total:
-                self._failures.append(f"the wait for {job_id} returned before its end: {told}")
+        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+            job = await client.wait_job(job_id)
+            self._counts.append(ProgressSample.from_response("wait", job))
+            if job.ended != job.total:
+                self._failures.append(f"the wait for {job_id} returned before its end: {job}")
 
     async def _wait_by_command(self, job_id: str) -> None:
         """Run `raftctl job wait`, and check that the job has finished when it exits."""
         outcome = await asyncio.to_thread(self._job_wait, job_id)
         if outcome:
             self._failures.append(outcome)
-        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
-            job = await self._ask(lambda: client.job(job_id))
+        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+            job = await self._try_call(lambda: client.job(job_id))
             if job is not None and job.succeeded != job.total:
                 self._failures.append(f"raftctl job wait {job_id} returned before its end: {job}")
 
     def _job_wait(self, job_id: str) -> str:
         command = self._cluster.start("job", "wait", job_id)
         try:
-            output, errors = command.communicate(timeout=PATIENCE_S)
+            output, errors = command.communicate(timeout=RUN_TIMEOUT_S)
         finally:
             command.kill()
         return "" if command.returncode == 0 else f"job wait {job_id}: {command.returncode} {output} {errors}"
 
     async def _read_counts(self, job_id: str) -> None:
-        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
-            while not await self._over_in(READ_S):
-                job = await self._ask(lambda: client.job(job_id))
+        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+            while not await self._wait_finished(POLL_INTERVAL_S):
+                job = await self._try_call(lambda: client.job(job_id))
                 if job is not None:
-                    self._counts.append(CountsTold.of("info", job))
+                    self._counts.append(ProgressSample.from_response("info", job))
 
     async def _explain(self, task_ids: Sequence[str]) -> None:
         """Request explanations for random tasks and for those about to run."""
-        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
-            place, near = 0, -1
-            asked = len(task_ids) - 1  # start with the last task, which has unmet dependencies in a graph
+        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+            position, near = 0, -1
+            target = len(task_ids) - 1  # start with the last task, which has unmet dependencies in a graph
             while True:
-                told = await self._ask(partial(client.explain, task_ids[asked]))
-                if told is not None:
-                    self._explained.append(Explained.of(told))
-                    if told.task.state.terminal and asked == near:
-                        place = asked
-                if await self._over_in(EXPLAIN_S):
+                explanation = await self._try_call(partial(client.explain, task_ids[target]))
+                if explanation is not None:
+                    self._explanations.append(ExplanationSample.from_response(explanation))
+                    if explanation.task.state.terminal and target == near:
+                        position = target
+                if await self._wait_finished(EXPLAIN_INTERVAL_S):
                     return
-                near = min(place + self._random.randrange(3 * WIDTH), len(task_ids) - 1)
-                asked = self._random.choice((near, near, self._random.randrange(len(task_ids))))
+                near = min(position + self._random.randrange(3 * WIDTH), len(task_ids) - 1)
+                target = self._random.choice((near, near, self._random.randrange(len(task_ids))))
 
-    async def _ask(self, call: Callable[[], Awaitable[T]]) -> T | None:
+    async def _try_call(self, call: Callable[[], Awaitable[T]]) -> T | None:
         """Return the response, or None if the cluster is unavailable."""
         with contextlib.suppress(Unavailable):
             return await call()
         return None
 
-    async def _over_in(self, seconds: float) -> bool:
+    async def _wait_finished(self, seconds: float) -> bool:
         """Wait for the run to finish. Return False on timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._over.wait()
-        return self._over.is_set()
+                await self._finished.wait()
+        return self._finished.is_set()
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    async def _has_ended(self, client: AsyncClient, job_id: str, part: float) -> bool:
-        job = await self._ask(lambda: client.job(job_id))
-        return job is not None and job.ended >= part * job.total
+    async def _has_reached(self, client: AsyncClient, job_id: str, fraction: float) -> bool:
+        job = await self._try_call(lambda: client.job(job_id))
+        return job is not None and job.ended >= fraction * job.total
 
     async def _kill_leaders(self, job_id: str) -> None:
         """Kill and restart the leader at each planned fraction of job progress."""
-        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
-            for part in self._sizes.kills_at:
-                while not await self._has_ended(client, job_id, part):
-                    if await self._over_in(READ_S):
+        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+            for fraction in self._plan.kills_at:
+                while not await self._has_reached(client, job_id, fraction):
+                    if await self._wait_finished(POLL_INTERVAL_S):
                         return
                 leader = await asyncio.to_thread(self._cluster.leader)
                 await asyncio.to_thread(self._cluster.run, "kill", leader)

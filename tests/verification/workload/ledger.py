@@ -12,15 +12,15 @@ from pathlib import Path
 from raftctl.client.models import FencingToken
 
 START, BEAT, END, FAIL, DIE, STOP = "start", "beat", "end", "fail", "die", "stop"
-LAST_WORDS = (END, FAIL, DIE, STOP)
+FINAL_EVENTS = (END, FAIL, DIE, STOP)
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
     """A ledger line. `position` is its line number, which reflects write order."""
 
-    place: int
-    what: str
+    position: int
+    kind: str
     task_id: str
     attempt: int
     token: FencingToken
@@ -37,9 +37,9 @@ class Execution:
     lines: list[Line] = field(default_factory=list)
 
     @property
-    def last_word(self) -> str:
+    def final_event(self) -> str:
         """The attempt's final ledger event, or an empty string if it was killed."""
-        return self.lines[-1].what if self.lines[-1].what in LAST_WORDS else ""
+        return self.lines[-1].kind if self.lines[-1].kind in FINAL_EVENTS else ""
 
 
 Ledger = dict[str, list[Execution]]
@@ -48,20 +48,22 @@ Ledger = dict[str, list[Execution]]
 
 def load(path: Path) -> Ledger:
     """Read a ledger file."""
-    return read(path.read_text(encoding="utf-8") if path.exists() else "")
+    return parse(path.read_text(encoding="utf-8") if path.exists() else "")
 
 
-def read(text: str) -> Ledger:
+def parse(text: str) -> Ledger:
     """Parse a ledger's contents."""
     executions: dict[tuple[str, FencingToken], Execution] = {}
-    found: defaultdict[str, list[Execution]] = defaultdict(list)
-    for place, text_line in enumerate(text.splitlines()):
-        what, task_id, attempt, token, time_ns, pid = text_line.split()
+    ledger: defaultdict[str, list[Execution]] = defaultdict(list)
+    for position, text_line in enumerate(text.splitlines()):
+        kind, task_id, attempt, token, time_ns, pid = text_line.split()
         epoch, counter = map(int, token.split("."))
-        line = Line(place, what, task_id, int(attempt), FencingToken(epoch, counter), int(time_ns), int(pid))
+        line = Line(
+            position, kind, task_id, int(attempt), FencingToken(epoch, counter), int(time_ns), int(pid)
+        )
         execution = executions.get((task_id, line.token))
         if execution is None:
             execution = executions[task_id, line.token] = Execution(line.attempt, line.token)
-            found[task_id].append(execution)
+            ledger[task_id].append(execution)
         execution.lines.append(line)
-    return dict(found)
+    return dict(ledger)

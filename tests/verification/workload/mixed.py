@@ -29,7 +29,7 @@ from tests.raftd.backup.contents import read_contents
 from tests.support.process_cluster import ProcessCluster
 from tests.support.waiting import wait_until
 from tests.verification.workload import ledger
-from tests.verification.workload.checker import Checker, Sample
+from tests.verification.workload.checker import OnlineChecker, Sample
 from tests.verification.workload.history import FAULT, MAP, READ, RESULT, SUBMIT, WATCH, History, TaskView
 from tests.verification.workload.nemesis import SPARED, WORKER, MixedNemesis
 from tests.verification.workload.observer import Observer
@@ -44,7 +44,7 @@ WORKER_LANES = 2
 """Lanes pinned to the worker. With only a random share of tasks, its disk usage would vary by 10% without a leak."""
 MAP_COUNT = 50
 PAUSE_S = 15.0
-PATIENCE_S = 180.0
+TIMEOUT_S = 180.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +71,9 @@ class MixedRun:
         self._retention_s = retention_s
         self._ledger = directory / "ledger"
         self._history = History(directory / "history.jsonl")
-        self._checker = Checker(self._violation)
-        self._observer = Observer(cluster, directory, self._violation)
-        self._began = time.monotonic()
+        self._checker = OnlineChecker(self._on_violation)
+        self._observer = Observer(cluster, directory, self._on_violation)
+        self._started_s = time.monotonic()
         self._stopping = threading.Event()
         self._failures: list[str] = []
         self._samples: list[Sample] = []
@@ -93,66 +93,66 @@ class MixedRun:
         with contextlib.closing(self._observer), self._guard("the run"), self._client() as operator:
             self._tokens = {name: operator.admin.invite(name, "submitter") for name in OWNERS}
             with self._client(OWNERS[0]) as first, self._client(OWNERS[1]) as second:
-                asyncio.run(self._watch_during(partial(self._work, operator, first, second)))
-            kept = list(operator.tasks())
-            for task in kept:
-                self._see(task)
-            self._checker.count("tasks still kept", len(kept))
+                asyncio.run(self._watch_during(partial(self._run_activities, operator, first, second)))
+            retained = list(operator.tasks())
+            for task in retained:
+                self._observe_task(task)
+            self._checker.count("tasks still kept", len(retained))
         self._checker.finish(ledger.load(self._ledger))
         return self._report()
 
-    def _work(self, operator: Client, first: Client, second: Client) -> None:
-        schedule = first.submit(self._program("true", name="tick", cron="*/5 * * * * *"))
+    def _run_activities(self, operator: Client, first: Client, second: Client) -> None:
+        schedule = first.submit(self._build_submission("true", name="tick", cron="*/5 * * * * *"))
         nemesis = MixedNemesis(self._cluster, self._seed, self._history, self._leader, self._stopping)
         steps: list[tuple[str, float, Callable[[int], None]]] = [
             ("faults", 5, lambda _: nemesis.run()),  # returns early only after a violation
             ("samples", 5, self._sample),
-            ("progress", 60, lambda _: self._say(f"{self._figures()}, {len(self._failures)} violations")),
-            ("map", 20, self._map),
+            ("progress", 60, lambda _: self._log(f"{self._summary()}, {len(self._failures)} violations")),
+            ("map", 20, self._run_named_map),
             ("pause", 40, partial(self._pause, second)),
             ("backup", 30, partial(self._backup, operator)),
             ("second reads", 1, self._reread),
         ]
         for lane, client in enumerate((first, second) * LANES):
-            steps.append((f"files {lane}", 6, partial(self._files, client, lane)))
+            steps.append((f"files {lane}", 6, partial(self._run_pipeline, client, lane)))
         threads = [threading.Thread(target=self._repeat, args=step, daemon=True) for step in steps]
-        self._began = time.monotonic()
+        self._started_s = time.monotonic()
         for thread in threads:
             thread.start()
         self._stopping.wait(self._for_s)
         self._stopping.set()
         for thread, (name, _, _) in zip(threads, steps, strict=True):
-            thread.join(2 * PATIENCE_S)
+            thread.join(2 * TIMEOUT_S)
             assert not thread.is_alive(), f"the thread {name!r} hangs"
         first.cancel(schedule.task_id)
         self._cluster.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
-        nemesis.wait_until_whole()
+        nemesis.wait_until_healthy()
         assert not operator.status().lost_blobs, "blobs are lost"
 
     def _repeat(self, name: str, period_s: float, step: Callable[[int], None]) -> None:
         """Call `step` once per period, catching up after a fault so that every quarter of the run has equal load."""
-        for number in itertools.count():
-            if self._stopping.wait(max(0.2, number * period_s - self._now_s())):
+        for iteration in itertools.count():
+            if self._stopping.wait(max(0.2, iteration * period_s - self._now_s())):
                 return
-            with self._guard(f"{name}, round {number}"):
-                step(number)
+            with self._guard(f"{name}, round {iteration}"):
+                step(iteration)
 
     # --- activities ---------------------------------------------------------------------------------------------------
 
-    def _files(self, client: Client, lane: int, number: int) -> None:
+    def _run_pipeline(self, client: Client, lane: int, iteration: int) -> None:
         """Upload a file and pass it through a two-task pipeline. Each task appends its id."""
-        size = SIZES_BYTES[(lane + number) % len(SIZES_BYTES)]
-        data = Random(f"{self._seed}/{lane}/{number}").randbytes(size)
+        size = SIZES_BYTES[(lane + iteration) % len(SIZES_BYTES)]
+        data = Random(f"{self._seed}/{lane}/{iteration}").randbytes(size)
         path = self._cluster.home / f"input-{lane}"
         path.write_bytes(data)
         [digest] = client.upload_files(path).values()
         body = "sleep {}; (cat {}; echo $RAFTD_TASK_ID) >{}"
-        sleep_s = 8 if (lane + number) % 20 == 19 else 0.5  # some programs outlast a lease
+        sleep_s = 8 if (lane + iteration) % 20 == 19 else 0.5  # some programs outlast a lease
         submit = partial(self._submit, client, require={"lanes": "yes"} if lane < WORKER_LANES else {})
-        one = submit(body.format(sleep_s, "a", "b"), files={"a": digest}, outputs=("b",))
-        two = submit(body.format(0, "b", "c"), inputs=(f"{one.task_id}:b",), outputs=("c",))
-        for task_id, name in ((one.task_id, "b"), (two.task_id, "c")):
-            [task] = client.wait(task_id, timeout_s=PATIENCE_S, on_ended=self._see)
+        producer = submit(body.format(sleep_s, "a", "b"), files={"a": digest}, outputs=("b",))
+        consumer = submit(body.format(0, "b", "c"), inputs=(f"{producer.task_id}:b",), outputs=("c",))
+        for task_id, name in ((producer.task_id, "b"), (consumer.task_id, "c")):
+            [task] = client.wait(task_id, timeout_s=TIMEOUT_S, on_ended=self._observe_task)
             assert task.owner == OWNERS[lane % len(OWNERS)], f"wrong owner: {task}"
             data += f"{task_id}\n".encode()
             self._outputs[task_id] = name, digest_of(data)
@@ -161,50 +161,52 @@ class MixedRun:
             self._to_reread.append((self._now_s() + self._retention_s / 3, read))
 
     def _read(self, client: Client, task_id: str, name: str, expected: bytes) -> None:
-        found: bytes | Exception
+        actual: bytes | Exception
         try:
             task = client.task(task_id)
-            self._see(task)
-            found = client.blob_get(task.output_files[name].digest)
+            self._observe_task(task)
+            actual = client.blob_get(task.output_files[name].digest)
         except RaftdError as error:
-            found = error
-        self._note(RESULT, f"{task_id}:{name}", right=found == expected, size_bytes=len(expected))
-        self._checker.file(f"{task_id}:{name}", expected, found)
+            actual = error
+        self._record(RESULT, f"{task_id}:{name}", right=actual == expected, size_bytes=len(expected))
+        self._checker.check_file(f"{task_id}:{name}", expected, actual)
 
     def _reread(self, _: int) -> None:
         while self._to_reread and self._to_reread[0][0] <= self._now_s():
             self._to_reread.popleft()[1]()
             self._checker.count("second reads")
 
-    def _map(self, number: int) -> None:
+    def _run_named_map(self, iteration: int) -> None:
         """Start a named map, close the client, and gather the results with a new client."""
-        owner, name = OWNERS[number % len(OWNERS)], f"map-{number}"
-        numbers = range(number, number + MAP_COUNT)
-        commands = [f"sleep 0.2; echo {one}" for one in numbers]
+        owner, name = OWNERS[iteration % len(OWNERS)], f"map-{iteration}"
+        numbers = range(iteration, iteration + MAP_COUNT)
+        commands = [f"sleep 0.2; echo {value}" for value in numbers]
         with self._client(owner) as client:
-            client.with_options(name=name).map(subprocess.getoutput, commands)[0].result(PATIENCE_S)
+            client.with_options(name=name).map(subprocess.getoutput, commands)[0].result(TIMEOUT_S)
         with self._client(owner) as client:
-            results = client.gather(client.futures(name), timeout_s=PATIENCE_S)
+            results = client.gather(client.futures(name), timeout_s=TIMEOUT_S)
         assert results == list(map(str, numbers)), f"wrong results of {name}: {results}"
-        self._note(MAP, name)
+        self._record(MAP, name)
         self._checker.count("named maps")
 
     def _pause(self, client: Client, _: int) -> None:
         job = self._submit(client, "sleep 0.5", array=range(6), limits={"paused": 1})
 
         def attempts() -> set[m.FencingToken]:
-            return {one.fencing_token for task in client.tasks(job_id=job.job_id) for one in task.attempts}
+            return {
+                attempt.fencing_token for task in client.tasks(job_id=job.job_id) for attempt in task.attempts
+            }
 
         [paused] = client.pause(job.job_id)
-        self._note("pause", job.job_id, count=paused.count)
+        self._record("pause", job.job_id, count=paused.count)
         try:
             before = attempts()
             self._stopping.wait(PAUSE_S)
-            self._checker.paused(job.job_id, before, attempts())
+            self._checker.check_pause(job.job_id, before, attempts())
         finally:
             client.resume(job.job_id)
-            self._note("resume", job.job_id)
-        client.wait(job.task_ids, timeout_s=PATIENCE_S, on_ended=self._see)
+            self._record("resume", job.job_id)
+        client.wait(job.task_ids, timeout_s=TIMEOUT_S, on_ended=self._observe_task)
 
     def _backup(self, operator: Client, _: int) -> None:
         """Take a backup, and compare it with what was acknowledged before it started."""
@@ -219,13 +221,13 @@ class MixedRun:
                 return False
             return True
 
-        wait_until(try_backup, PATIENCE_S, "a backup succeeds")
+        wait_until(try_backup, TIMEOUT_S, "a backup succeeds")
         expired_s = self._now_s() - self._retention_s
         task_ids = [task_id for task_id, at_s in submitted_at_s.items() if at_s > expired_s]
-        self._note("backup", path.name, task_count=len(task_ids))
-        self._checker.backup(read_contents(path), task_ids, outputs)
+        self._record("backup", path.name, task_count=len(task_ids))
+        self._checker.check_backup(read_contents(path), task_ids, outputs)
 
-    def _program(self, body: str, **options: Any) -> m.Submission:
+    def _build_submission(self, body: str, **options: Any) -> m.Submission:
         """Return a shell task that logs its start and end to the ledger."""
         line = f"$RAFTD_TASK_ID $RAFTD_ATTEMPT $RAFTD_FENCING_TOKEN $(date +%s%N) $$ >>'{self._ledger}'"
         return m.Submission(
@@ -234,15 +236,15 @@ class MixedRun:
 
     def _submit(self, client: Client, body: str, **options: Any) -> m.Accepted:
         started_s = self._now_s()
-        accepted = client.submit(self._program(body, **options))
+        accepted = client.submit(self._build_submission(body, **options))
         task_ids = accepted.task_ids or (accepted.task_id,)
-        self._note(SUBMIT, accepted.request_id, task_ids=task_ids)
-        self._checker.acknowledged(task_ids)
+        self._record(SUBMIT, accepted.request_id, task_ids=task_ids)
+        self._checker.record_acknowledged(task_ids)
         self._submitted_at_s.update(dict.fromkeys(task_ids, started_s))
         return accepted
 
     def _client(self, owner: str = "") -> Client:
-        return Client(self._cluster.name, token=self._tokens[owner] if owner else None, timeout_s=PATIENCE_S)
+        return Client(self._cluster.name, token=self._tokens[owner] if owner else None, timeout_s=TIMEOUT_S)
 
     def _leader(self) -> str:
         with contextlib.suppress(Unavailable), Client(self._cluster.name, timeout_s=1.0) as client:
@@ -261,74 +263,75 @@ class MixedRun:
 
     async def _watch(self) -> None:
         with self._guard("the watch"):
-            async with AsyncClient(self._cluster.name, timeout_s=PATIENCE_S) as client:
+            async with AsyncClient(self._cluster.name, timeout_s=TIMEOUT_S) as client:
                 async for batch in client.watch(from_index=1):
                     if batch.gap:
                         self._checker.count("gaps of the watch")
                         async for task in client.tasks():
-                            self._see(task)
+                            self._observe_task(task)
                     for change in batch.changes:
                         if change.task is not None:
-                            self._see(change.task, by_watch=change.change == change.task.state)
+                            self._observe_task(change.task, by_watch=change.change == change.task.state)
 
-    def _see(self, task: m.Task, *, by_watch: bool = False) -> None:
+    def _observe_task(self, task: m.Task, *, by_watch: bool = False) -> None:
         if task.schedule_id and task.scheduled_at_ms:
-            self._checker.scheduled(task.task_id, task.scheduled_at_ms)
+            self._checker.record_scheduled(task.task_id, task.scheduled_at_ms)
         if task.state.terminal and (task.schedule_id or not task.cron):  # the schedule itself is cancelled
-            view = TaskView.of(task)
-            self._note(WATCH if by_watch else READ, task.task_id, view)
-            self._checker.ended(view, by_watch=by_watch)
+            view = TaskView.from_task(task)
+            self._record(WATCH if by_watch else READ, task.task_id, view)
+            self._checker.check_finished(view, by_watch=by_watch)
 
     def _sample(self, _: int) -> None:
         self._observer.copy_logs()
         for sample in self._observer.samples(self._now_s()):
             self._samples.append(sample)
-            self._note("sample", sample.node, **asdict(sample))
+            self._record("sample", sample.node, **asdict(sample))
 
     @contextlib.contextmanager
-    def _guard(self, what: str) -> Iterator[None]:
+    def _guard(self, activity: str) -> Iterator[None]:
         """Report an exception as a violation and continue the run."""
         try:
             yield
         except Exception as error:
-            self._violation(f"{what}: {type(error).__name__}: {error}")
-            self._note("traceback", what, text=traceback.format_exc())
+            self._on_violation(f"{activity}: {type(error).__name__}: {error}")
+            self._record("traceback", activity, text=traceback.format_exc())
 
-    def _violation(self, text: str) -> None:
+    def _on_violation(self, text: str) -> None:
         self._failures.append(text)
-        self._note("violation", text)
-        self._say(f"VIOLATION: {text}")
+        self._record("violation", text)
+        self._log(f"VIOLATION: {text}")
 
-    def _note(self, what: str, about: str, *tasks: TaskView, **answer: Any) -> None:
-        self._history.note("mixed", what, about, time.monotonic_ns(), answer=answer, tasks=tasks)
+    def _record(self, kind: str, subject: str, *tasks: TaskView, **response: Any) -> None:
+        self._history.record("mixed", kind, subject, time.monotonic_ns(), response=response, tasks=tasks)
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         print(f"{time.strftime('%H:%M:%SZ', time.gmtime())} ({self._now_s():.0f} s) {text}", flush=True)
 
     def _now_s(self) -> float:
-        return time.monotonic() - self._began
+        return time.monotonic() - self._started_s
 
-    def _figures(self) -> str:
-        faults = Counter(one.about.split()[0] for one in self._history.events if one.what == FAULT)
+    def _summary(self) -> str:
+        faults = Counter(event.subject.split()[0] for event in self._history.events if event.kind == FAULT)
         kinds = ", ".join(f"{kind} {count}" for kind, count in sorted(faults.items()))
-        return f"{self._checker.figures()}, {faults.total()} faults ({kinds})"
+        return f"{self._checker.summary()}, {faults.total()} faults ({kinds})"
 
     def _report(self) -> MixedReport:
         # A file lives for two retention periods: its task's, then its own. The run's first half must be longer.
-        least_s = 8 * self._retention_s
-        enforced = self._for_s >= least_s
-        lines = [f"seed {self._seed}, {self._for_s:g} s, retention {self._retention_s} s", self._figures()]
-        spared = [one for one in self._samples if one.node == SPARED]
-        worker = [one for one in self._samples if one.node == WORKER]
-        members = [one for one in self._samples if one.node != WORKER]
+        min_duration_s = 8 * self._retention_s
+        enforced = self._for_s >= min_duration_s
+        lines = [f"seed {self._seed}, {self._for_s:g} s, retention {self._retention_s} s", self._summary()]
+        spared = [sample for sample in self._samples if sample.node == SPARED]
+        worker = [sample for sample in self._samples if sample.node == WORKER]
+        members = [sample for sample in self._samples if sample.node != WORKER]
         groups = {f"{SPARED} (never restarted)": spared, "the average member": members, "the worker": worker}
-        for what, samples in groups.items():
-            lines += self._checker.growth(what, samples, self._for_s, enforced=enforced)
+        for group, samples in groups.items():
+            lines += self._checker.check_growth(group, samples, self._for_s, enforced=enforced)
         if not enforced:
-            lines.append(f"growth is not checked in a run of less than {least_s} s")
-        last = {one.node: one for one in self._samples if one.at_s > self._for_s - 30}
+            lines.append(f"growth is not checked in a run of less than {min_duration_s} s")
+        last = {sample.node: sample for sample in self._samples if sample.at_s > self._for_s - 30}
         lines += [
-            f"{name} at the end: {one.age_s:.0f} s old, memory {one.memory_mib:.1f} MiB, disk {one.disk_mib:.1f} MiB"
-            for name, one in sorted(last.items())
+            f"{name} at the end: {sample.age_s:.0f} s old, "
+            f"memory {sample.memory_mib:.1f} MiB, disk {sample.disk_mib:.1f} MiB"
+            for name, sample in sorted(last.items())
         ]
         return MixedReport(tuple(lines), tuple(self._failures))

@@ -27,10 +27,10 @@ NODES = ("n1", "n2", "n3", "n4", "n5")
 WORKER = "w1"
 SPARED = "n1"
 """The mixed workload only pauses and partitions this member, because a restart would hide a leak."""
-HOLDS_S = ((0.3, 3.0), (0.3, 3.0), (5.0, 9.0))
+FAULT_DURATIONS_S = ((0.3, 3.0), (0.3, 3.0), (5.0, 9.0))
 """Fault duration ranges. Some faults heal before any node notices, and some outlast a lease."""
-CALM_S = (0.5, 3.0)
-LEADER_CHANCE = 0.5
+FAULT_GAP_S = (0.5, 3.0)
+LEADER_PROBABILITY = 0.5
 """Probability of targeting the leader. A uniform choice would hit it too rarely."""
 
 
@@ -44,8 +44,8 @@ class Fault:
         undo: heals the fault.
     """
 
-    words: str
-    touched: tuple[str, ...]
+    description: str
+    affected: tuple[str, ...]
     undo: Callable[[], None]
 
 
@@ -69,48 +69,53 @@ class Nemesis:
         self._cluster = cluster
         self._leader = leader
         self._members: tuple[str, ...] = NODES
-        self._cuts: frozenset[Cut] = frozenset()
+        self._blocked_links: frozenset[Cut] = frozenset()
         self._random = Random(f"{seed}/nemesis")
         self._history = history
         self._stopping = stopping
         self._faults: tuple[Callable[[str, str], Fault], ...] = (
             self._kill, self._kill, self._kill_three, self._pause, self._pause, self._restart,
-            self._cut_one_way, self._cut_one_way, self._isolate, self._isolate, self._part,
+            self._partition_one_way, self._partition_one_way, self._isolate, self._isolate, self._partition_minority,
         )  # fmt: skip
         self._next: list[Callable[[str, str], Fault]] = []
 
     def run(self) -> None:
         """Inject faults until `stopping` is set, then undo them and start every node."""
         try:
-            while not self._stopping.wait(self._random.uniform(*CALM_S)):
-                self._strike()
+            while not self._stopping.wait(self._random.uniform(*FAULT_GAP_S)):
+                self._inject_next()
         finally:
             self._heal()
 
-    def _strike(self) -> None:
+    def _inject_next(self) -> None:
         random = self._random
-        anybody = random.choice(self._members)
-        victim = (self._leader() or anybody) if random.random() < LEADER_CHANCE else anybody
+        random_member = random.choice(self._members)
+        victim = (self._leader() or random_member) if random.random() < LEADER_PROBABILITY else random_member
         invoked_ns = time.monotonic_ns()
         if not self._next:  # use every kind once before repeating one
             self._next = random.sample(self._faults, len(self._faults))
         inject = self._next.pop()
         targets = self._targets(inject)
         victim = victim if victim in targets else random.choice(targets)
-        other = random.choice([node for node in targets if node != victim])
-        struck = [inject(victim, other)]
+        peer = random.choice([node for node in targets if node != victim])
+        active_faults = [inject(victim, peer)]
         if random.random() < 0.3:
             self._stopping.wait(random.uniform(0.0, 2.0))
             # The second fault is always a partition. Its target may already be down because of the first fault, and
             # could then be neither killed nor paused.
-            second = random.choice((self._cut_one_way, self._isolate))
-            struck.append(second(other, victim))
-        self._stopping.wait(random.uniform(*random.choice(HOLDS_S)))
-        for fault in reversed(struck):
+            second = random.choice((self._partition_one_way, self._isolate))
+            active_faults.append(second(peer, victim))
+        self._stopping.wait(random.uniform(*random.choice(FAULT_DURATIONS_S)))
+        for fault in reversed(active_faults):
             fault.undo()
-        for fault in struck:
-            self._history.note(
-                "nemesis", FAULT, fault.words, invoked_ns, asked={"touched": fault.touched}, answer={}
+        for fault in active_faults:
+            self._history.record(
+                "nemesis",
+                FAULT,
+                fault.description,
+                invoked_ns,
+                params={"affected": fault.affected},
+                response={},
             )
 
     def _nodes(self) -> tuple[str, ...]:
@@ -126,13 +131,11 @@ class Nemesis:
         self._signal(signal.SIGKILL, victim)
         return Fault(f"kill {victim}", (victim,), lambda: self._start(victim))
 
-    def _kill_three(self, victim: str, other: str) -> Fault:
+    def _kill_three(self, victim: str, peer: str) -> Fault:
         """Kill a majority, so that nothing can be written and no lease is renewed."""
-        third = next(node for node in reversed(self._members) if node not in (victim, other))
-        self._signal(signal.SIGKILL, victim, other, third)
-        return Fault(
-            f"kill {victim} {other} {third}", self._nodes(), lambda: self._start(victim, other, third)
-        )
+        third = next(node for node in reversed(self._members) if node not in (victim, peer))
+        self._signal(signal.SIGKILL, victim, peer, third)
+        return Fault(f"kill {victim} {peer} {third}", self._nodes(), lambda: self._start(victim, peer, third))
 
     def _restart(self, victim: str, _: str) -> Fault:
         self._cluster.run("node", "stop", victim)
@@ -142,51 +145,53 @@ class Nemesis:
         self._signal(signal.SIGSTOP, victim)
         return Fault(f"pause {victim}", (victim,), lambda: self._signal(signal.SIGCONT, victim))
 
-    def _cut_one_way(self, victim: str, other: str) -> Fault:
-        sender, receiver = self._random.sample((victim, other), 2)
-        return self._cut(f"cut {sender} -> {receiver}", (sender, receiver), self._cuts | {(sender, receiver)})
+    def _partition_one_way(self, victim: str, peer: str) -> Fault:
+        sender, receiver = self._random.sample((victim, peer), 2)
+        return self._partition(
+            f"cut {sender} -> {receiver}", (sender, receiver), self._blocked_links | {(sender, receiver)}
+        )
 
     def _isolate(self, victim: str, _: str) -> Fault:
-        return self._cut(
-            f"isolate {victim}", (victim,), self._cuts | partitions.isolate([victim], self._nodes())
+        return self._partition(
+            f"isolate {victim}", (victim,), self._blocked_links | partitions.isolate([victim], self._nodes())
         )
 
-    def _part(self, victim: str, other: str) -> Fault:
-        few = (victim, other)
-        return self._cut(
-            f"part {victim} {other} from the rest", few, partitions.partition([few], self._nodes())
+    def _partition_minority(self, victim: str, peer: str) -> Fault:
+        minority = (victim, peer)
+        return self._partition(
+            f"part {victim} {peer} from the rest", minority, partitions.partition([minority], self._nodes())
         )
 
-    def _cut(self, words: str, touched: tuple[str, ...], pairs: Iterable[Cut]) -> Fault:
-        self._write_cuts(pairs)
-        return Fault(words, touched, lambda: self._write_cuts(()))
+    def _partition(self, description: str, affected: tuple[str, ...], pairs: Iterable[Cut]) -> Fault:
+        self._write_partitions(pairs)
+        return Fault(description, affected, lambda: self._write_partitions(()))
 
     # --- recovery -----------------------------------------------------------------------------------------------------
 
     def _start(self, *names: str) -> None:
-        self._do("node", "start", *names)
+        self._raftctl("node", "start", *names)
 
-    def _write_cuts(self, pairs: Iterable[Cut]) -> None:
+    def _write_partitions(self, pairs: Iterable[Cut]) -> None:
         """Write the partition file directly, because a raftctl command would be slow on a busy machine."""
-        self._cuts = frozenset(pairs)
-        replace_file(self._cluster.directory / "cuts.json", json.dumps(sorted(self._cuts)))
+        self._blocked_links = frozenset(pairs)
+        replace_file(self._cluster.directory / "cuts.json", json.dumps(sorted(self._blocked_links)))
 
-    def _signal(self, number: int, *names: str) -> None:
+    def _signal(self, signum: int, *names: str) -> None:
         """Send the signal directly, because a raftctl command would be slow on a busy machine."""
         for name in names:
             process = self._cluster.process(name)
             assert process is not None, f"{name} ended by itself"
-            assert send_signal(process, number), f"{name} ended by itself"
+            assert send_signal(process, signum), f"{name} ended by itself"
 
-    def _do(self, *words: str) -> None:
-        self._cluster.run(*words)
+    def _raftctl(self, *argv: str) -> None:
+        self._cluster.run(*argv)
 
     def _heal(self) -> None:
         paused = [name for name, node in self._cluster.nodes().items() if node["process"] == "paused"]
         if paused:
-            self._do("node", "resume", *paused)
-        self._do("heal")
-        self._do("cluster", "start")
+            self._raftctl("node", "resume", *paused)
+        self._raftctl("heal")
+        self._raftctl("cluster", "start")
 
 
 class MixedNemesis(Nemesis):
@@ -201,31 +206,31 @@ class MixedNemesis(Nemesis):
         stopping: threading.Event,
     ) -> None:
         super().__init__(cluster, seed, history, leader, stopping)
-        of_worker = map(_of_worker, (self._kill, self._pause, self._isolate))
-        self._faults = (*dict.fromkeys(self._faults), self._replace, self._lose_disk, *of_worker)
+        worker_faults = map(_target_worker, (self._kill, self._pause, self._isolate))
+        self._faults = (*dict.fromkeys(self._faults), self._replace, self._lose_disk, *worker_faults)
 
-    def wait_until_whole(self) -> None:
+    def wait_until_healthy(self) -> None:
         """Wait until five voters are up and all blobs are fully replicated."""
         with Client(self._cluster.name, timeout_s=60) as client:
 
-            def is_whole() -> bool:
+            def is_healthy() -> bool:
                 status = client.status(recent_count=0)
-                lacking = status.blobs_with_too_few_copies or status.lost_blobs
+                under_replicated = status.blobs_with_too_few_copies or status.lost_blobs
                 return status.quorum.up == status.quorum.voters == len(NODES) and not (
-                    status.read.stale or lacking
+                    status.read.stale or under_replicated
                 )
 
-            wait_until(is_whole, 120, "five members vote, and all copies are back")
+            wait_until(is_healthy, 120, "five members vote, and all copies are back")
 
-    def _strike(self) -> None:
+    def _inject_next(self) -> None:
         self._check_alive()
-        super()._strike()
+        super()._inject_next()
 
     def _heal(self) -> None:
         try:
             self._check_alive()
         finally:
-            self._write_cuts(())
+            self._write_partitions(())
             super()._heal()
 
     def _check_alive(self) -> None:
@@ -238,16 +243,22 @@ class MixedNemesis(Nemesis):
         return (*self._members, WORKER)
 
     def _targets(self, inject: Callable[[str, str], Fault], /) -> tuple[str, ...]:
-        ends = inject in (self._kill, self._kill_three, self._restart, self._replace, self._lose_disk)
-        return tuple(name for name in self._members if not (ends and name == SPARED))
+        terminates_node = inject in (
+            self._kill,
+            self._kill_three,
+            self._restart,
+            self._replace,
+            self._lose_disk,
+        )
+        return tuple(name for name in self._members if not (terminates_node and name == SPARED))
 
     def _replace(self, victim: str, _: str) -> Fault:
-        self.wait_until_whole()
+        self.wait_until_healthy()
         self._replace_member(victim)
         return Fault(f"replace {victim}", (victim,), lambda: None)
 
     def _lose_disk(self, victim: str, _: str) -> Fault:
-        self.wait_until_whole()
+        self.wait_until_healthy()
         process = self._cluster.process(victim)
         assert process is not None, f"{victim} ended by itself"
         self._signal(signal.SIGKILL, victim)
@@ -267,9 +278,9 @@ class MixedNemesis(Nemesis):
         )
 
 
-def _of_worker(inject: Callable[[str, str], Fault]) -> Callable[[str, str], Fault]:
-    def inject_into_worker(_: str, other: str) -> Fault:
-        fault = inject(WORKER, other)
-        return Fault(f"worker-{fault.words}", fault.touched, fault.undo)
+def _target_worker(inject: Callable[[str, str], Fault]) -> Callable[[str, str], Fault]:
+    def inject_into_worker(_: str, peer: str) -> Fault:
+        fault = inject(WORKER, peer)
+        return Fault(f"worker-{fault.description}", fault.affected, fault.undo)
 
     return inject_into_worker

@@ -19,10 +19,10 @@ MIB = 1 << 20
 class Observer:
     """Samples the nodes' resource usage and collects their logs."""
 
-    def __init__(self, cluster: ProcessCluster, directory: Path, violation: Callable[[str], None]) -> None:
+    def __init__(self, cluster: ProcessCluster, directory: Path, on_violation: Callable[[str], None]) -> None:
         self._cluster = cluster
         self._directory = directory
-        self._violation = violation
+        self._on_violation = on_violation
         self._first_seen_s: dict[ProcessIdentity, float] = {}
         # Keep the files open, so that their last lines stay readable after log rotation or node removal.
         self._logs: dict[tuple[str, int], BinaryIO] = {}
@@ -52,7 +52,7 @@ class Observer:
                 with (self._directory / name).open("ab") as copy:
                     copy.write(text)
                 if b"Traceback" in text:
-                    self._violation(f"traceback in {self._directory / name}")
+                    self._on_violation(f"traceback in {self._directory / name}")
 
     def close(self) -> None:
         """Copy the remaining output and close the logs."""

@@ -15,28 +15,28 @@ from typing import TypeAlias
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
 from tests.verification.linearizability.checker import (
+    Counterexample,
     Operation,
     TooManyConfigurations,
-    Unexplained,
-    check_each,
+    check_histories,
 )
 from tests.verification.linearizability.task import (
     Accepted,
-    Answer,
+    Attempt,
     Call,
     Cancel,
+    CancelRecorded,
     Conflict,
     Done,
     Expire,
     NotFound,
+    Observed,
     Occupy,
     Read,
-    Run,
-    Seen,
+    Response,
+    StartPrefetched,
     State,
-    Stopped,
     Submit,
-    TakeTurn,
     TaskSpecification,
     Vacate,
 )
@@ -45,24 +45,26 @@ from tests.verification.workload.history import READ, RECORD, SUBMIT, WATCH, Att
 Key: TypeAlias = tuple[str, int]
 """(Request id, the task's position in the request)."""
 
-TaskHistory: TypeAlias = list[Operation[Call, Answer]]
+TaskHistory: TypeAlias = list[Operation[Call, Response]]
 
-CASCADED = "it depends on "
+CASCADE_PREFIX = "it depends on "
 """Prefix of ``Task.reason`` for a task cancelled by a failed dependency."""
 
-THE_CLUSTER = "cluster"
+CLUSTER_CLIENT = "cluster"
 """Client name for the cluster's internal operations."""
 
 
-def unexplained(
+def find_nonlinearizable(
     events: Sequence[Event],
-) -> Mapping[Key, Unexplained[State, Call, Answer] | TooManyConfigurations]:
+) -> Mapping[Key, Counterexample[State, Call, Response] | TooManyConfigurations]:
     """Return the tasks whose history is not linearizable."""
-    parts = Parts(events)
-    return check_each(parts.histories, lambda key: TaskSpecification(parts.task_ids.get(key, "")))
+    partitioned = PartitionedHistory(events)
+    return check_histories(
+        partitioned.histories, lambda key: TaskSpecification(partitioned.task_ids.get(key, ""))
+    )
 
 
-class Parts:
+class PartitionedHistory:
     """A run's history, partitioned by task.
 
     Attributes:
@@ -75,89 +77,91 @@ class Parts:
         self.task_ids: dict[Key, str] = {}
         self._keys: dict[str, list[Key]] = {}
         """Task or job id -> the keys of its tasks."""
-        self._record: dict[str, TaskView] = {}
-        self._learn(events)
+        self._final_tasks: dict[str, TaskView] = {}
+        self._index_tasks(events)
         for event in events:
             self._add(event)
-        self._add_what_nobody_asked_for(events)
+        self._add_internal_operations(events)
 
-    def _learn(self, events: Sequence[Event]) -> None:
+    def _index_tasks(self, events: Sequence[Event]) -> None:
         for event in events:
-            if event.what == SUBMIT and event.answer is not None and "task_ids" in event.answer:
-                keys = [(event.about, place) for place in range(len(event.answer["task_ids"]))]
-                for key, task_id in zip(keys, event.answer["task_ids"], strict=True):
+            if event.kind == SUBMIT and event.response is not None and "task_ids" in event.response:
+                keys = [(event.subject, position) for position in range(len(event.response["task_ids"]))]
+                for key, task_id in zip(keys, event.response["task_ids"], strict=True):
                     self.task_ids.setdefault(key, task_id)
                     self._keys.setdefault(task_id, [key])
-                if event.answer["job_id"]:
-                    self._keys.setdefault(event.answer["job_id"], keys)
-            elif event.what == RECORD:
-                self._record = {task.task_id: task for task in event.tasks}
-        for task in self._record.values():
+                if event.response["job_id"]:
+                    self._keys.setdefault(event.response["job_id"], keys)
+            elif event.kind == RECORD:
+                self._final_tasks = {task.task_id: task for task in event.tasks}
+        for task in self._final_tasks.values():
             key = (task.request_id, task.position)
             self.task_ids.setdefault(key, task.task_id)
             self._keys.setdefault(task.task_id, [key])
 
     def _add(self, event: Event) -> None:
-        match event.what:
+        match event.kind:
             case "submit":
                 self._add_submit(event)
             case "cancel":
-                for key in self._keys[event.about]:
+                for key in self._keys[event.subject]:
                     self._put(key, event, Cancel(), None)
-                    if event.answer is not None:
-                        self._put(key, event, Cancel(), _cancel_answer(event))
-            case "read" if event.answer is not None:
-                seen = {task.task_id: task for task in event.tasks}
-                for key in self._keys[event.about]:
-                    self._put(key, event, Read(), _seen(seen.get(self.task_ids[key])))
+                    if event.response is not None:
+                        self._put(key, event, Cancel(), _cancel_response(event))
+            case "read" if event.response is not None:
+                tasks_by_id = {task.task_id: task for task in event.tasks}
+                for key in self._keys[event.subject]:
+                    self._put(key, event, Read(), _read_response(tasks_by_id.get(self.task_ids[key])))
             case "record":
                 for key, task_id in self.task_ids.items():
-                    self._put(key, event, Read(), _seen(self._record.get(task_id)))
+                    self._put(key, event, Read(), _read_response(self._final_tasks.get(task_id)))
 
     def _add_submit(self, event: Event) -> None:
-        call = Submit(event.asked["content"])
-        for place in range(event.asked["count"]):
-            answer: Answer | None = None
-            if event.answer is not None and "conflict" in event.answer:
-                answer = Conflict()
-            elif event.answer is not None:
-                task_ids = event.answer["task_ids"]
-                answer = Accepted(task_ids[place] if place < len(task_ids) else "", event.answer["fresh"])
-            self._put((event.about, place), event, call, answer)
+        call = Submit(event.params["content"])
+        for position in range(event.params["count"]):
+            response: Response | None = None
+            if event.response is not None and "conflict" in event.response:
+                response = Conflict()
+            elif event.response is not None:
+                task_ids = event.response["task_ids"]
+                response = Accepted(
+                    task_ids[position] if position < len(task_ids) else "", event.response["fresh"]
+                )
+            self._put((event.subject, position), event, call, response)
 
-    def _put(self, key: Key, event: Event, call: Call, answer: Answer | None) -> None:
-        returned = None if answer is None else event.returned_ns
-        self.histories[key].append(Operation(event.client, call, answer, event.invoked_ns, returned))
+    def _put(self, key: Key, event: Event, call: Call, response: Response | None) -> None:
+        returned = None if response is None else event.returned_ns
+        self.histories[key].append(Operation(event.client, call, response, event.invoked_ns, returned))
 
-    def _add_what_nobody_asked_for(self, events: Sequence[Event]) -> None:
-        begun, ended = _first_seen(events)
-        for task_id, task in self._record.items():
+    def _add_internal_operations(self, events: Sequence[Event]) -> None:
+        started_ns, finished_ns = _first_observations(events)
+        for task_id, task in self._final_tasks.items():
             [key] = self._keys[task_id]
             if self.task_ids[key] != task_id:
                 continue  # a duplicate task, which `audit` reports
-            since = min((one.invoked for one in self.histories[key]), default=0)
+            since = min((operation.invoked for operation in self.histories[key]), default=0)
             history = self.histories[key]
             for attempt in task.attempts:
                 token = attempt.token
-                history.append(Operation(THE_CLUSTER, Occupy(token), Done(), since, begun[token]))
-                history.append(Operation(THE_CLUSTER, TakeTurn(token), None, since, None))
+                history.append(Operation(CLUSTER_CLIENT, Occupy(token), Done(), since, started_ns[token]))
+                history.append(Operation(CLUSTER_CLIENT, StartPrefetched(token), None, since, None))
                 if attempt.outcome is not AttemptOutcome.RUNNING:
-                    vacate = Vacate(token, attempt.outcome, _then(task, attempt))
-                    history.append(Operation(THE_CLUSTER, vacate, Done(), since, ended[token]))
+                    vacate = Vacate(token, attempt.outcome, _state_after(task, attempt))
+                    history.append(Operation(CLUSTER_CLIENT, vacate, Done(), since, finished_ns[token]))
             if task.state is TaskState.FAILED and not task.attempts:
                 until = max(event.returned_ns for event in events)
-                history.append(Operation(THE_CLUSTER, Expire(), Done(), since, until))
-            if stopped_by_cluster(task):
-                history.append(Operation(THE_CLUSTER, Cancel(), None, since, None))
+                history.append(Operation(CLUSTER_CLIENT, Expire(), Done(), since, until))
+            if is_cancelled_by_cluster(task):
+                history.append(Operation(CLUSTER_CLIENT, Cancel(), None, since, None))
 
 
-def stopped_by_cluster(task: TaskView) -> bool:
+def is_cancelled_by_cluster(task: TaskView) -> bool:
     """Return whether the task was cancelled by its job's failure limit or a dependency, rather than by a client."""
-    words = ("has reached its limit", CASCADED)
-    return task.state is TaskState.CANCELLED and any(one in task.reason for one in words)
+    reasons = ("has reached its limit", CASCADE_PREFIX)
+    return task.state is TaskState.CANCELLED and any(reason in task.reason for reason in reasons)
 
 
-def _then(task: TaskView, attempt: AttemptView) -> TaskState | None:
+def _state_after(task: TaskView, attempt: AttemptView) -> TaskState | None:
     """Return the task's state right after this attempt.
 
     Return None if the task was cancelled, because the record does not show whether it was requeued first.
@@ -167,33 +171,35 @@ def _then(task: TaskView, attempt: AttemptView) -> TaskState | None:
     return None if task.state is TaskState.CANCELLED else task.state
 
 
-def _cancel_answer(event: Event) -> Answer:
-    assert event.answer is not None
-    if "not_found" in event.answer:
+def _cancel_response(event: Event) -> Response:
+    assert event.response is not None
+    if "not_found" in event.response:
         return NotFound()
-    state = event.answer["state"]
-    return Stopped(None if state is None else TaskState(state))
+    state = event.response["state"]
+    return CancelRecorded(None if state is None else TaskState(state))
 
 
-def _seen(task: TaskView | None) -> Answer:
+def _read_response(task: TaskView | None) -> Response:
     if task is None:
         return NotFound()
-    return Seen(task.task_id, task.state, tuple(Run(one.token, one.outcome) for one in task.attempts))
+    return Observed(
+        task.task_id, task.state, tuple(Attempt(attempt.token, attempt.outcome) for attempt in task.attempts)
+    )
 
 
-def _first_seen(events: Iterable[Event]) -> tuple[dict[FencingToken, int], dict[FencingToken, int]]:
+def _first_observations(events: Iterable[Event]) -> tuple[dict[FencingToken, int], dict[FencingToken, int]]:
     """Return when each attempt was first observed as started, and when as finished."""
-    begun: dict[FencingToken, int] = {}
-    ended: dict[FencingToken, int] = {}
+    started_ns: dict[FencingToken, int] = {}
+    finished_ns: dict[FencingToken, int] = {}
     for event in events:
-        if event.what not in (READ, WATCH, RECORD):
+        if event.kind not in (READ, WATCH, RECORD):
             continue
         for task in event.tasks:
             for attempt in task.attempts:
-                if event.returned_ns < begun.get(attempt.token, event.returned_ns + 1):
-                    begun[attempt.token] = event.returned_ns
+                if event.returned_ns < started_ns.get(attempt.token, event.returned_ns + 1):
+                    started_ns[attempt.token] = event.returned_ns
                 if attempt.outcome is AttemptOutcome.RUNNING:
                     continue
-                if event.returned_ns < ended.get(attempt.token, event.returned_ns + 1):
-                    ended[attempt.token] = event.returned_ns
-    return begun, ended
+                if event.returned_ns < finished_ns.get(attempt.token, event.returned_ns + 1):
+                    finished_ns[attempt.token] = event.returned_ns
+    return started_ns, finished_ns

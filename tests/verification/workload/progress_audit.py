@@ -23,16 +23,16 @@ from tests.verification.workload.ledger import END, Ledger
 Edges: TypeAlias = Mapping[str, Sequence[str]]
 """Task id -> ids of its dependencies."""
 
-_ON_ANOTHER = re.compile(r"(t\d+) \((\w+)\) to (?:succeed|end)")
+_DEPENDENCY_WAIT = re.compile(r"(t\d+) \((\w+)\) to (?:succeed|end)")
 _MAX_NAMED = 10
 """An explanation names at most this many dependencies and counts the rest."""
 
 
 @dataclass(frozen=True, slots=True)
-class CountsTold:
+class ProgressSample:
     """Job progress from one response. `source` is the request type: ``wait`` or ``info``."""
 
-    by: str
+    source: str
     job_id: str
     index: int
     total: int
@@ -43,10 +43,10 @@ class CountsTold:
     cancelled: int
 
     @staticmethod
-    def of(by: str, job: m.Job) -> CountsTold:
+    def from_response(source: str, job: m.Job) -> ProgressSample:
         """Convert a job returned by the SDK."""
-        return CountsTold(
-            by,
+        return ProgressSample(
+            source,
             job.job_id,
             job.changed_index,
             job.total,
@@ -59,7 +59,7 @@ class CountsTold:
 
 
 @dataclass(frozen=True, slots=True)
-class Explained:
+class ExplanationSample:
     """A task explanation from one response.
 
     Attributes:
@@ -76,21 +76,28 @@ class Explained:
     waits_count: int
 
     @staticmethod
-    def of(told: Explanation) -> Explained:
+    def from_response(explanation: Explanation) -> ExplanationSample:
         """Extract the audited fields from an `AsyncClient.explain` response."""
-        waits_for = tuple(found.groups() for wait in told.waits if (found := _ON_ANOTHER.fullmatch(wait)))
+        waits_for = tuple(
+            match.groups() for wait in explanation.waits if (match := _DEPENDENCY_WAIT.fullmatch(wait))
+        )
         pairs = tuple((task_id, state) for task_id, state in waits_for)
-        return Explained(
-            told.task.task_id, told.read.applied_index, told.task.state, told.summary, pairs, len(told.waits)
+        return ExplanationSample(
+            explanation.task.task_id,
+            explanation.read.applied_index,
+            explanation.task.state,
+            explanation.summary,
+            pairs,
+            len(explanation.waits),
         )
 
 
-def untruths(
+def audit_progress(
     expected: Mapping[str, int],
     tasks: Sequence[m.Task],
     edges: Edges,
-    counts: Sequence[CountsTold],
-    explained: Sequence[Explained],
+    counts: Sequence[ProgressSample],
+    explanations: Sequence[ExplanationSample],
 ) -> list[str]:
     """Return a message for each missing task, unsuccessful task and inaccurate response.
 
@@ -100,7 +107,7 @@ def untruths(
         counts: the job progress responses.
         explanations: the task explanation responses.
     """
-    ends = {task.task_id: task.changed_index for task in tasks if task.state.terminal}
+    finish_indexes = {task.task_id: task.changed_index for task in tasks if task.state.terminal}
     by_job: defaultdict[str, list[int]] = defaultdict(list)
     for task in tasks:
         if task.state is not m.TaskState.SUCCEEDED:
@@ -108,81 +115,102 @@ def untruths(
             continue
         by_job[task.job_id or ""].append(task.changed_index)
     return [
-        *_not_whole(expected, tasks),
-        *_wrong_counts(expected, {job_id: sorted(found) for job_id, found in by_job.items()}, counts),
-        *_wrong_explanations(ends, edges, explained),
+        *_check_completion(expected, tasks),
+        *_check_counts(expected, {job_id: sorted(indexes) for job_id, indexes in by_job.items()}, counts),
+        *_check_explanations(finish_indexes, edges, explanations),
     ]
 
 
-def _not_whole(expected: Mapping[str, int], tasks: Sequence[m.Task]) -> Iterator[str]:
+def _check_completion(expected: Mapping[str, int], tasks: Sequence[m.Task]) -> Iterator[str]:
     for job_id, count in expected.items():
-        found = {task.task_id for task in tasks if task.job_id == job_id}
-        if len(found) != count:
-            yield f"{job_id} has {len(found)} tasks, not {count}"
+        task_ids = {task.task_id for task in tasks if task.job_id == job_id}
+        if len(task_ids) != count:
+            yield f"{job_id} has {len(task_ids)} tasks, not {count}"
     for task in tasks:
         if task.state is not m.TaskState.SUCCEEDED:
             yield f"{task.task_id} is {task.state}: {task.reason}"
 
 
-def _wrong_counts(
-    expected: Mapping[str, int], ends: Mapping[str, list[int]], counts: Sequence[CountsTold]
+def _check_counts(
+    expected: Mapping[str, int], finish_indexes: Mapping[str, list[int]], counts: Sequence[ProgressSample]
 ) -> Iterator[str]:
-    before: dict[tuple[str, str], CountsTold] = {}
-    for told in counts:
-        parts = told.pending + told.running + told.succeeded + told.failed + told.cancelled
-        if not told.total == parts == expected[told.job_id]:
-            yield f"the counts add up to {parts}: {told}"
-        last = before.get((told.by, told.job_id), told)
-        if told.succeeded < last.succeeded or told.index < last.index:
-            yield f"the counts decreased: {last}, then {told}"
-        before[told.by, told.job_id] = told
-        so_far = bisect_right(ends[told.job_id], told.index)
-        if told.succeeded != so_far or told.failed or told.cancelled:
-            yield f"{so_far} had succeeded by then: {told}"
+    previous: dict[tuple[str, str], ProgressSample] = {}
+    for sample in counts:
+        total = sample.pending + sample.running + sample.succeeded + sample.failed + sample.cancelled
+        if not sample.total == total == expected[sample.job_id]:
+            yield f"the counts add up to {total}: {sample}"
+        last = previous.get((sample.source, sample.job_id), sample)
+        if sample.succeeded < last.succeeded or sample.index < last.index:
+            yield f"the counts decreased: {last}, then {sample}"
+        previous[sample.source, sample.job_id] = sample
+        succeeded_count = bisect_right(finish_indexes[sample.job_id], sample.index)
+        if sample.succeeded != succeeded_count or sample.failed or sample.cancelled:
+            yield f"{succeeded_count} had succeeded by then: {sample}"
 
 
-def _wrong_explanations(
-    ends: Mapping[str, int], edges: Edges, explained: Sequence[Explained]
+def _check_explanations(
+    finish_indexes: Mapping[str, int], edges: Edges, explanations: Sequence[ExplanationSample]
 ) -> Iterator[str]:
     never = 1 << 62
-    for told in explained:
-        if told.state.terminal != (ends.get(told.task_id, never) <= told.index):
-            yield f"{told.task_id} ended at {ends.get(told.task_id)}, but the explanation has another state: {told}"
-        if told.state is not m.TaskState.PENDING:
+    for sample in explanations:
+        if sample.state.terminal != (finish_indexes.get(sample.task_id, never) <= sample.index):
+            yield (
+                f"{sample.task_id} ended at {finish_indexes.get(sample.task_id)}, "
+                f"but the explanation has another state: {sample}"
+            )
+        if sample.state is not m.TaskState.PENDING:
             continue
-        unmet = {other for other in edges.get(told.task_id, ()) if ends.get(other, never) > told.index}
-        said = {task_id for task_id, _ in told.waits_for}
-        if not said <= unmet:
-            yield f"{told.task_id} does not wait for {sorted(said - unmet)} any more: {told}"
-        if len(said) < min(len(unmet), _MAX_NAMED):
-            yield f"{told.task_id} also waits for {sorted(unmet - said)}: {told}"
-        if any(state not in ("pending", "running") for _, state in told.waits_for):
-            yield f"{told.task_id} waits for ended tasks: {told}"
-        if unmet and not told.summary.startswith(f"{told.task_id} waits for t"):
-            yield f"{told.task_id} waits for others, but the summary does not say so: {told}"
+        unmet = {
+            dependency
+            for dependency in edges.get(sample.task_id, ())
+            if finish_indexes.get(dependency, never) > sample.index
+        }
+        reported = {task_id for task_id, _ in sample.waits_for}
+        if not reported <= unmet:
+            yield f"{sample.task_id} does not wait for {sorted(reported - unmet)} any more: {sample}"
+        if len(reported) < min(len(unmet), _MAX_NAMED):
+            yield f"{sample.task_id} also waits for {sorted(unmet - reported)}: {sample}"
+        if any(state not in ("pending", "running") for _, state in sample.waits_for):
+            yield f"{sample.task_id} waits for ended tasks: {sample}"
+        if unmet and not sample.summary.startswith(f"{sample.task_id} waits for t"):
+            yield f"{sample.task_id} waits for others, but the summary does not say so: {sample}"
 
 
-def ran_wrongly(tasks: Sequence[m.Task], edges: Edges, ran: Ledger) -> list[str]:
+def audit_executions(tasks: Sequence[m.Task], edges: Edges, ledger: Ledger) -> list[str]:
     """Find tasks that did not run to completion, ran twice concurrently, or started before their dependencies."""
-    found: list[str] = []
+    violations: list[str] = []
     for task in tasks:
-        ends = [one.token for one in ran.get(task.task_id, ()) if one.last_word == END]
+        completed_tokens = [
+            execution.token for execution in ledger.get(task.task_id, ()) if execution.final_event == END
+        ]
         last = task.last_attempt
         # Only the last attempt counts: a task is rerun if its node dies just after an attempt completes.
-        if last is None or last.fencing_token not in ends:
-            found.append(f"{task.task_id} has not run to its end in its last attempt: {ends}")
-        for one, other in zip(ran.get(task.task_id, ()), ran.get(task.task_id, ())[1:], strict=False):
-            if one.lines[-1].place > other.lines[0].place:
-                found.append(
-                    f"two attempts of {task.task_id} at the same time: {one.token} and {other.token}"
+        if last is None or last.fencing_token not in completed_tokens:
+            violations.append(
+                f"{task.task_id} has not run to its end in its last attempt: {completed_tokens}"
+            )
+        for earlier, later in zip(
+            ledger.get(task.task_id, ()), ledger.get(task.task_id, ())[1:], strict=False
+        ):
+            if earlier.lines[-1].position > later.lines[0].position:
+                violations.append(
+                    f"two attempts of {task.task_id} at the same time: {earlier.token} and {later.token}"
                 )
-        known = {attempt.fencing_token for attempt in task.attempts}
-        unknown = [one.token for one in ran.get(task.task_id, ()) if one.token not in known]
+        recorded_tokens = {attempt.fencing_token for attempt in task.attempts}
+        unknown = [
+            execution.token
+            for execution in ledger.get(task.task_id, ())
+            if execution.token not in recorded_tokens
+        ]
         if unknown:
-            found.append(f"{task.task_id} ran, but is not recorded: {unknown}")
-    for task_id, others in edges.items():
-        first = min((one.lines[0].place for one in ran.get(task_id, ())), default=0)
-        late = [one for one in others if any(run.lines[-1].place > first for run in ran.get(one, ()))]
+            violations.append(f"{task.task_id} ran, but is not recorded: {unknown}")
+    for task_id, dependencies in edges.items():
+        first = min((execution.lines[0].position for execution in ledger.get(task_id, ())), default=0)
+        late = [
+            dependency
+            for dependency in dependencies
+            if any(run.lines[-1].position > first for run in ledger.get(dependency, ()))
+        ]
         if late:
-            found.append(f"{task_id} ran before {late} had ended")
-    return found
+            violations.append(f"{task_id} ran before {late} had ended")
+    return violations

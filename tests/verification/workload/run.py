@@ -16,16 +16,16 @@ from tests.verification.workload import ledger
 from tests.verification.workload.audit import audit
 from tests.verification.workload.clients import (
     Client,
-    Shared,
+    SharedState,
     applied_index,
     find_leader,
     map_in_chunks,
-    read_the_record,
+    read_final_state,
     watch,
 )
 from tests.verification.workload.history import FAULT, RECORD, SUBMIT, WATCH, Event, History, load
 from tests.verification.workload.nemesis import Nemesis
-from tests.verification.workload.operations import CASCADED
+from tests.verification.workload.operations import CASCADE_PREFIX
 
 PLUGIN = Path(__file__).parent / "plugin"
 SETTLE_S = 60.0
@@ -60,30 +60,30 @@ class Report:
     failures: Sequence[str]
 
     def __str__(self) -> str:
-        counts = Counter(event.what for event in self.events if event.what != WATCH)
-        unknown = sum(event.answer is None for event in self.events)
-        [record] = [event for event in self.events if event.what == RECORD]
+        counts = Counter(event.kind for event in self.events if event.kind != WATCH)
+        unknown = sum(event.response is None for event in self.events)
+        [record] = [event for event in self.events if event.kind == RECORD]
         states = Counter(str(task.state) for task in record.tasks)
-        outcomes = Counter(str(one.outcome) for task in record.tasks for one in task.attempts)
-        faults = Counter(event.about.split()[0] for event in self.events if event.what == FAULT)
-        after = {event.about for event in self.events if event.what == SUBMIT and event.asked["after"]}
-        cascaded = sum(CASCADED in task.reason for task in record.tasks)
+        outcomes = Counter(str(attempt.outcome) for task in record.tasks for attempt in task.attempts)
+        faults = Counter(event.subject.split()[0] for event in self.events if event.kind == FAULT)
+        after = {event.subject for event in self.events if event.kind == SUBMIT and event.params["after"]}
+        cascaded = sum(CASCADE_PREFIX in task.reason for task in record.tasks)
         lines = [
             f"{self.plan}",
-            f"operations: {_words(counts)}; {unknown} without an answer",
-            f"tasks: {_words(states)}",
+            f"operations: {_format_counts(counts)}; {unknown} without an answer",
+            f"tasks: {_format_counts(states)}",
             f"dependencies: {len(after)} submissions; {cascaded} tasks cancelled because of one",
-            f"attempts: {_words(outcomes)}",
-            f"faults: {_words(faults)}",
+            f"attempts: {_format_counts(outcomes)}",
+            f"faults: {_format_counts(faults)}",
         ]
         if not self.failures:
             return "\n".join([*lines, "no violations"])
         return "\n".join(
-            [*lines, f"{len(self.failures)} violations:", *self.failures[:20], how_to_repeat(self)]
+            [*lines, f"{len(self.failures)} violations:", *self.failures[:20], format_reproduction(self)]
         )
 
 
-def how_to_repeat(report: Report) -> str:
+def format_reproduction(report: Report) -> str:
     """Return instructions for reproducing a failed run."""
     plan = report.plan
     return (
@@ -100,20 +100,20 @@ def run(plan: Plan, cluster: ProcessCluster, directory: Path) -> Report:
     offset_ns = time.time_ns() - time.monotonic_ns()
     (directory / "plan.json").write_text(json.dumps({**asdict(plan), "clock_offset_ns": offset_ns}))
     asyncio.run(_run(plan, cluster, directory, history))
-    return again(directory)
+    return audit_saved_run(directory)
 
 
-def again(directory: Path) -> Report:
+def audit_saved_run(directory: Path) -> Report:
     """Audit a saved run."""
-    found = json.loads((directory / "plan.json").read_text())
-    offset_ns = found.pop("clock_offset_ns")
+    data = json.loads((directory / "plan.json").read_text())
+    offset_ns = data.pop("clock_offset_ns")
     events = load(directory / "history.jsonl")
     failures = audit(events, ledger.load(directory / "ledger"), offset_ns)
-    return Report(Plan(**found), directory, events, failures)
+    return Report(Plan(**data), directory, events, failures)
 
 
 async def _run(plan: Plan, cluster: ProcessCluster, directory: Path, history: History) -> None:
-    shared = Shared(plan.seed, cluster.endpoints(), str(directory / "ledger"), history, plan.pause_s)
+    shared = SharedState(plan.seed, cluster.endpoints(), str(directory / "ledger"), history, plan.pause_s)
     stopping = threading.Event()
     loop = asyncio.get_running_loop()
 
@@ -122,18 +122,20 @@ async def _run(plan: Plan, cluster: ProcessCluster, directory: Path, history: Hi
 
     nemesis = Nemesis(cluster, plan.seed, history, leader, stopping)
     # Start the watch before the clients: it would otherwise miss their first submissions.
-    watching = asyncio.create_task(watch(shared, await applied_index(shared)))
+    watch_task = asyncio.create_task(watch(shared, await applied_index(shared)))
     async with asyncio.TaskGroup() as group:
         for number in range(1, plan.client_count + 1):
             group.create_task(Client(shared, number).run())
         if plan.with_map:
             group.create_task(map_in_chunks(shared))
-        striking = group.create_task(asyncio.to_thread(nemesis.run))
+        nemesis_task = group.create_task(asyncio.to_thread(nemesis.run))
         try:
-            await asyncio.wait({striking, watching}, timeout=plan.for_s, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(
+                {nemesis_task, watch_task}, timeout=plan.for_s, return_when=asyncio.FIRST_COMPLETED
+            )
         finally:
             stopping.set()
-        await striking
+        await nemesis_task
         # Stop the clients only after recovery, so that requests started during a fault are retried to completion.
         shared.stopping.set()
     idle = ("cluster", "wait", "--for", "idle", "--timeout", f"{SETTLE_S:g}s")
@@ -141,10 +143,10 @@ async def _run(plan: Plan, cluster: ProcessCluster, directory: Path, history: Hi
     for _ in range(SETTLE_TRIES):
         if (await asyncio.to_thread(cluster.run, *idle, code=None)).code == 0:
             break
-    await read_the_record(shared)
-    assert not watching.done(), f"the watch has ended: {watching}"
-    watching.cancel()
+    await read_final_state(shared)
+    assert not watch_task.done(), f"the watch has ended: {watch_task}"
+    watch_task.cancel()
 
 
-def _words(counts: Counter[str]) -> str:
-    return ", ".join(f"{count} {what}" for what, count in counts.most_common()) or "none"
+def _format_counts(counts: Counter[str]) -> str:
+    return ", ".join(f"{count} {kind}" for kind, count in counts.most_common()) or "none"

@@ -19,7 +19,7 @@ from tests.verification.workload.history import AttemptView, Event, History, Tas
 pytestmark = pytest.mark.ci
 
 LOST, SUCCEEDED, FAILED = AttemptOutcome.LOST, AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED
-ASKED = {
+PARAMS = {
     "count": 1,
     "content": "x",
     "duration_ms": 50,
@@ -83,20 +83,20 @@ class Run:
     )  # fmt: skip
     submits: list[tuple[str, tuple[str, ...], dict[str, Any]]] = field(
         default_factory=lambda: [
-            ("a", ("t1",), ASKED),
-            ("b", ("t2", "t3"), {**ASKED, "count": 2}),
-            ("c", ("t4",), ASKED),
-            ("d", ("t5",), {**ASKED, "after": [["j1", "ok"], ["t4", "any"]]}),
-            ("e", ("t6",), {**ASKED, "after": [["t1", "any"], ["t4", "ok"]]}),
+            ("a", ("t1",), PARAMS),
+            ("b", ("t2", "t3"), {**PARAMS, "count": 2}),
+            ("c", ("t4",), PARAMS),
+            ("d", ("t5",), {**PARAMS, "after": [["j1", "ok"], ["t4", "any"]]}),
+            ("e", ("t6",), {**PARAMS, "after": [["t1", "any"], ["t4", "ok"]]}),
         ]
     )
     cancels: list[str] = field(default_factory=lambda: ["t4"])
-    touched: list[str] = field(default_factory=lambda: ["n1"])
-    struck_s: int = 0
+    affected: list[str] = field(default_factory=lambda: ["n1"])
+    fault_at_s: int = 0
     results: dict[str, str] = field(
         default_factory=lambda: {"t1": "t1 2 1.4", "t2": "t2 1 1.2", "t3": "t3 1 1.3", "t5": "t5 1 1.5"}
     )
-    told: list[tuple[int, str, str]] = field(
+    watch_events: list[tuple[int, str, str]] = field(
         default_factory=lambda: [
             (1, "t1", "submitted"), (2, "t1", "running"), (3, "t2", "submitted"), (3, "t3", "submitted"),
             (3, "t5", "submitted"), (3, "t6", "submitted"),
@@ -109,39 +109,45 @@ class Run:
 
     def events(self) -> list[Event]:
         """Return the run's history: one event per second, each lasting half a second."""
-        found: list[Event] = []
+        events: list[Event] = []
 
-        def add(client: str, what: str, about: str, **more: Any) -> None:
+        def add(client: str, kind: str, subject: str, **overrides: Any) -> None:
             event = Event(
-                client, what, about, {}, {}, (), len(found) * SECOND, len(found) * SECOND + SECOND // 2
+                client, kind, subject, {}, {}, (), len(events) * SECOND, len(events) * SECOND + SECOND // 2
             )
-            found.append(dataclasses.replace(event, **more))
+            events.append(dataclasses.replace(event, **overrides))
 
-        for request_id, task_ids, asked in self.submits:
-            job_id = "j1" if asked["count"] > 1 else ""
-            answer = {"task_ids": task_ids, "job_id": job_id, "fresh": True}
-            add("c1", h.SUBMIT, request_id, asked=asked, answer=answer)
+        for request_id, task_ids, params in self.submits:
+            job_id = "j1" if params["count"] > 1 else ""
+            response = {"task_ids": task_ids, "job_id": job_id, "fresh": True}
+            add("c1", h.SUBMIT, request_id, params=params, response=response)
         for task_id in self.cancels:
-            add("c2", h.CANCEL, task_id, answer={"state": "cancelled"})
-        add("nemesis", h.FAULT, "kill n1", asked={"touched": self.touched}, invoked_ns=self.struck_s * SECOND)
-        for index, task_id, change in self.told:
-            add("watch", h.WATCH, task_id, answer={"index": index, "change": change})
+            add("c2", h.CANCEL, task_id, response={"state": "cancelled"})
+        add(
+            "nemesis",
+            h.FAULT,
+            "kill n1",
+            params={"affected": self.affected},
+            invoked_ns=self.fault_at_s * SECOND,
+        )
+        for index, task_id, change in self.watch_events:
+            add("watch", h.WATCH, task_id, response={"index": index, "change": change})
         add("auditor", h.RECORD, "", tasks=tuple(self.record))
         for task_id, result in self.results.items():
-            add("auditor", h.RESULT, task_id, answer={"result": result})
-        return found
+            add("auditor", h.RESULT, task_id, response={"result": result})
+        return events
 
-    def audited(self) -> list[str]:
+    def violations(self) -> list[str]:
         """Return the violations that the audit finds."""
-        return audit(self.events(), ledger.read("\n".join(self.lines)), 0)
+        return audit(self.events(), ledger.parse("\n".join(self.lines)), 0)
 
 
 def test_a_correct_run_is_accepted() -> None:
-    assert Run().audited() == []
+    assert Run().violations() == []
 
 
 def test_a_lost_attempt_ends_when_its_node_was_last_heard() -> None:
-    assert Run(struck_s=2).audited() == [], (
+    assert Run(fault_at_s=2).violations() == [], (
         "the attempt ends at 1.5 s, and the fault begins before the lease ends"
     )
 
@@ -149,32 +155,35 @@ def test_a_lost_attempt_ends_when_its_node_was_last_heard() -> None:
 def test_a_history_is_read_back_unchanged(tmp_path: Path) -> None:
     kept = History(tmp_path / "history.jsonl")
     for event in Run().events():
-        answer, tasks = event.answer, event.tasks
-        kept.note(event.client, event.what, event.about, 0, asked=event.asked, answer=answer, tasks=tasks)
-    assert [dataclasses.asdict(one) for one in load(kept.path)] == [
-        dataclasses.asdict(dataclasses.replace(one, answer=_as_lists(one.answer))) for one in kept.events
+        response, tasks = event.response, event.tasks
+        kept.record(
+            event.client, event.kind, event.subject, 0, params=event.params, response=response, tasks=tasks
+        )
+    assert [dataclasses.asdict(event) for event in load(kept.path)] == [
+        dataclasses.asdict(dataclasses.replace(event, response=_as_lists(event.response)))
+        for event in kept.events
     ]
 
 
-def _as_lists(answer: Any) -> Any:
-    return {key: list(value) if isinstance(value, tuple) else value for key, value in answer.items()}
+def _as_lists(response: Any) -> Any:
+    return {key: list(value) if isinstance(value, tuple) else value for key, value in response.items()}
 
 
-def _replace(run: Run, place: int, **more: Any) -> None:
-    run.record[place] = dataclasses.replace(run.record[place], **more)
+def _replace(run: Run, position: int, **overrides: Any) -> None:
+    run.record[position] = dataclasses.replace(run.record[position], **overrides)
 
 
 def _fail_too_soon(run: Run) -> None:
-    run.submits[1] = ("b", ("t2", "t3"), {**ASKED, "count": 2, "retries": 3})
+    run.submits[1] = ("b", ("t2", "t3"), {**PARAMS, "count": 2, "retries": 3})
     _replace(run, 1, attempts=(attempt(2, FAILED),), state=TaskState.FAILED)
 
 
 def _time_out_too_early(run: Run) -> None:
-    run.submits[1] = ("b", ("t2", "t3"), {**ASKED, "count": 2, "run_timeout_ms": 501})
+    run.submits[1] = ("b", ("t2", "t3"), {**PARAMS, "count": 2, "run_timeout_ms": 501})
     _replace(run, 1, attempts=(attempt(2, AttemptOutcome.TIMED_OUT),))
 
 
-BROKEN: dict[str, tuple[Callable[[Run], object], str]] = {
+VIOLATIONS: dict[str, tuple[Callable[[Run], object], str]] = {
     "a task is lost": (
         lambda run: run.record.pop(1),
         "lost: b[0] was acknowledged as t2, the record has None",
@@ -222,11 +231,11 @@ BROKEN: dict[str, tuple[Callable[[Run], object], str]] = {
         "not recorded: attempt 2 of t3, 1.8",
     ),
     "lost before the fault of its node": (
-        lambda run: setattr(run, "struck_s", 8),
+        lambda run: setattr(run, "fault_at_s", 8),
         "on n1 lost (): its node had no fault",
     ),
     "lost without a fault of its node": (
-        lambda run: run.touched.remove("n1"),
+        lambda run: run.affected.remove("n1"),
         "on n1 lost (): its node had no fault",
     ),
     "succeeded without an end": (lambda run: run.lines.pop(3), "succeeded (): the ledger has no end of it"),
@@ -260,22 +269,25 @@ BROKEN: dict[str, tuple[Callable[[Run], object], str]] = {
         "the result of t1 is 't1 1 1.1', not 't1 2 1.4'",
     ),
     "a result is missing": (lambda run: run.results.pop("t2"), "the result of t2 is None"),
-    "the watch goes back": (lambda run: run.told.append((2, "t1", "stopping")), "the watch went back"),
+    "the watch goes back": (
+        lambda run: run.watch_events.append((2, "t1", "stopping")),
+        "the watch went back",
+    ),
     "the watch reports a change twice": (
-        lambda run: run.told.append((12, "t5", "succeeded")),
+        lambda run: run.watch_events.append((12, "t5", "succeeded")),
         "reported t5 twice",
     ),
-    "the watch omits a change": (lambda run: run.told.pop(0), "wrong changes of t1"),
+    "the watch omits a change": (lambda run: run.watch_events.pop(0), "wrong changes of t1"),
     "a task ran before its dependency had ended": (
         lambda run: run.lines.insert(3, run.lines.pop(8)),
         "ran too soon: t5 depends on j1, but started before t2 ended",
     ),
     "a task was recorded as running too soon": (
-        lambda run: run.told.insert(10, (8, "t5", "running")),
+        lambda run: run.watch_events.insert(10, (8, "t5", "running")),
         "recorded too soon: t5 depends on j1, but started before t3 ended",
     ),
     "a task ran although its dependency failed": (
-        lambda run: run.submits.__setitem__(3, ("d", ("t5",), {**ASKED, "after": [["t4", "ok"]]})),
+        lambda run: run.submits.__setitem__(3, ("d", ("t5",), {**PARAMS, "after": [["t4", "ok"]]})),
         "not cancelled: t5 is succeeded, though t4 did not succeed",
     ),
     "a task was cancelled although its dependencies succeeded": (
@@ -283,19 +295,19 @@ BROKEN: dict[str, tuple[Callable[[Run], object], str]] = {
         "cancelled although its dependencies succeeded: t6, it depends on t1, which failed",
     ),
     "the answers fit no order of requests": (
-        lambda run: run.submits.append(("a", ("t1",), ASKED)),  # the same request was accepted as new twice
+        lambda run: run.submits.append(("a", ("t1",), PARAMS)),  # the same request was accepted as new twice
         "not linearizable: a[0]",
     ),
     "a submission has two ids": (
-        lambda run: run.submits.append(("a", ("t9",), ASKED)),
+        lambda run: run.submits.append(("a", ("t9",), PARAMS)),
         "not linearizable: a[0]",
     ),
 }
 
 
-@pytest.mark.parametrize("name", BROKEN)
+@pytest.mark.parametrize("name", VIOLATIONS)
 def test_each_violation_is_reported(name: str) -> None:
-    break_it, told = BROKEN[name]
+    break_it, expected = VIOLATIONS[name]
     run = Run()
     break_it(run)
-    assert any(told in one for one in run.audited()), run.audited()
+    assert any(expected in message for message in run.violations()), run.violations()

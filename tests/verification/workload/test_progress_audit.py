@@ -11,8 +11,13 @@ import pytest
 from raftctl.client import models as m
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
 from tests.verification.workload import ledger
-from tests.verification.workload.job import WIDTH, diamonds
-from tests.verification.workload.progress_audit import CountsTold, Explained, ran_wrongly, untruths
+from tests.verification.workload.job import WIDTH, build_diamonds
+from tests.verification.workload.progress_audit import (
+    ExplanationSample,
+    ProgressSample,
+    audit_executions,
+    audit_progress,
+)
 
 pytestmark = pytest.mark.ci
 
@@ -38,15 +43,15 @@ def task(number: int, index: int, job_id: str = "j1", state: TaskState = SUCCEED
     )  # fmt: skip
 
 
-def counts(index: int, succeeded: int, running: int = 0) -> CountsTold:
+def counts(index: int, succeeded: int, running: int = 0) -> ProgressSample:
     """Return a progress sample for the three-task job."""
-    return CountsTold("info", "j1", index, 3, 3 - succeeded - running, running, succeeded, 0, 0)
+    return ProgressSample("info", "j1", index, 3, 3 - succeeded - running, running, succeeded, 0, 0)
 
 
-def explained(number: int, index: int, state: TaskState, *waits: tuple[str, str]) -> Explained:
+def explanation(number: int, index: int, state: TaskState, *waits: tuple[str, str]) -> ExplanationSample:
     """Return an explanation sample."""
     summary = f"t{number} waits for {waits[0][0] if waits else 'a slot'}"
-    return Explained(f"t{number}", index, state, summary, waits, len(waits))
+    return ExplanationSample(f"t{number}", index, state, summary, waits, len(waits))
 
 
 @dataclass
@@ -54,40 +59,40 @@ class Run:
     """A valid run: t1 and t2 finish at indexes 10 and 20, and their dependent t3 at 30."""
 
     tasks: list[m.Task] = field(default_factory=lambda: [task(1, 10), task(2, 20), task(3, 30)])
-    counts: list[CountsTold] = field(
+    counts: list[ProgressSample] = field(
         default_factory=lambda: [counts(5, 0), counts(10, 1), counts(12, 1, 1), counts(30, 3)]
     )
-    explained: list[Explained] = field(
+    explanations: list[ExplanationSample] = field(
         default_factory=lambda: [
-            explained(3, 9, PENDING, ("t1", "running"), ("t2", "pending")),
-            explained(3, 15, PENDING, ("t2", "running")),
-            explained(3, 25, RUNNING),
-            explained(3, 30, SUCCEEDED),
-            explained(1, 3, PENDING),
+            explanation(3, 9, PENDING, ("t1", "running"), ("t2", "pending")),
+            explanation(3, 15, PENDING, ("t2", "running")),
+            explanation(3, 25, RUNNING),
+            explanation(3, 30, SUCCEEDED),
+            explanation(1, 3, PENDING),
         ]
     )
     lines: list[str] = field(
         default_factory=lambda: [
-            f"{what} t{number} 1 1.{number} 1 7" for number in (1, 2, 3) for what in ("start", "end")
+            f"{kind} t{number} 1 1.{number} 1 7" for number in (1, 2, 3) for kind in ("start", "end")
         ]
     )
 
     def failures(self) -> list[str]:
         """Return the violations that the checks find."""
         edges = {"t3": ("t1", "t2")}
-        found = untruths({"j1": 3}, self.tasks, edges, self.counts, self.explained)
-        return found + ran_wrongly(self.tasks, edges, ledger.read("\n".join(self.lines)))
+        violations = audit_progress({"j1": 3}, self.tasks, edges, self.counts, self.explanations)
+        return violations + audit_executions(self.tasks, edges, ledger.parse("\n".join(self.lines)))
 
 
 def test_a_run_with_true_reports_is_accepted() -> None:
     assert Run().failures() == []
 
 
-def _say(run: Run, place: int, **more: object) -> None:
-    run.explained[place] = dataclasses.replace(run.explained[place], **more)  # type: ignore[arg-type]  # by name
+def _replace_explanation(run: Run, position: int, **overrides: object) -> None:
+    run.explanations[position] = dataclasses.replace(run.explanations[position], **overrides)  # type: ignore[arg-type]  # by name
 
 
-BROKEN: dict[str, tuple[Callable[[Run], object], str]] = {
+VIOLATIONS: dict[str, tuple[Callable[[Run], object], str]] = {
     "a task is missing": (lambda run: run.tasks.pop(), "j1 has 2 tasks, not 3"),
     "a task has failed": (
         lambda run: run.tasks.__setitem__(2, task(3, 30, state=TaskState.FAILED)),
@@ -107,26 +112,29 @@ BROKEN: dict[str, tuple[Callable[[Run], object], str]] = {
         "2 had succeeded by then",
     ),
     "it still waits for an ended task": (
-        lambda run: _say(run, 1, waits_for=(("t1", "running"), ("t2", "running"))),
+        lambda run: _replace_explanation(run, 1, waits_for=(("t1", "running"), ("t2", "running"))),
         "t3 does not wait for ['t1'] any more",
     ),
     "a dependency is missing": (
-        lambda run: _say(run, 0, waits_for=(("t1", "running"),)),
+        lambda run: _replace_explanation(run, 0, waits_for=(("t1", "running"),)),
         "t3 also waits for ['t2']",
     ),
     "it waits for a task that it reports as ended": (
-        lambda run: _say(run, 1, waits_for=(("t2", "succeeded"),)),
+        lambda run: _replace_explanation(run, 1, waits_for=(("t2", "succeeded"),)),
         "t3 waits for ended tasks",
     ),
     "the summary gives another reason": (
-        lambda run: _say(run, 1, summary="t3 is about to start"),
+        lambda run: _replace_explanation(run, 1, summary="t3 is about to start"),
         "but the summary does not say so",
     ),
     "an ended task is reported as running": (
-        lambda run: run.explained.append(explained(3, 31, RUNNING)),
+        lambda run: run.explanations.append(explanation(3, 31, RUNNING)),
         "t3 ended at 30, but the explanation has another state",
     ),
-    "a running task is reported as ended": (lambda run: _say(run, 3, index=29), "t3 ended at 30"),
+    "a running task is reported as ended": (
+        lambda run: _replace_explanation(run, 3, index=29),
+        "t3 ended at 30",
+    ),
     "it ran before its dependency": (
         lambda run: run.lines.insert(3, run.lines.pop(4)),
         "t3 ran before ['t2'] had ended",
@@ -143,16 +151,16 @@ BROKEN: dict[str, tuple[Callable[[Run], object], str]] = {
 }
 
 
-@pytest.mark.parametrize("name", BROKEN)
+@pytest.mark.parametrize("name", VIOLATIONS)
 def test_each_false_report_is_detected(name: str) -> None:
-    break_it, told = BROKEN[name]
+    break_it, expected = VIOLATIONS[name]
     run = Run()
     break_it(run)
-    assert any(told in one for one in run.failures()), run.failures()
+    assert any(expected in message for message in run.failures()), run.failures()
 
 
 def test_the_layers_of_a_graph_of_diamonds_are_connected() -> None:
-    after = diamonds(1_000)
+    after = build_diamonds(1_000)
     assert len(after) == 1_000
     assert after[:2] == [(), (0,)]
     assert after[WIDTH + 1] == tuple(range(1, WIDTH + 1))

@@ -11,7 +11,7 @@ from raftctl.client.models import Dependency, Graph, GraphTask
 from raftctl.client.reads import pagination
 from raftd.errors import InvalidRequest, NotFound, Rejected
 from raftd.scheduler.state.replicated import State
-from tests.verification.budget.workloads import Works
+from tests.verification.budget.workloads import Workloads
 
 
 async def change(client: AsyncClient, state: State, random: Random) -> None:
@@ -81,8 +81,8 @@ async def check(client: AsyncClient, state: State, random: Random, rounds: int) 
 
 if __name__ == "__main__":
     pagination.PAGE_SIZE = 3  # the state can change between two pages
-    works, (seed, total) = Works(), map(int, sys.argv[1:])
-    works._loop.run_until_complete(
-        check(works._client._async, works._servers[0].member.state, Random(seed), total)
+    workloads, (seed, total) = Workloads(), map(int, sys.argv[1:])
+    workloads._loop.run_until_complete(
+        check(workloads._client._async, workloads._servers[0].member.state, Random(seed), total)
     )
     os._exit(0)  # the fake components cannot shut down

@@ -12,7 +12,7 @@ import time
 from raftd.tasks.context import TaskCancelled, TaskContext
 from raftd.tasks.registry import Args, task
 
-BEAT_S = 0.05
+HEARTBEAT_S = 0.05
 
 
 def run(ctx: TaskContext, args: Args) -> str:
@@ -24,29 +24,29 @@ def run(ctx: TaskContext, args: Args) -> str:
     path, duration_ms, failing, dying, result_bytes = args[0], *map(int, args[1:])
     ledger = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
 
-    def say(what: str) -> None:
-        line = f"{what} {ctx.task_id} {ctx.attempt} {ctx.fencing_token} {time.time_ns()} {os.getpid()}\n"
+    def log(event: str) -> None:
+        line = f"{event} {ctx.task_id} {ctx.attempt} {ctx.fencing_token} {time.time_ns()} {os.getpid()}\n"
         os.write(ledger, line.encode())
 
-    say("start")
+    log("start")
     try:
         never = threading.Event()
-        end = time.monotonic() + duration_ms / 1000
-        while (left_s := end - time.monotonic()) > 0:
-            never.wait(min(left_s, BEAT_S))
-            say("beat")
+        deadline_s = time.monotonic() + duration_ms / 1000
+        while (remaining_s := deadline_s - time.monotonic()) > 0:
+            never.wait(min(remaining_s, HEARTBEAT_S))
+            log("beat")
         if ctx.attempt <= dying:
-            say("die")
+            log("die")
             os._exit(9)
         if ctx.attempt <= dying + failing:
-            say("fail")
+            log("fail")
             raise RuntimeError("as asked")
         if ctx.payload != (b"%d." % result_bytes * result_bytes)[:result_bytes]:
             return "the task got a wrong input"
-        say("end")
+        log("end")
         return f"{ctx.task_id} {ctx.attempt} {ctx.fencing_token}".ljust(result_bytes, ".")
     except TaskCancelled:
-        say("stop")
+        log("stop")
         raise
     finally:
         os.close(ledger)

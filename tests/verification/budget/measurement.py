@@ -23,7 +23,7 @@ HARNESS_MODULES = ("tests.verification.budget.workloads", "tests.budget.works")
 TOLERANCE = 0.05
 ROLES = ("leader", "followers", "slots", "client")
 
-WORKS = {
+WORKLOADS = {
     "call": (10, "one call at a time"),
     "submit_loop": (200, "a call in a loop of submit"),
     "map": (300, "a call of map"),
@@ -44,28 +44,28 @@ class Cost(msgspec.Struct):
 
     def bytecodes(self, role: str = "") -> float:
         """Return the bytecode count for one role, or by default for all."""
-        return sum(count for name, count in self.functions.items() if name.startswith(role))
+        return sum(amount for name, amount in self.functions.items() if name.startswith(role))
 
 
-class NotCounted(Exception):
+class MeasurementError(Exception):
     """The harness failed, or the git revision does not exist."""
 
 
-def count(works: Collection[str] = WORKS, code: str = str(ROOT)) -> dict[str, Cost]:
+def measure(workloads: Collection[str] = WORKLOADS, code: str = str(ROOT)) -> dict[str, Cost]:
     """Measure workloads with the harness from ``code``, a checkout directory or a git revision."""
-    lines = _run_works([f"{name}={WORKS[name][0]}" for name in works], code)
-    costs = {name: msgspec.json.decode(line, type=Cost) for name, line in zip(works, lines, strict=True)}
+    lines = _run_harness([f"{name}={WORKLOADS[name][0]}" for name in workloads], code)
+    costs = {name: msgspec.json.decode(line, type=Cost) for name, line in zip(workloads, lines, strict=True)}
     if empty := [name for name, cost in costs.items() if not cost.bytecodes()]:
-        raise NotCounted(f"the harness of {code} counted no bytecodes for {', '.join(empty)}")
+        raise MeasurementError(f"the harness of {code} counted no bytecodes for {', '.join(empty)}")
     return costs
 
 
 def count_hashes() -> dict[str, float]:
     """Return how many times each byte of a large input and a large result is hashed."""
-    return msgspec.json.decode(_run_works(["hashes=3000000"], str(ROOT))[0], type=dict[str, float])
+    return msgspec.json.decode(_run_harness(["hashes=3000000"], str(ROOT))[0], type=dict[str, float])
 
 
-def _run_works(counts: list[str], code: str) -> list[bytes]:
+def _run_harness(counts: list[str], code: str) -> list[bytes]:
     with TemporaryDirectory(prefix="budget-") as home:
         try:
             packages = packages_of(code, Path(home, "code"))
@@ -75,11 +75,13 @@ def _run_works(counts: list[str], code: str) -> list[bytes]:
                 else source_of(code, Path(home, "harness"), "tests")
             )
         except (OSError, subprocess.CalledProcessError):
-            raise NotCounted(f"{code} is neither a checkout nor a revision of this repository") from None
+            raise MeasurementError(
+                f"{code} is neither a checkout nor a revision of this repository"
+            ) from None
         # Look for the file, because Python could fall back to the installed checkout.
         modules = [name for name in HARNESS_MODULES if (harness / f"{name.replace('.', '/')}.py").is_file()]
         if not modules:
-            raise NotCounted(f"{code} has no budget harness")
+            raise MeasurementError(f"{code} has no budget harness")
         # Tasks carry their submitter's environment, so use a fixed one.
         env = {f"VARIABLE_{number}": "a usual value" for number in range(30)}
         env |= {"HOME": home, "PATH": home, "PYTHONPATH": f"{packages}:{harness}", "PYTHONHASHSEED": "0"}
@@ -90,15 +92,15 @@ def _run(command: list[str], env: dict[str, str] | None = None, cwd: str | None 
     try:
         return subprocess.run(command, env=env, cwd=cwd, capture_output=True, check=True).stdout
     except subprocess.CalledProcessError as error:
-        raise NotCounted(error.stderr.decode(errors="replace")) from None
+        raise MeasurementError(error.stderr.decode(errors="replace")) from None
     except FileNotFoundError as error:
-        raise NotCounted(str(error)) from None
+        raise MeasurementError(str(error)) from None
 
 
 def read_budget() -> dict[str, float]:
     """Return each workload's bytecode budget. On versions other than `BUDGET_PYTHON`, measure the baseline."""
     if sys.version_info[:2] != BUDGET_PYTHON:
-        return {name: cost.bytecodes() for name, cost in count_budget(WORKS).items()}
+        return {name: cost.bytecodes() for name, cost in measure_baseline(WORKLOADS).items()}
     return tomllib.loads(BUDGET_FILE.read_text())
 
 
@@ -108,41 +110,43 @@ def write_budget(costs: dict[str, Cost]) -> None:
     for name, cost in costs.items():
         if abs(cost.bytecodes() - budget.get(name, 0)) > 0.01 * cost.bytecodes():
             budget[name] = round(cost.bytecodes())
-    lines = [f"{name} = {figure}\n" for name, figure in budget.items()]
+    lines = [f"{name} = {bytecodes}\n" for name, bytecodes in budget.items()]
     BUDGET_FILE.write_text(
         "".join(["# Bytecodes for each work. `scripts/budget --save` writes this file.\n", *lines])
     )
 
 
-def changes(now: Cost, before: Cost | None, most: int) -> Iterator[str]:
+def format_top_functions(current: Cost, before: Cost | None, limit: int) -> Iterator[str]:
     """Yield a line for each function with the largest change or, without ``before``, the highest cost."""
-    change: Counter[str] = Counter(now.functions)
+    change: Counter[str] = Counter(current.functions)
     change.subtract({} if before is None else Counter(before.functions))
-    for name, amount in sorted(change.items(), key=lambda pair: -abs(pair[1]))[:most]:
+    for name, amount in sorted(change.items(), key=lambda pair: -abs(pair[1]))[:limit]:
         if abs(amount) >= 0.5:
             yield f"    {amount:{'' if before is None else '+'}8,.0f}  {name}"
 
 
-def count_budget(works: Collection[str]) -> dict[str, Cost]:
+def measure_baseline(workloads: Collection[str]) -> dict[str, Cost]:
     """Measure the last commit that changed the budget, or raise ``MeasurementError``."""
     commit = _run(["git", "-C", str(ROOT), "log", "-1", "--format=%h", "--", str(BUDGET_FILE)]).strip()
     if not commit:
-        raise NotCounted(f"no commit contains {BUDGET_FILE}")
-    return count(works, commit.decode())
+        raise MeasurementError(f"no commit contains {BUDGET_FILE}")
+    return measure(workloads, commit.decode())
 
 
-def excess(costs: dict[str, Cost], budget: Mapping[str, float]) -> str:
+def report_overruns(costs: dict[str, Cost], budget: Mapping[str, float]) -> str:
     """Report the workloads that exceed their budget, and the functions responsible. Empty if there are none."""
-    over = [name for name, limit in budget.items() if costs[name].bytecodes() > limit * (1 + TOLERANCE)]
-    if not over:
+    overruns = [name for name, limit in budget.items() if costs[name].bytecodes() > limit * (1 + TOLERANCE)]
+    if not overruns:
         return ""
     try:
-        before, lines = count_budget(over), []
-    except NotCounted as error:
+        before, lines = measure_baseline(overruns), []
+    except MeasurementError as error:
         before, lines = {}, [f"cannot count the baseline: {error}"]
-    for name in over:
-        now = costs[name].bytecodes()
-        lines.append(f"{WORKS[name][1]}: {now:,.0f} bytecodes, {now / budget[name] - 1:.1%} over the budget")
+    for name in overruns:
+        current = costs[name].bytecodes()
+        lines.append(
+            f"{WORKLOADS[name][1]}: {current:,.0f} bytecodes, {current / budget[name] - 1:.1%} over the budget"
+        )
         lines.append("  changes since it was stored:" if before else "  the most expensive functions:")
-        lines += changes(costs[name], before.get(name), 8)
+        lines += format_top_functions(costs[name], before.get(name), 8)
     return "\n".join([*lines, "If the change is worth it, raise the budget: scripts/budget --save"])

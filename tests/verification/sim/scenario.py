@@ -15,14 +15,14 @@ from tests.verification.sim.plan import Plan
 from tests.verification.sim.world import SimulatedWorld
 
 
-class SharedWorld(SimulatedWorld, ABC):
+class Scenario(SimulatedWorld, ABC):
     """Three nodes, each with four slots, 8G of memory and two GPUs. Subclasses implement ``play``."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(Plan(seed=seed, faults=(), fault_s=0, clients=0, slots=4))
         self._request_count = 0
 
-    async def _phases(self) -> None:
+    async def _run_phases(self) -> None:
         for machine in self.machines:
             machine.start()
         await self.leader()
@@ -34,10 +34,10 @@ class SharedWorld(SimulatedWorld, ABC):
         """Run the scenario and assert its outcome."""
 
     async def leader(self) -> SimulatedNode:
-        await self._until(lambda: self._settled_leader() is not None, 30, "RecoversInTime", "a leader")
-        return cast(SimulatedNode, self._settled_leader())
+        await self._wait_until(lambda: self._stable_leader() is not None, 30, "RecoversInTime", "a leader")
+        return cast(SimulatedNode, self._stable_leader())
 
-    async def do(self, command: Command) -> Reply:
+    async def propose(self, command: Command) -> Reply:
         leader = await self.leader()
         return (await leader.process.spawn(leader.node.propose([command], timeout=10)))[0]
 
@@ -45,13 +45,17 @@ class SharedWorld(SimulatedWorld, ABC):
         """Submit tasks, and return the id of the first."""
         self._request_count += 1
         array = ArraySpec(1, count)
-        reply = await self.do(Submit(f"r{self._request_count}", request_digest(spec, array), 0, spec, array))
+        reply = await self.propose(
+            Submit(f"r{self._request_count}", request_digest(spec, array), 0, spec, array)
+        )
         assert isinstance(reply, Accepted), reply
         return reply.first_task_id
 
     def task(self, task_id: int) -> Task:
         return max(self.hosts, key=lambda host: host.state.applied_index).state.tasks[task_id]
 
-    async def reaches(self, task_id: int, state: TaskState, within_s: float) -> None:
-        what = f"t{task_id} to be {state.name}"
-        await self._until(lambda: self.task(task_id).state is state, within_s, "NoneStarves", what)
+    async def wait_for_state(self, task_id: int, state: TaskState, timeout_s: float) -> None:
+        description = f"t{task_id} to be {state.name}"
+        await self._wait_until(
+            lambda: self.task(task_id).state is state, timeout_s, "NoneStarves", description
+        )

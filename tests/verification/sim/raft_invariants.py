@@ -24,18 +24,18 @@ from raftd.scheduler.state.replies import Reply
 from raftd.storage.replay import RecoveredLog
 from tests.raftd.raft import invariants as core_invariants
 from tests.raftd.scheduler import invariants as state_invariants
-from tests.verification.sim.ledger import Ledger
 from tests.verification.sim.loop import Process
 from tests.verification.sim.plan import Plan
-from tests.verification.sim.reference_scheduler import Broken
-from tests.verification.sim.storage import Durable
+from tests.verification.sim.reference_scheduler import ModelViolation
+from tests.verification.sim.scheduler_invariants import SchedulerInvariants
+from tests.verification.sim.storage import DurableState
 from tests.verification.sim.trace import Trace
 
 if TYPE_CHECKING:
     from tests.verification.sim.machine import Machine, SimulatedNode
 
-STATE_HASH_EVERY = 64
-STATE_CHECK_EVERY = 24
+STATE_HASH_INTERVAL = 64
+STATE_CHECK_INTERVAL = 24
 
 
 class Violation(AssertionError):
@@ -45,8 +45,8 @@ class Violation(AssertionError):
         invariant: the invariant's name.
     """
 
-    def __init__(self, invariant: str, what: str, cause: BaseException | None = None) -> None:
-        super().__init__(f"{invariant}: {what}")
+    def __init__(self, invariant: str, message: str, cause: BaseException | None = None) -> None:
+        super().__init__(f"{invariant}: {message}")
         self.invariant = invariant
         self.__cause__ = cause
 
@@ -57,11 +57,11 @@ def is_quorum(configuration: Configuration, stores: set[int]) -> bool:
     return all(2 * len(stores.intersection(half)) > len(half) for half in halves)
 
 
-FASTEST_CLOCK = 1.005
+MAX_CLOCK_RATE = 1.005
 """Maximum monotonic clock rate in a run (see ``FaultInjector._skew_clock``)."""
 
 
-class Checks:
+class InvariantChecker:
     """Checks the Raft invariants of one run, and passes applied entries on to the other checkers.
 
     Attributes:
@@ -75,10 +75,10 @@ class Checks:
         self.failure: Violation | None = None
         self.on_leader: Callable[[SimulatedNode], None] = lambda _: None
         self.commit_index = 0
-        self.ledger = Ledger(plan, trace)
+        self.scheduler = SchedulerInvariants(plan, trace)
         self._plan = plan
         self._trace = trace
-        self._durable: dict[int, Durable] = {}
+        self._durable: dict[int, DurableState] = {}
         self._hosts: dict[int, SimulatedNode] = {}
         self._by_process: dict[Process, SimulatedNode] = {}
         self._leaders: dict[int, int] = {}
@@ -90,7 +90,7 @@ class Checks:
         """(Index, term) -> hash of the log up to this entry."""
         self._committed: list[bytes] = [b""]
         """Index -> hash of the log up to that committed entry."""
-        self._committed_in: list[int] = [0]
+        self._commit_terms: list[int] = [0]
         """Index -> the term in which the entry was first known to be committed."""
         self._outcomes: list[int] = [0]
         """Index -> hash of the entry's replies and effects."""
@@ -99,36 +99,36 @@ class Checks:
 
     # --- process lifecycle ------------------------------------------------------------------------------------------
 
-    def installed(self, machine: Machine) -> None:
+    def add_machine(self, machine: Machine) -> None:
         """Start tracking a machine's durable state."""
         self._durable[machine.store_id] = machine.durable
 
-    def recovered(self, machine: Machine, found: RecoveredLog, newest: int) -> None:
+    def on_recovered(self, machine: Machine, log: RecoveredLog, snapshot_index: int) -> None:
         """Check a node's recovered log. ``snapshot_index`` is 0 if it has no snapshot."""
-        if found.torn_tail is not None:
+        if log.torn_tail is not None:
             self._trace.count("torn tail")
-        wrong = machine.durable.came_back(found, newest)
-        if wrong:
-            self.fail("DurableBeforeSend", f"{machine.name}: {wrong}")
-        term = found.hard_state.term
+        mismatch = machine.durable.check_recovery(log, snapshot_index)
+        if mismatch:
+            self.fail("DurableBeforeSend", f"{machine.name}: {mismatch}")
+        term = log.hard_state.term
         if term < self._sent_term.get(machine.store_id, 0):
             self.fail(
                 "TermMonotone",
                 f"{machine.name} restarted in term {term}, but has already sent messages of a later term",
             )
 
-    def begins(self, host: SimulatedNode, found: RecoveredLog) -> None:
+    def on_started(self, host: SimulatedNode, log: RecoveredLog) -> None:
         """Record a node's log at startup."""
-        host.chain = self._covered(host, found.base_index)
-        self._extend(host, found.entries)
+        host.chain = self._committed_prefix(host, log.base_index)
+        self._extend_chain(host, log.entries)
         self._hosts[host.store_id] = host
         self._by_process[host.process] = host
         host.seen_configuration = host.raw.state.configuration
         if host.applier.last_applied:
             self._trace.count("started from a snapshot")
-            self._restored(host)
+            self._check_restored(host)
 
-    def ends(self, host: SimulatedNode) -> None:
+    def on_exited(self, host: SimulatedNode) -> None:
         """Stop tracking a node whose process has exited."""
         if self._hosts.get(host.store_id) is host:
             del self._hosts[host.store_id]
@@ -136,25 +136,25 @@ class Checks:
 
     # --- snapshots --------------------------------------------------------------------------------------------------
 
-    def installs(self, host: SimulatedNode, index: int) -> None:
+    def on_installing(self, host: SimulatedNode, index: int) -> None:
         """Record that a node is about to replace its log with a snapshot."""
         self._trace.count("snapshot installed")
-        host.chain = self._covered(host, index)
+        host.chain = self._committed_prefix(host, index)
 
-    def restored(self, host: SimulatedNode) -> None:
+    def on_restored(self, host: SimulatedNode) -> None:
         """Check a node's state after it has restored a snapshot."""
         if not host.process.fenced:
-            self._restored(host)
+            self._check_restored(host)
 
-    def _restored(self, host: SimulatedNode) -> None:
+    def _check_restored(self, host: SimulatedNode) -> None:
         """Check that restoring the snapshot is equivalent to replaying the log."""
-        self.same_state(host)
+        self.check_state(host)
         try:
             state_invariants.check(host.state)
         except state_invariants.InvariantBroken as error:
             self.fail("StateInvariants", str(error), error)
 
-    def _covered(self, host: SimulatedNode, index: int) -> list[bytes]:
+    def _committed_prefix(self, host: SimulatedNode, index: int) -> list[bytes]:
         if index >= len(self._committed):
             self.fail(
                 "SnapshotEqualsReplay",
@@ -165,21 +165,23 @@ class Checks:
 
     # --- logs, messages and roles -----------------------------------------------------------------------------------
 
-    def taken(self, host: SimulatedNode, entries: Sequence[Entry]) -> None:
+    def on_appended(self, host: SimulatedNode, entries: Sequence[Entry]) -> None:
         """Check entries that a node has appended to its log."""
         first = entries[0].index
-        cut = len(host.chain) - first
-        if cut > 0:
-            self._trace.count("truncated two or more entries" if cut > 1 else "truncated one entry")
-            self._watch_figure_8(host, first)
+        truncated_count = len(host.chain) - first
+        if truncated_count > 0:
+            self._trace.count(
+                "truncated two or more entries" if truncated_count > 1 else "truncated one entry"
+            )
+            self._count_figure_8(host, first)
             if first <= host.seen_commit:
                 self.fail(
                     "LeaderComplete",
                     f"{host.name} replaces entry {first}, but entries up to {host.seen_commit} are committed",
                 )
-        self._extend(host, entries)
+        self._extend_chain(host, entries)
 
-    def _extend(self, host: SimulatedNode, entries: Sequence[Entry]) -> None:
+    def _extend_chain(self, host: SimulatedNode, entries: Sequence[Entry]) -> None:
         chain = host.chain
         for entry in entries:
             del chain[entry.index :]
@@ -190,29 +192,29 @@ class Checks:
             digest.update(b"%d %d " % (entry.term, entry.type))
             digest.update(entry.data)
             link = digest.digest()
-            known = self._chains.setdefault((entry.index, entry.term), link)
-            if known != link:
+            previous = self._chains.setdefault((entry.index, entry.term), link)
+            if previous != link:
                 self.fail("LogMatching", f"entry {entry.index} of term {entry.term} differs on {host.name}")
             chain.append(link)
 
-    def _watch_figure_8(self, host: SimulatedNode, first: int) -> None:
+    def _count_figure_8(self, host: SimulatedNode, first: int) -> None:
         """Count entries that are overwritten despite being replicated on a majority.
 
         This is why a leader may commit only entries from its own term (Raft paper, figure 8).
         """
-        own = self._durable[host.store_id]
-        for index in range(first, min(len(host.chain), own.last_index + 1)):
-            term = own.terms[index]
+        local = self._durable[host.store_id]
+        for index in range(first, min(len(host.chain), local.last_index + 1)):
+            term = local.terms[index]
             holders = {store for store, durable in self._durable.items() if durable.has(index, term)}
             configuration = host.raw.state.configuration
             if len(configuration.voters) > 1 and is_quorum(configuration, holders):
                 self._trace.count("figure 8")
                 return
 
-    def sent(self, host: SimulatedNode, messages: Sequence[Message]) -> None:
+    def on_sent(self, host: SimulatedNode, messages: Sequence[Message]) -> None:
         """Check that everything these outgoing messages promise is durable."""
         durable = self._durable[host.store_id]
-        on_disk = durable.hard_state.term
+        durable_term = durable.hard_state.term
         for message in messages:
             term = message.term
             match message:
@@ -221,39 +223,39 @@ class Checks:
                 case RequestVoteReply(pre_vote=True, granted=True):
                     continue
                 case RequestVote():
-                    self._vote(host.name, host.store_id, term, host.store_id)
+                    self._record_vote(host.name, host.store_id, term, host.store_id)
                     # The log may now be shorter than the request claims: while the candidate persisted its own vote, a
                     # new leader may have truncated it. That is harmless, because the request is then too late to win
                     # the election.
-                    late = on_disk > term or durable.terms[-1] == term
+                    late = durable_term > term or durable.terms[-1] == term
                     self._require_durable(host, late or durable.last_index >= message.last_log_index, message)
                 case RequestVoteReply(granted=True):
-                    self._vote(host.name, host.store_id, term, message.receiver)
-                    kept = durable.votes.get(term) == message.receiver
-                    self._require_durable(host, kept or on_disk > term, message)
+                    self._record_vote(host.name, host.store_id, term, message.receiver)
+                    has_vote = durable.votes.get(term) == message.receiver
+                    self._require_durable(host, has_vote or durable_term > term, message)
                 case AppendEntriesReply(success=True) | InstallSnapshotReply(success=True):
-                    has = durable.last_index >= message.match_index
-                    self._require_durable(host, has or on_disk > term, message)
+                    has_entries = durable.last_index >= message.match_index
+                    self._require_durable(host, has_entries or durable_term > term, message)
                 case _:
                     pass
-            self._require_durable(host, on_disk >= term, message)
+            self._require_durable(host, durable_term >= term, message)
             if term > self._sent_term.get(host.store_id, 0):
                 self._sent_term[host.store_id] = term
 
-    def _require_durable(self, host: SimulatedNode, holds: bool, message: Message) -> None:
-        if not holds:
+    def _require_durable(self, host: SimulatedNode, condition: bool, message: Message) -> None:
+        if not condition:
             self.fail("DurableBeforeSend", f"{host.name} sends something that is not on its disk: {message}")
 
-    def _vote(self, name: str, voter: int, term: int, candidate: int) -> None:
-        known = self._votes.setdefault((voter, term), candidate)
-        if known != candidate:
+    def _record_vote(self, name: str, voter: int, term: int, candidate: int) -> None:
+        previous = self._votes.setdefault((voter, term), candidate)
+        if previous != candidate:
             self.fail(
-                "VoteOnce", f"{name} votes for {candidate} in term {term}, but already voted for {known}"
+                "VoteOnce", f"{name} votes for {candidate} in term {term}, but already voted for {previous}"
             )
 
-    def transition(self, host: SimulatedNode, transition: Transition) -> None:
+    def on_transition(self, host: SimulatedNode, transition: Transition) -> None:
         """Check a change of role, term or leader."""
-        self._trace.say(
+        self._trace.log(
             f"{host.name} {transition.event}: {transition.role} t{transition.term} vote {transition.vote} "
             f"leader {transition.leader} last {transition.last_index} commit {transition.commit}"
         )
@@ -262,15 +264,15 @@ class Checks:
         elif transition.event == "no answer from a quorum":
             self._trace.count("no quorum unseated a leader")
         if transition.event == "won the election":
-            self._leads(host, transition.term)
+            self._check_new_leader(host, transition.term)
             self.on_leader(host)
 
-    def _leads(self, host: SimulatedNode, term: int) -> None:
+    def _check_new_leader(self, host: SimulatedNode, term: int) -> None:
         self._trace.count("leader elected")
-        other = self._leaders.setdefault(term, host.store_id)
-        if other != host.store_id:
-            self.fail("OneLeaderPerTerm", f"n{other} and {host.name} both lead term {term}")
-        self._vote(host.name, host.store_id, term, host.store_id)
+        leader_id = self._leaders.setdefault(term, host.store_id)
+        if leader_id != host.store_id:
+            self.fail("OneLeaderPerTerm", f"n{leader_id} and {host.name} both lead term {term}")
+        self._record_vote(host.name, host.store_id, term, host.store_id)
         voters = {store for store in self._durable if self._votes.get((store, term)) == host.store_id}
         if not is_quorum(host.raw.state.configuration, voters):
             self.fail("QuorumsMeet", f"{host.name} leads term {term} with the votes of {sorted(voters)}")
@@ -283,22 +285,22 @@ class Checks:
     def _require_complete(self, host: SimulatedNode) -> None:
         # Only entries committed in earlier terms count. If this node's votes arrived late, a later term's leader may
         # already have committed more.
-        at = self.commit_index
-        while self._committed_in[at] >= host.raw.state.term:
-            at -= 1
-        if len(host.chain) <= at or host.chain[at] != self._committed[at]:
-            self.fail("LeaderComplete", f"{host.name} leads, but lacks committed entries up to {at}")
+        index = self.commit_index
+        while self._commit_terms[index] >= host.raw.state.term:
+            index -= 1
+        if len(host.chain) <= index or host.chain[index] != self._committed[index]:
+            self.fail("LeaderComplete", f"{host.name} leads, but lacks committed entries up to {index}")
 
     # --- after every event ------------------------------------------------------------------------------------------
 
     def after_event(self, process: Process | None) -> None:
         """Check the node that just ran, and raise the first violation."""
         if process is not None and not process.fenced:
-            self._look(process)
+            self._check_node(process)
         if self.failure is not None:
             raise self.failure
 
-    def _look(self, process: Process) -> None:
+    def _check_node(self, process: Process) -> None:
         host = self._by_process.get(process)
         if host is None:
             return
@@ -318,45 +320,47 @@ class Checks:
                 f"the commit index of {host.name} fell from {host.seen_commit} to {log.commit}",
             )
         if log.commit > host.seen_commit:
-            self._committed_up_to(host, min(log.commit, len(host.chain) - 1))
+            self._advance_commit(host, min(log.commit, len(host.chain) - 1))
         if state.configuration != host.seen_configuration:
             host.seen_configuration = state.configuration
             if state.configuration.outgoing:
                 self._trace.count("joint configuration")
 
-    def _committed_up_to(self, host: SimulatedNode, index: int) -> None:
-        for at in range(host.seen_commit + 1, index + 1):
-            link = host.chain[at]
-            if at < len(self._committed):
-                if self._committed[at] != link:
-                    self.fail("LogMatching", f"{host.name} commits a different entry {at} than other nodes")
+    def _advance_commit(self, host: SimulatedNode, commit_index: int) -> None:
+        for index in range(host.seen_commit + 1, commit_index + 1):
+            link = host.chain[index]
+            if index < len(self._committed):
+                if self._committed[index] != link:
+                    self.fail(
+                        "LogMatching", f"{host.name} commits a different entry {index} than other nodes"
+                    )
                     return
                 continue
-            self._commit(host, at, link)
-        host.seen_commit = max(host.seen_commit, index)
+            self._record_commit(host, index, link)
+        host.seen_commit = max(host.seen_commit, commit_index)
 
-    def _commit(self, host: SimulatedNode, at: int, link: bytes) -> None:
+    def _record_commit(self, host: SimulatedNode, index: int, link: bytes) -> None:
         """Check a newly committed entry."""
         self._committed.append(link)
-        self._committed_in.append(host.raw.state.term)
-        term = host.raw.state.log.term(at) or 0
-        self.commit_index = at
-        holders = {store for store, durable in self._durable.items() if durable.has(at, term)}
+        self._commit_terms.append(host.raw.state.term)
+        term = host.raw.state.log.term(index) or 0
+        self.commit_index = index
+        holders = {store for store, durable in self._durable.items() if durable.has(index, term)}
         # The same event may have applied a membership change, so accept either the old or the new quorum.
-        used = (host.raw.state.configuration, host.seen_configuration)
-        if not any(is_quorum(configuration, holders) for configuration in used):
+        configurations = (host.raw.state.configuration, host.seen_configuration)
+        if not any(is_quorum(configuration, holders) for configuration in configurations):
             self.fail(
                 "QuorumsMeet",
-                f"{host.name} commits entry {at}, which only the disks of {sorted(holders)} have",
+                f"{host.name} commits entry {index}, which only the disks of {sorted(holders)} have",
             )
-        for other in self._hosts.values():
-            state = other.raw.state
+        for peer in self._hosts.values():
+            state = peer.raw.state
             if state.role is Role.LEADER and state.term > host.raw.state.term:
-                self._require_complete(other)
+                self._require_complete(peer)
 
     # --- applied entries --------------------------------------------------------------------------------------------
 
-    def applied(
+    def on_applied(
         self, host: SimulatedNode, entry: Entry, replies: tuple[Reply, ...], effects: tuple[object, ...]
     ) -> None:
         """Check an entry that a node has applied."""
@@ -364,29 +368,29 @@ class Checks:
             return
         index = entry.index
         if index > self.commit_index:
-            self._committed_up_to(host, index)
+            self._advance_commit(host, index)
         if index > self.commit_index or host.chain[index] != self._committed[index]:
             self.fail("SameApply", f"{host.name} applies entry {index}, which is not committed")
             return
         outcome = hash((replies, effects))
         if index == len(self._outcomes):
             self._outcomes.append(outcome)
-            self._first_applied(host, entry, replies, effects)
+            self._check_first_apply(host, entry, replies, effects)
         elif self._outcomes[index] != outcome:
             self.fail(
                 "SameApply",
                 f"entry {index} returns {replies} on {host.name}, but returned something else on another node",
             )
-        if index % STATE_HASH_EVERY == 0:
-            self.same_state(host)
+        if index % STATE_HASH_INTERVAL == 0:
+            self.check_state(host)
 
-    def same_state(self, host: SimulatedNode) -> None:
+    def check_state(self, host: SimulatedNode) -> None:
         """Check that all nodes have the same state at the same index."""
         index, digest = host.state.applied_index, state_invariants.state_hash(host.state)
         if self._states.setdefault(index, digest) != digest:
             self.fail("SameApply", f"{host.name} has another state than other nodes after entry {index}")
 
-    def same_snapshot(self, name: str, index: int, body: bytes) -> None:
+    def check_snapshot(self, name: str, index: int, body: bytes) -> None:
         """Check that a snapshot matches every node's state at its index."""
         digest = state_invariants.digest_of([body])
         if self._states.setdefault(index, digest) != digest:
@@ -394,34 +398,34 @@ class Checks:
                 "SnapshotEqualsReplay", f"the snapshot of {name} up to entry {index} differs from other nodes"
             )
 
-    def _first_applied(
+    def _check_first_apply(
         self, host: SimulatedNode, entry: Entry, replies: tuple[Reply, ...], effects: tuple[object, ...]
     ) -> None:
-        self._trace.say(f"{entry.index}/{entry.term} applied: {len(replies)} replies, {len(effects)} effects")
+        self._trace.log(f"{entry.index}/{entry.term} applied: {len(replies)} replies, {len(effects)} effects")
         if entry.type is EntryType.CONFIGURATION:
             return
         if entry.type is EntryType.CONF_CHANGE:
             self._trace.count("configuration changed")
-        passed_ms = host.world.loop.time() * 1000 * FASTEST_CLOCK
-        if host.state.cluster_time_ms > START_MS + passed_ms + 1:
+        elapsed_ms = host.world.loop.time() * 1000 * MAX_CLOCK_RATE
+        if host.state.cluster_time_ms > START_MS + elapsed_ms + 1:
             self.fail(
                 "TimeElapses",
-                f"the cluster time advanced by {host.state.cluster_time_ms - START_MS} ms in {passed_ms:.0f} ms",
+                f"the cluster time advanced by {host.state.cluster_time_ms - START_MS} ms in {elapsed_ms:.0f} ms",
             )
-        host.world.copies.applied(host.state)
+        host.world.blob_invariants.on_applied(host.state)
         try:
-            self.ledger.applied(entry, replies, effects, host.state)
+            self.scheduler.on_applied(entry, replies, effects, host.state)
             state_invariants.never_overbooked(host.state, effects)
             state_invariants.paused_stay(effects)
-            if entry.index % STATE_CHECK_EVERY == 0:
+            if entry.index % STATE_CHECK_INTERVAL == 0:
                 state_invariants.check(host.state)
-        except Broken as error:
+        except ModelViolation as error:
             self.fail(error.invariant, str(error), error)
         except state_invariants.InvariantBroken as error:
             self.fail("StateInvariants", str(error), error)
 
-    def fail(self, invariant: str, what: str, cause: BaseException | None = None) -> None:
+    def fail(self, invariant: str, message: str, cause: BaseException | None = None) -> None:
         """Record a violation. Only the first is kept."""
         if self.failure is None:
-            self.failure = Violation(invariant, what, cause)
-            self._trace.say(f"VIOLATION {invariant}")
+            self.failure = Violation(invariant, message, cause)
+            self._trace.log(f"VIOLATION {invariant}")

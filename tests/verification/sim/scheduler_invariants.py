@@ -32,7 +32,7 @@ from raftd.scheduler.state.replies import (
     Vacated,
 )
 from tests.verification.sim.plan import Plan
-from tests.verification.sim.reference_scheduler import Books, Broken
+from tests.verification.sim.reference_scheduler import ModelViolation, ReferenceScheduler
 from tests.verification.sim.trace import Trace
 
 Slot = tuple[str, int, int]
@@ -42,43 +42,43 @@ Submission = Submit | SubmitGraph | Retry
 
 
 @dataclass(slots=True)
-class _Booked:
+class _AcceptedRequest:
     """An accepted request, with its reply and log position."""
 
-    answer: Accepted
+    reply: Accepted
     content: Submission
     index: int
     term: int
 
 
-class Ledger:
+class SchedulerInvariants:
     """Tracks and checks the expected state of tasks, slots and requests in one run."""
 
     def __init__(self, plan: Plan, trace: Trace) -> None:
         self._plan = plan
         self._trace = trace
-        self._books = Books(plan.settings, trace)
+        self._reference = ReferenceScheduler(plan.settings, trace)
         self._states: dict[int, TaskState] = {}
         self._counts: Counter[TaskState] = Counter()
-        self._returned = 0
+        self._requeue_count = 0
         """Number of requeues. Requeued tasks are exempt from the queue limit."""
         self._tokens: dict[int, FencingToken] = {}
         """Task -> token of its current attempt."""
         self._slots: dict[Slot, FencingToken] = {}
         """Slot -> token of the attempt that occupies it."""
-        self._extra: dict[FencingToken, tuple[Slot, ...]] = {}
+        self._extra_slots: dict[FencingToken, tuple[Slot, ...]] = {}
         """Token -> the additional slots of a multi-slot attempt."""
-        self._lines: dict[Slot, list[FencingToken]] = {}
+        self._prefetch_queues: dict[Slot, list[FencingToken]] = {}
         """Slot -> tokens of its prefetched attempts, in order."""
         self._last_token = FencingToken(0, 0)
-        self._requests: dict[str, _Booked] = {}
+        self._requests: dict[str, _AcceptedRequest] = {}
         self._acknowledged: dict[str, Accepted] = {}
         self._seen_index = 0
         """The highest index that any client has observed, through a write or a read."""
 
     # Applied entries.
 
-    def applied(
+    def on_applied(
         self, entry: Entry, replies: Sequence[Reply], effects: Sequence[object], state: State
     ) -> None:
         """Record and check an entry the first time it is applied.
@@ -89,11 +89,11 @@ class Ledger:
         for effect in effects:
             match effect:
                 case Assigned():
-                    self._assigned(effect)
+                    self._on_assigned(effect)
                 case SlotFreed():
-                    self._freed(effect)
+                    self._on_slot_freed(effect)
                 case TaskChanged():
-                    self._changed(effect)
+                    self._on_task_changed(effect)
                 case NodeChanged(change=NodeChange.LOST | NodeChange.UNREACHABLE as change):
                     self._trace.count(change.replace("_", " "))
                 case _:
@@ -101,122 +101,134 @@ class Ledger:
         if replies:
             freed = {effect.token for effect in effects if isinstance(effect, SlotFreed)}
             batch = decode_batch(entry.data)
-            commands, replies = _one_by_one(batch.commands), split_replies(replies)
+            commands, replies = _unmerge_all(batch.commands), split_replies(replies)
             if len(commands) > len(batch.commands):
                 self._trace.count("merged submissions")
-            self._replies(entry, commands, replies, freed)
-            answered = tuple(zip(commands, replies, strict=True))
-            self._books.applied(answered, effects, batch.header.cluster_time_ms, state)
+            self._check_replies(entry, commands, replies, freed)
+            results = tuple(zip(commands, replies, strict=True))
+            self._reference.on_applied(results, effects, batch.header.cluster_time_ms, state)
         for task_state in (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING):
             if self._counts[task_state] != state.indexes.count(task_state):
-                raise Broken(
+                raise ModelViolation(
                     "TasksConserved",
                     f"{self._counts[task_state]} tasks are {task_state.name}, but the scheduler counts another number",
                 )
         if self._counts[TaskState.RUNNING] != len(set(self._slots.values())):
-            raise Broken(
+            raise ModelViolation(
                 "TablesPartition", f"{len(self._slots)} slots are occupied, but another number of tasks runs"
             )
-        if self._counts[TaskState.PENDING] > self._plan.settings.max_queue + self._returned:
-            raise Broken("WithinLimits", f"{self._counts[TaskState.PENDING]} tasks are pending")
+        if self._counts[TaskState.PENDING] > self._plan.settings.max_queue + self._requeue_count:
+            raise ModelViolation("WithinLimits", f"{self._counts[TaskState.PENDING]} tasks are pending")
 
-    def _assigned(self, effect: Assigned) -> None:
+    def _on_assigned(self, effect: Assigned) -> None:
         task, token = effect.task, effect.attempt.token
         slot = (effect.node, effect.incarnation, effect.attempt.slot)
         if token <= self._last_token:
-            raise Broken(
+            raise ModelViolation(
                 "TokenGrows", f"the token {token} is not higher than the last one, {self._last_token}"
             )
         if self._states.get(task.id) is not TaskState.PENDING or task.id in self._tokens:
-            raise Broken("TasksConserved", f"t{task.id} was started, but was not pending")
+            raise ModelViolation("TasksConserved", f"t{task.id} was started, but was not pending")
         self._last_token = self._tokens[task.id] = token
         if task.state is TaskState.RESERVED:
             if slot not in self._slots:
-                raise Broken("TablesPartition", f"{token} waits for {slot}, which is free")
-            if effect.attempt.extra_slots or self._slots[slot] in self._extra:
-                raise Broken("TablesPartition", f"{token} is reserved on {slot}, but also on other slots")
-            line = self._lines.setdefault(slot, [])
-            line.append(token)
-            if len(line) > self._books.settings.reserve_depth:
-                raise Broken("WithinLimits", f"{len(line)} attempts are reserved on {slot}")
-            self._move(task.id, TaskState.RESERVED)
+                raise ModelViolation("TablesPartition", f"{token} waits for {slot}, which is free")
+            if effect.attempt.extra_slots or self._slots[slot] in self._extra_slots:
+                raise ModelViolation(
+                    "TablesPartition", f"{token} is reserved on {slot}, but also on other slots"
+                )
+            queue = self._prefetch_queues.setdefault(slot, [])
+            queue.append(token)
+            if len(queue) > self._reference.settings.reserve_depth:
+                raise ModelViolation("WithinLimits", f"{len(queue)} attempts are reserved on {slot}")
+            self._set_state(task.id, TaskState.RESERVED)
             self._trace.count("reserved")
             return
-        extra = tuple((effect.node, effect.incarnation, number) for number in effect.attempt.extra_slots)
-        for one in (slot, *extra):
-            if one in self._slots:
-                raise Broken("TablesPartition", f"{one} is occupied twice")
-            self._slots[one] = token
+        extra = tuple((effect.node, effect.incarnation, index) for index in effect.attempt.extra_slots)
+        for task_slot in (slot, *extra):
+            if task_slot in self._slots:
+                raise ModelViolation("TablesPartition", f"{task_slot} is occupied twice")
+            self._slots[task_slot] = token
         if extra:
-            self._extra[token] = extra
+            self._extra_slots[token] = extra
 
-    def _move(self, task_id: int, to: TaskState) -> None:
-        before = self._states.get(task_id)
-        if before is not None:
-            self._counts[before] -= 1
-        self._counts[to] += 1
-        self._states[task_id] = to
+    def _set_state(self, task_id: int, state: TaskState) -> None:
+        previous = self._states.get(task_id)
+        if previous is not None:
+            self._counts[previous] -= 1
+        self._counts[state] += 1
+        self._states[task_id] = state
 
-    def _freed(self, effect: SlotFreed) -> None:
+    def _on_slot_freed(self, effect: SlotFreed) -> None:
         slot = (effect.node, effect.incarnation, effect.slot)
-        line = self._lines.get(slot, [])
-        if effect.token in line:
-            line.remove(effect.token)
+        queue = self._prefetch_queues.get(slot, [])
+        if effect.token in queue:
+            queue.remove(effect.token)
         elif self._slots.pop(slot, None) != effect.token:
-            raise Broken("OnlyCurrentTokenAccepted", f"{effect.token} frees {slot} of t{effect.task_id}")
-        elif line:
-            self._slots[slot] = line.pop(0)
-        for one in self._extra.pop(effect.token, ()):
-            if self._slots.pop(one, None) != effect.token:
-                raise Broken("TablesPartition", f"{effect.token} frees {one}, but does not occupy it")
+            raise ModelViolation(
+                "OnlyCurrentTokenAccepted", f"{effect.token} frees {slot} of t{effect.task_id}"
+            )
+        elif queue:
+            self._slots[slot] = queue.pop(0)
+        for task_slot in self._extra_slots.pop(effect.token, ()):
+            if self._slots.pop(task_slot, None) != effect.token:
+                raise ModelViolation(
+                    "TablesPartition", f"{effect.token} frees {task_slot}, but does not occupy it"
+                )
         if self._states[effect.task_id] is TaskState.RESERVED:
             # If the same entry also finishes the task, a later effect reports that.
-            self._move(effect.task_id, TaskState.PENDING)
-            self._returned += 1
+            self._set_state(effect.task_id, TaskState.PENDING)
+            self._requeue_count += 1
         if self._tokens.pop(effect.task_id, None) != effect.token:
-            raise Broken(
+            raise ModelViolation(
                 "OnlyCurrentTokenAccepted", f"{effect.token} is not the current token of t{effect.task_id}"
             )
 
-    def _changed(self, effect: TaskChanged) -> None:
-        task, before = effect.task, self._states.get(effect.task.id)
-        if before is not None and before.terminal:
-            raise Broken("TasksConserved", f"t{task.id} changed from {before.name} to {task.state.name}")
-        if (before is None) != (effect.change is TaskChange.SUBMITTED):
-            raise Broken("TasksConserved", f"t{task.id} has the change {effect.change}, but was {before}")
-        if before is TaskState.RUNNING and effect.change is TaskChange.CANCELLED:
+    def _on_task_changed(self, effect: TaskChanged) -> None:
+        task, previous = effect.task, self._states.get(effect.task.id)
+        if previous is not None and previous.terminal:
+            raise ModelViolation(
+                "TasksConserved", f"t{task.id} changed from {previous.name} to {task.state.name}"
+            )
+        if (previous is None) != (effect.change is TaskChange.SUBMITTED):
+            raise ModelViolation(
+                "TasksConserved", f"t{task.id} has the change {effect.change}, but was {previous}"
+            )
+        if previous is TaskState.RUNNING and effect.change is TaskChange.CANCELLED:
             self._trace.count("cancelled while running")
-        if before is TaskState.RESERVED and task.state is TaskState.RUNNING:
+        if previous is TaskState.RESERVED and task.state is TaskState.RUNNING:
             if self._tokens[task.id] not in self._slots.values():
-                raise Broken("TablesPartition", f"t{task.id} runs although another attempt is next")
+                raise ModelViolation("TablesPartition", f"t{task.id} runs although another attempt is next")
             self._trace.count("promoted")
-        self._returned += before is TaskState.RUNNING and task.state is TaskState.PENDING
+        self._requeue_count += previous is TaskState.RUNNING and task.state is TaskState.PENDING
         if effect.change in (TaskChange.FIRED, TaskChange.SKIPPED):
-            self._returned += effect.change is TaskChange.FIRED  # a run is created even if the queue is full
+            self._requeue_count += (
+                effect.change is TaskChange.FIRED
+            )  # a run is created even if the queue is full
             self._trace.count(f"schedule {effect.change}")
-        self._move(task.id, task.state)
+        self._set_state(task.id, task.state)
 
-    def _replies(
+    def _check_replies(
         self, entry: Entry, commands: Sequence[Command], replies: Sequence[Reply], freed: set[FencingToken]
     ) -> None:
         for command, reply in zip(commands, replies, strict=True):
             match command:
                 case Submit() | SubmitGraph() | Retry():
-                    self._submitted(entry, command, reply)
+                    self._check_submission(entry, command, reply)
                 case Vacate():
-                    self._vacated(command, reply, freed)
+                    self._check_vacate(command, reply, freed)
                 case OccupyNew() if isinstance(reply, Occupied):
                     self._trace.count("new task placed at once")
                 case _:
                     pass
 
-    def _vacated(self, command: Vacate, reply: Reply, freed: set[FencingToken]) -> None:
+    def _check_vacate(self, command: Vacate, reply: Reply, freed: set[FencingToken]) -> None:
         if isinstance(reply, Rejection):
             if reply.code == "stale_token":
                 self._trace.count("stale token refused")
             return
         if not isinstance(reply, Vacated):
-            raise Broken("ReplyStable", f"unexpected reply to Vacate: {reply}")
+            raise ModelViolation("ReplyStable", f"unexpected reply to Vacate: {reply}")
         for outcome, name in (
             (AttemptOutcome.CRASHED, "attempt crashed"),
             (AttemptOutcome.FAILED, "attempt failed"),
@@ -227,70 +239,74 @@ class Ledger:
                 self._trace.count(name)
         # The scheduler frees a slot only if the command carries the task's current token.
         if command.token not in freed:
-            raise Broken(
+            raise ModelViolation(
                 "OnlyCurrentTokenAccepted",
                 f"{command.token} ended t{command.task_id}, but was not its current token",
             )
 
-    def _submitted(self, entry: Entry, command: Submission, reply: Reply) -> None:
-        booked, content = self._requests.get(command.request_id), _content(command)
-        same = booked is not None and booked.content == content
+    def _check_submission(self, entry: Entry, command: Submission, reply: Reply) -> None:
+        original, content = self._requests.get(command.request_id), _content(command)
+        is_duplicate = original is not None and original.content == content
         if isinstance(reply, Rejection):
             if reply.code == "queue_full":
                 self._trace.count("queue full")
             elif reply.code == "request_id_conflict":
                 self._trace.count("same id, other request")
-                if booked is None or same:
-                    raise Broken(
+                if original is None or is_duplicate:
+                    raise ModelViolation(
                         "ReplyStable",
                         f"{command.request_id} was refused as a conflict, but it is the same request",
                     )
-            if same:
-                raise Broken(
+            if is_duplicate:
+                raise ModelViolation(
                     "ReplyStable",
                     f"{command.request_id} was accepted before, but is now refused: {reply.code}",
                 )
             return
         if not isinstance(reply, Accepted):
-            raise Broken("ReplyStable", f"unexpected reply to a submission: {reply}")
-        if booked is None:
+            raise ModelViolation("ReplyStable", f"unexpected reply to a submission: {reply}")
+        if original is None:
             if reply.duplicate:
-                raise Broken(
+                raise ModelViolation(
                     "ReplyStable", f"{command.request_id} was treated as a repeated request, but is new"
                 )
-            self._requests[command.request_id] = _Booked(reply, content, entry.index, entry.term)
+            self._requests[command.request_id] = _AcceptedRequest(reply, content, entry.index, entry.term)
             return
-        if not reply.duplicate or _plain(reply) != _plain(booked.answer) or not same:
-            raise Broken(
-                "ReplyStable", f"{command.request_id} was answered with {booked.answer}, now with {reply}"
+        if not reply.duplicate or _assigned_ids(reply) != _assigned_ids(original.reply) or not is_duplicate:
+            raise ModelViolation(
+                "ReplyStable", f"{command.request_id} was answered with {original.reply}, now with {reply}"
             )
         self._trace.count("dedup hit")
-        if entry.term != booked.term:
+        if entry.term != original.term:
             self._trace.count("dedup hit after failover")
 
     # Client responses.
 
-    def acknowledged(self, request_id: str, answer: Accepted) -> None:
+    def check_acknowledgement(self, request_id: str, reply: Accepted) -> None:
         """Check an acknowledgement received by a client.
 
         Raises:
             ModelViolation: the submission was never accepted, or had a different reply before.
         """
-        booked = self._requests.get(request_id)
-        if booked is None or _plain(booked.answer) != _plain(answer):
-            raise Broken("AckedKept", f"{request_id} was acknowledged as {answer}, but applied as {booked}")
-        before = self._acknowledged.setdefault(request_id, answer)
-        if _plain(before) != _plain(answer):
-            raise Broken("ReplyStable", f"{request_id} was answered with {before}, now with {answer}")
-        self._seen_index = max(self._seen_index, booked.index)
+        original = self._requests.get(request_id)
+        if original is None or _assigned_ids(original.reply) != _assigned_ids(reply):
+            raise ModelViolation(
+                "AckedKept", f"{request_id} was acknowledged as {reply}, but applied as {original}"
+            )
+        previous = self._acknowledged.setdefault(request_id, reply)
+        if _assigned_ids(previous) != _assigned_ids(reply):
+            raise ModelViolation(
+                "ReplyStable", f"{request_id} was answered with {previous}, now with {reply}"
+            )
+        self._seen_index = max(self._seen_index, original.index)
         self._trace.count("acknowledged submissions")
 
     @property
-    def floor(self) -> int:
+    def min_read_index(self) -> int:
         """The lowest applied index at which a read that starts now may be served."""
         return self._seen_index
 
-    def read(self, floor: int, applied_index: int) -> None:
+    def check_read(self, min_read_index: int, applied_index: int) -> None:
         """Check that a read is not stale.
 
         Args:
@@ -300,10 +316,11 @@ class Ledger:
         Raises:
             ModelViolation: the read is stale.
         """
-        if applied_index < floor:
-            raise Broken(
+        if applied_index < min_read_index:
+            raise ModelViolation(
                 "ReadFresh",
-                f"a read saw the state after entry {applied_index}, but a client knew entry {floor} before it began",
+                f"a read saw the state after entry {applied_index}, "
+                f"but a client knew entry {min_read_index} before it began",
             )
         self._seen_index = max(self._seen_index, applied_index)
         self._trace.count("read confirmed")
@@ -315,46 +332,48 @@ class Ledger:
         """Return the number of acknowledged submissions."""
         return len(self._acknowledged)
 
-    def kept(self, state: State) -> None:
+    def check_final_state(self, state: State) -> None:
         """Check that the state contains every acknowledged task that was not purged.
 
         Raises:
             ModelViolation: a task is missing or in an unexpected state.
         """
-        for request_id, answer in self._acknowledged.items():
+        for request_id, reply in self._acknowledged.items():
             record = state.requests.get(request_id)
-            if record is None or (record.first_task_id, record.count) != (answer.first_task_id, answer.count):
-                raise Broken(
-                    "AckedKept", f"{request_id} was acknowledged as {answer}, but the record is {record}"
+            if record is None or (record.first_task_id, record.count) != (reply.first_task_id, reply.count):
+                raise ModelViolation(
+                    "AckedKept", f"{request_id} was acknowledged as {reply}, but the record is {record}"
                 )
-            for task_id in answer.task_ids:
+            for task_id in reply.task_ids:
                 task = state.tasks.get(task_id)
-                if self._books.purged(task_id):
+                if self._reference.is_purged(task_id):
                     if task is not None:
-                        raise Broken("TasksConserved", f"t{task_id} was purged, but the state has {task}")
+                        raise ModelViolation(
+                            "TasksConserved", f"t{task_id} was purged, but the state has {task}"
+                        )
                 elif task is None or task.state is not self._states[task_id]:
-                    raise Broken("AckedKept", f"t{task_id} of {request_id} is {task}")
+                    raise ModelViolation("AckedKept", f"t{task_id} of {request_id} is {task}")
 
 
-def _one_by_one(commands: Sequence[Command]) -> list[Command]:
+def _unmerge_all(commands: Sequence[Command]) -> list[Command]:
     """Return an entry's commands with merged submissions split up. The same rules must hold for both forms."""
-    found: list[Command] = []
+    unmerged: list[Command] = []
     starts = []
     for command in commands:
-        starts.append(len(found))
+        starts.append(len(unmerged))
         if isinstance(command, OccupyNew) and command.position < len(starts):
             start = starts[command.position]
             if submission_count(commands[command.position]) > 1:
-                found.append(replace(command, position=start + command.offset, offset=0))
+                unmerged.append(replace(command, position=start + command.offset, offset=0))
             else:
-                found.append(replace(command, position=start))
+                unmerged.append(replace(command, position=start))
         else:
-            found += unmerge(command) if isinstance(command, Submit) else [command]
-    return found
+            unmerged += unmerge(command) if isinstance(command, Submit) else [command]
+    return unmerged
 
 
-def _plain(answer: Accepted) -> tuple[int, int, int | None]:
-    return answer.first_task_id, answer.count, answer.job_id
+def _assigned_ids(reply: Accepted) -> tuple[int, int, int | None]:
+    return reply.first_task_id, reply.count, reply.job_id
 
 
 def _content(command: Submission) -> Submission:
