@@ -161,10 +161,10 @@ def test_an_invalid_width_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPat
 def test_a_picture_writes_only_lines_that_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.commands.status.terminal._has_keyboard", lambda: False)
     with on_terminal(monkeypatch) as terminal, AlternateScreen() as picture:
-        picture.show(Group("leader n1", "3 pending"))
+        picture.draw(Group("leader n1", "3 pending"))
         wait_until(lambda: "3 pending" in terminal.text(), 10, "the first picture")
         before = len(terminal.text())
-        picture.show(Group("leader n1", "2 pending"))
+        picture.draw(Group("leader n1", "2 pending"))
         wait_until(lambda: "2 pending" in terminal.text(), 10, "the second picture")
         assert "leader" not in terminal.text()[before:]
     assert terminal.text().count("2 pending") == 1, "the picture is not printed again at the end"

@@ -327,7 +327,7 @@ def test_a_renewal_waits_for_a_leader_that_has_stopped(
     cluster.lead("n2")
     ran = raftctl("n2", "cluster", "renew-key", "--timeout", "0.3s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
-    assert "start it, or: raftctl node remove n1" in ran.err
+    assert "n2.join node remove n1" in ran.err
     cluster.start_node("n1")
     renew(raftctl, "n2")
     (keys,) = {file_of(name).signer for name in cluster.nodes}
