@@ -11,7 +11,7 @@ from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, Request
 from raftd.raft.types import Entry, EntryType, Role
 from tests.raftd.raft.oracle import PROPERTIES
 from tests.raftd.raft.peer import Peer
-from tests.raftd.raft.recording import Recorded, kind_of
+from tests.raftd.raft.recording import RecordingCluster, message_type
 
 WORKERS = ("n1", "n2", "n3")
 PAPER_NAMES = {
@@ -115,10 +115,10 @@ def packet_of(number: int, message: Message) -> Packet:
         fields["lastIncludedIndex"] = str(message.snapshot.index)
         fields["lastIncludedTerm"] = str(message.snapshot.term)
     ok = values.get("granted", values.get("success"))
-    return Packet(number, message.sender, message.receiver, kind_of(message), ok, entries, fields)
+    return Packet(number, message.sender, message.receiver, message_type(message), ok, entries, fields)
 
 
-def properties_of(cluster: Recorded) -> list[Property]:
+def properties_of(cluster: RecordingCluster) -> list[Property]:
     """Return what the oracle has found out about each property."""
     properties = []
     for key, name in PROPERTIES.items():

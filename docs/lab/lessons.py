@@ -12,7 +12,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from tests.raftd.raft.scenario import commands_of
+from tests.raftd.raft.scenario import command_lines
 
 FOLDER = Path(__file__).parent / "scenarios"
 
@@ -61,7 +61,7 @@ def parse(name: str, text: str) -> Lesson:
     """Return the lesson in the text of a scenario."""
     comments: list[str] = []
     commands: list[list[str]] = []
-    for is_comment, lines in groupby(commands_of(text), key=lambda line: line.startswith("#")):
+    for is_comment, lines in groupby(command_lines(text), key=lambda line: line.startswith("#")):
         if is_comment:
             comments.append(" ".join(line.removeprefix("# ") for line in lines))
         else:

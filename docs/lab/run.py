@@ -38,7 +38,7 @@ class Run:
         for command in [*lesson.setup, "manual"]:
             self._interpreter.run(command)
         self._cluster = self._interpreter.cluster
-        self._cluster.oracle.goes_on = True
+        self._cluster.oracle.keep_going = True
         self.frames = [self._frame()]
         self.narrations = [""]
         """One for each frame that belongs to the lesson."""
@@ -97,7 +97,7 @@ class Run:
                 return f"S{node} is running. Crash it first."
             if name in ("crash", *REQUESTS) and not peer.is_up:
                 return f"S{node} is down. Restart it first."
-            if name == "snapshot" and not peer.has_more_than_its_snapshot():
+            if name == "snapshot" and not peer.can_snapshot():
                 return f"S{node} has applied nothing new for a snapshot. Let it apply an entry first."
         return (
             "A link needs two different nodes." if name in ("sever", "mend") and words[0] == words[1] else ""

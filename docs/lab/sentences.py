@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from docs.lab.shapes import Frame, Node, Packet
 from raftd.raft.types import Event
-from tests.raftd.raft.recording import Answered, Note, Step, Traced
+from tests.raftd.raft.recording import Note, ReadResolved, Step, Traced
 
 # The functions of the core that can explain a step, and their sections. The lab shows the first one that has run.
 SECTIONS = {
@@ -166,14 +166,14 @@ def _deeds(seen: Observed, old: Node, new: Node) -> Iterator[str]:
     elif any(packet.kind == "Heartbeat" for packet in seen.sent(new.id)):
         yield "sends heartbeats"
     for step in seen.steps:
-        if isinstance(step, Answered) and step.node == new.id:
+        if isinstance(step, ReadResolved) and step.node == new.id:
             yield "drops the read" if step.index is None else f"answers the read as of index {step.index}"
     if seen.after.actor == new.id:
         yield from _refusal(seen, old, new)
 
 
 def _refusal(seen: Observed, old: Node, new: Node) -> Iterator[str]:
-    if any(isinstance(step, Note) and step.words.startswith("refused") for step in seen.steps):
+    if any(isinstance(step, Note) and step.text.startswith("refused") for step in seen.steps):
         reason = "the change does not fit its members" if new.role == "leader" else "it is not the leader"
         yield f"refuses because {reason}"
     elif "membership.propose" in seen.called and "membership.next_configuration" not in seen.called:

@@ -16,7 +16,7 @@ from raftd.rpc import permissions
 from raftd.transport.channels import VERSION_KEY, LocalNode, Metadata, RemoteNode, rpc_metadata
 from raftd.wire.stream import WRITE_FAILED
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
-from tests.raftd.services.servers import channel_of, channel_to
+from tests.raftd.services.servers import channel_to, node_channel
 from tests.support.certificates import member_node
 
 CALLS: dict[str, MethodDescriptor] = {
@@ -87,7 +87,7 @@ async def allowed_calls(caller: str | LocalNode, node: RemoteNode) -> set[str]:
     if isinstance(caller, str):
         opened, metadata = channel_to(node.address, caller), {}
     else:
-        opened, metadata = channel_of(caller, node.address), dict(rpc_metadata(caller, node))
+        opened, metadata = node_channel(caller, node.address), dict(rpc_metadata(caller, node))
     pairs = tuple({**metadata, VERSION_KEY: "0.0.1"}.items())
     async with opened as channel:
         return {name for name in CALLS if await is_allowed(channel, name, pairs)}

@@ -16,7 +16,7 @@ from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import RecordBlob
 from raftd.scheduler.state.model import encode
 from raftd.scheduler.state.replicated import FrozenState, State
-from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, hold
+from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, store_replica
 from tests.raftd.scheduler.world import SchedulerWorld
 
 NODES = ("n1", "n2", "n3")
@@ -51,7 +51,7 @@ class Source:
         """Store a blob on these nodes, and return its digest."""
         ref = compute_ref(data)
         for name in holders:
-            await hold(self.network.nodes[name], data)
+            await store_replica(self.network.nodes[name], data)
         self.world.do(RecordBlob(ref, tuple(holders)))
         return ref.digest
 

@@ -30,7 +30,7 @@ from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftd.tasks.runtime_env import decoded
+from tests.raftd.tasks.runtime_env import decode_runtime_env
 from tests.support.crash_points import in_new_process
 from tests.support.threads import BLOCKED_S, races
 from tests.support.waiting import wait_until
@@ -44,7 +44,7 @@ def capture(state_dir: Path) -> PackedEnv:
 
 
 def decode(sent: PackedEnv) -> Surroundings:
-    return decoded(sent.env[SURROUNDINGS_VARIABLE], sent.blobs[sent.files[SURROUNDINGS]])
+    return decode_runtime_env(sent.env[SURROUNDINGS_VARIABLE], sent.blobs[sent.files[SURROUNDINGS]])
 
 
 async def test_gather_wakes_up_when_two_threads_complete_futures() -> None:

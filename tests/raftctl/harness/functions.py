@@ -21,11 +21,11 @@ from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_res
 from raftd.tasks.context import TaskContext, current_context, set_current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.node import Node
-from tests.raftd.tasks.fake_link import NoLink
+from tests.raftd.tasks.fake_link import FakeLink
 
 
-class _Link(NoLink):
-    """A `NoLink` that can fetch the cluster's blobs."""
+class _Link(FakeLink):
+    """A `FakeLink` that can fetch the cluster's blobs."""
 
     def __init__(self, cluster: ThreadedCluster) -> None:
         super().__init__(cluster.path)

@@ -20,15 +20,15 @@ from tests.support.ports import free_ports
 SEGMENT_BYTES = 256 * 1024
 
 
-class Failed(Exception):
+class FatalError(Exception):
     """The node reported a fatal error."""
 
 
 def fatal(error: BaseException) -> None:
-    raise Failed(str(error)) from error
+    raise FatalError(str(error)) from error
 
 
-def founded(path: Path, founders: int, **changes: Any) -> NodeConfig:
+def bootstrap_config(path: Path, founders: int, **changes: Any) -> NodeConfig:
     """Bootstrap n1 in a cluster of ``founders`` members and return its config. The others never start."""
     ports = free_ports(founders)
     members = [f"n{number}={number}@127.0.0.1:{port}" for number, port in enumerate(ports, 1)]
@@ -39,13 +39,13 @@ def founded(path: Path, founders: int, **changes: Any) -> NodeConfig:
     return NodeConfig(path / "data", listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
 
 
-def opened(config: NodeConfig) -> DataDirectory:
+def open_directory(config: NodeConfig) -> DataDirectory:
     return DataDirectory.open(str(config.data_dir), segment_bytes=config.segment_bytes)
 
 
 @asynccontextmanager
 async def running(config: NodeConfig) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
-    server = MemberServer(config, opened(config), fatal)
+    server = MemberServer(config, open_directory(config), fatal)
     await server.start()
     try:
         async with channel_to(config.listen) as channel:

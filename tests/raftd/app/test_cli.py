@@ -66,7 +66,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[DataDirectory | WorkerDirec
     return found
 
 
-def node(
+def node_args(
     path: Path, name: str = "n1", members: tuple[str, ...] = (MEMBER,), cluster_id: int = CLUSTER, **more: str
 ) -> list[str]:
     """Write a join file. Return the arguments that start its node, with the data directory ``path / "data"``."""
@@ -74,7 +74,7 @@ def node(
     return ["--join-file", str(file), "--data-dir", str(path / "data"), "--segment-bytes", "65536"]
 
 
-def founded(path: Path) -> DataDirectory:
+def bootstrap_directory(path: Path) -> DataDirectory:
     """Create and open the data directory of ``node_args(path)``."""
     bootstrap.create_bootstrap_dir(path / "data", "n1", f"{CLUSTER:x}", [MEMBER], 65536)
     return DataDirectory.open(str(path / "data"), segment_bytes=65536)
@@ -83,7 +83,7 @@ def founded(path: Path) -> DataDirectory:
 def test_the_first_start_creates_the_directory_that_later_starts_open(
     raftd: Raftd, tmp_path: Path, started: list[DataDirectory]
 ) -> None:
-    words = node(tmp_path, members=(f"n1=1@127.0.0.1:{free_port()}",))
+    words = node_args(tmp_path, members=(f"n1=1@127.0.0.1:{free_port()}",))
     assert [raftd("run", *words)[0], raftd(*words)[0]] == [0, 0]
     assert [(one.identity.name, one.identity.store_id, one.incarnation) for one in started] == [
         ("n1", 1, 1),
@@ -109,9 +109,9 @@ def test_a_node_offers_its_machine_unless_its_settings_say_otherwise(
     monkeypatch.setattr(capacity, "cores", lambda: 128)
     monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
     monkeypatch.setattr(capacity, "gpus", lambda: ("2", "3"))
-    raftd(*node(tmp_path))
+    raftd(*node_args(tmp_path))
     monkeypatch.setenv("RAFTD_LABELS", "gpus=0,1,mem=2G")
-    raftd(*node(tmp_path), "--slots", "0")
+    raftd(*node_args(tmp_path), "--slots", "0")
     assert configs == [(128, {"mem": "6492M", "gpus": "2,3"}), (0, {"mem": "2G", "gpus": "0,1"})]
 
 
@@ -143,14 +143,14 @@ def test_every_founder_gets_the_same_first_entry(tmp_path: Path) -> None:
 def test_invalid_members_exit_2_and_create_nothing(
     raftd: Raftd, tmp_path: Path, members: tuple[str, ...], said: str
 ) -> None:
-    code, _, err = raftd(*node(tmp_path, members=members))
+    code, _, err = raftd(*node_args(tmp_path, members=members))
     assert (code, err.startswith("error: ")) == (2, True)
     assert said in err
     assert not (tmp_path / "data").exists()
 
 
 def test_a_member_has_the_name_in_its_join_file(raftd: Raftd, tmp_path: Path) -> None:
-    code, _, err = raftd(*node(tmp_path, members=(MEMBER, "n2=2@127.0.0.1:2")), "--name", "n2")
+    code, _, err = raftd(*node_args(tmp_path, members=(MEMBER, "n2=2@127.0.0.1:2")), "--name", "n2")
     assert (code, "n1.join is the join file of n1, not of n2" in err) == (2, True)
     assert not (tmp_path / "data").exists()
 
@@ -159,7 +159,7 @@ def test_a_node_that_joins_gets_a_new_store_id_and_an_empty_log(
     raftd: Raftd, tmp_path: Path, started: list[DataDirectory]
 ) -> None:
     for path in (tmp_path / "one", tmp_path / "other"):
-        assert raftd(*node(path, "n4", address="127.0.0.1:7404"))[0] == 0
+        assert raftd(*node_args(path, "n4", address="127.0.0.1:7404"))[0] == 0
     one, other = started
     assert (one.identity.name, one.identity.cluster_id) == ("n4", CLUSTER)
     assert (one.recovered.hard_state, list(one.recovered.entries)) == (HardState(0, 0, 0), [])
@@ -173,7 +173,7 @@ def test_a_node_without_a_join_file_says_how_to_get_one(raftd: Raftd) -> None:
 
 def test_a_directory_that_cannot_be_created_exits_3(raftd: Raftd, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
-    code, _, err = raftd(*node(tmp_path), "--data-dir", str(tmp_path / "file" / "data"))
+    code, _, err = raftd(*node_args(tmp_path), "--data-dir", str(tmp_path / "file" / "data"))
     assert (code, "error: " in err, "Traceback" in err) == (3, True, False)
 
 
@@ -194,22 +194,22 @@ def test_wrong_arguments_exit_2_without_a_traceback(
     raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    code, out, err = raftd(*node(tmp_path), *arguments)
+    code, out, err = raftd(*node_args(tmp_path), *arguments)
     assert (code, "Traceback" in out + err) == (2, False)
     assert err
     assert [path.name for path in tmp_path.iterdir()] == ["n1.join"]
 
 
 def test_a_directory_in_use_exits_3(raftd: Raftd, tmp_path: Path) -> None:
-    directory = founded(tmp_path)
-    code, _, err = raftd(*node(tmp_path))
+    directory = bootstrap_directory(tmp_path)
+    code, _, err = raftd(*node_args(tmp_path))
     directory.close()
     assert code == 3
     assert "error: " in err
 
 
 def test_a_start_compacts_the_log_up_to_its_snapshot(raftd: Raftd, tmp_path: Path) -> None:
-    directory = founded(tmp_path)
+    directory = bootstrap_directory(tmp_path)
     for index in range(2, 12):
         more = Entry(1, index, EntryType.NORMAL, bytes(40_000))
         directory.log.append(HardState(1, 0, index), [more], sync=True)
@@ -219,7 +219,7 @@ def test_a_start_compacts_the_log_up_to_its_snapshot(raftd: Raftd, tmp_path: Pat
     directory.snapshots.publish(file)
     directory.log.close()
     directory.close()
-    code, _, err = raftd(*node(tmp_path), "--kept-entries", "0")
+    code, _, err = raftd(*node_args(tmp_path), "--kept-entries", "0")
     assert (code, "error: " in err) == (3, True), "the snapshot cannot be read"
     assert len(list((tmp_path / "data" / "log").glob("*.wal"))) == 1
 
@@ -236,8 +236,8 @@ def test_a_start_compacts_the_log_up_to_its_snapshot(raftd: Raftd, tmp_path: Pat
 def test_a_directory_of_another_node_or_cluster_exits_3_and_is_not_changed(
     raftd: Raftd, tmp_path: Path, changes: dict[str, Any], said: str
 ) -> None:
-    founded(tmp_path).close()
-    code, _, err = raftd(*node(tmp_path, **changes))
+    bootstrap_directory(tmp_path).close()
+    code, _, err = raftd(*node_args(tmp_path, **changes))
     assert code == 3
     assert "belongs to node n1, store 0000000000000001" in err
     assert said in err
@@ -247,12 +247,12 @@ def test_a_directory_of_another_node_or_cluster_exits_3_and_is_not_changed(
 
 
 def test_a_damaged_directory_exits_3_and_names_the_file(raftd: Raftd, tmp_path: Path) -> None:
-    founded(tmp_path).close()
+    bootstrap_directory(tmp_path).close()
     (segment,) = (tmp_path / "data" / "log").iterdir()
     data = bytearray(segment.read_bytes())
     data[100:140] = b"\xff" * 40
     segment.write_bytes(data)
-    code, _, err = raftd(*node(tmp_path))
+    code, _, err = raftd(*node_args(tmp_path))
     assert code == 3
     assert segment.name in err
 
@@ -274,8 +274,8 @@ def test_options_become_settings(raftd: Raftd, tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(process, "serve", lambda config, *_, **__: served.append(config))
     monkeypatch.setenv("RAFTD_ALLOW", "shell")
     monkeypatch.setenv("RAFTD_ONE_MACHINE", "yes")
-    raftd(*node(tmp_path), "--label", "a=1,2", "--label=b=x y", "--tick-ms", "7")
-    raftd(*node(tmp_path), "--allow=")
+    raftd(*node_args(tmp_path), "--label", "a=1,2", "--label=b=x y", "--tick-ms", "7")
+    raftd(*node_args(tmp_path), "--allow=")
     first, second = served
     assert (first.labels, first.tick_ms, first.allow, first.one_machine) == (
         {"a": "1,2", "b": "x y"},
@@ -305,7 +305,7 @@ def test_exit_codes(
         raise error
 
     monkeypatch.setattr(process, "serve", fail)
-    assert raftd(*node(tmp_path))[0] == code
+    assert raftd(*node_args(tmp_path))[0] == code
 
 
 def test_an_interrupt_exits_130(raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -313,7 +313,7 @@ def test_an_interrupt_exits_130(raftd: Raftd, tmp_path: Path, monkeypatch: pytes
         raise KeyboardInterrupt
 
     monkeypatch.setattr(process, "open_member", interrupted)
-    code, _, err = raftd(*node(tmp_path))
+    code, _, err = raftd(*node_args(tmp_path))
     assert (code, "Traceback" in err) == (130, False)
 
 
@@ -324,6 +324,6 @@ def test_a_bug_is_logged_with_its_traceback_and_exits_1(
         raise ZeroDivisionError("a bug")
 
     monkeypatch.setattr(process, "serve", broken)
-    code, _, err = raftd(*node(tmp_path))
+    code, _, err = raftd(*node_args(tmp_path))
     assert (code, "error: ZeroDivisionError: a bug" in err) == (1, True)
     assert "Traceback" in caplog.text

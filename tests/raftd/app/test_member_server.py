@@ -41,9 +41,9 @@ from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
 from raftd.storage.identity import Identity
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, rpc_metadata
-from tests.raftd.app.members import SEGMENT_BYTES, fatal, founded, opened, running
+from tests.raftd.app.members import SEGMENT_BYTES, bootstrap_config, fatal, open_directory, running
 from tests.raftd.scheduler.world import INVITE_WORKERS
-from tests.raftd.services.servers import CLUSTER, channel_of, failure_of
+from tests.raftd.services.servers import CLUSTER, node_channel, rpc_failure
 from tests.support.certificates import worker_node, write_join_file
 from tests.support.host_faults import roll_back_directory
 from tests.support.ports import free_ports
@@ -52,7 +52,7 @@ from tests.verification.sim.disk import SimulatedDisk
 
 
 async def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: Path) -> None:
-    config = founded(tmp_path, 1)
+    config = bootstrap_config(tmp_path, 1)
     async with running(config) as (server, stub):
         await eventually(lambda: server.member.slots_ready, 30, "its slot")
         answer = await stub.Submit(
@@ -75,7 +75,7 @@ async def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: P
 
 
 async def test_the_trace_contains_every_start_of_a_node(tmp_path: Path) -> None:
-    config = founded(tmp_path, 1, trace=tmp_path / "trace")
+    config = bootstrap_config(tmp_path, 1, trace=tmp_path / "trace")
     for _ in range(2):
         async with running(config) as (server, _):
             await eventually(lambda server=server: server.member.node.is_leader, 30, "it leads")  # type: ignore[misc]  # bound now
@@ -94,7 +94,7 @@ async def test_the_trace_contains_every_start_of_a_node(tmp_path: Path) -> None:
 
 async def test_a_node_stops_while_calls_of_every_kind_wait(tmp_path: Path) -> None:
     """Two of the three nodes are never started, so calls that need a leader are never answered."""
-    config = founded(tmp_path, 3)
+    config = bootstrap_config(tmp_path, 3)
     async with running(config) as (server, stub):
         watch = stub.Watch(pb.WatchRequest())
         assert await watch.read()
@@ -105,7 +105,7 @@ async def test_a_node_stops_while_calls_of_every_kind_wait(tmp_path: Path) -> No
         ]
         stale = await stub.Status(pb.StatusRequest(options=pb.ReadOptions(stale=True)), timeout=20)
         assert (stale.leader, stale.quorum.ok) == ("", False)
-        pending = [asyncio.ensure_future(failure_of(call)) for call in waiting]
+        pending = [asyncio.ensure_future(rpc_failure(call)) for call in waiting]
         await asyncio.wait_for(server.stop(), 30)
         for call in pending:
             code, _ = await asyncio.wait_for(call, 30)
@@ -113,8 +113,8 @@ async def test_a_node_stops_while_calls_of_every_kind_wait(tmp_path: Path) -> No
 
 
 async def test_a_node_stops_while_streams_are_open(tmp_path: Path) -> None:
-    config, worker = founded(tmp_path, 1), worker_node(CLUSTER, 9, "w9")
-    async with running(config) as (server, stub), channel_of(worker, config.listen) as of_worker:
+    config, worker = bootstrap_config(tmp_path, 1), worker_node(CLUSTER, 9, "w9")
+    async with running(config) as (server, stub), node_channel(worker, config.listen) as of_worker:
         await eventually(lambda: server.member.slots_ready, 30, "its slot")
         await server.member.node.propose((INVITE_WORKERS,), timeout=30)
         watch = stub.Watch(pb.WatchRequest())
@@ -128,11 +128,11 @@ async def test_a_node_stops_while_streams_are_open(tmp_path: Path) -> None:
         await runs.initial_metadata()
         await asyncio.wait_for(server.stop(), 30)
         for call in (watch, attach, runs):
-            code, _ = await asyncio.wait_for(failure_of(_until_the_end(call)), 30)
+            code, _ = await asyncio.wait_for(rpc_failure(_drain(call)), 30)
             assert code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 
-async def _until_the_end(call: Any) -> None:
+async def _drain(call: Any) -> None:
     while await call.read():
         pass
 
@@ -143,8 +143,8 @@ async def test_the_started_parts_are_stopped_if_another_part_fails_to_start(
     async def cannot(_: Executor) -> None:
         raise Unavailable("the supervisor does not start")
 
-    config = founded(tmp_path, 1)
-    server = MemberServer(config, opened(config), fatal)
+    config = bootstrap_config(tmp_path, 1)
+    server = MemberServer(config, open_directory(config), fatal)
     with monkeypatch.context() as patch:
         patch.setattr(Executor, "start", cannot)
         with pytest.raises(Unavailable, match="the supervisor does not start"):
@@ -154,7 +154,7 @@ async def test_the_started_parts_are_stopped_if_another_part_fails_to_start(
         await eventually(lambda: again.member.node.is_leader, 30, "it leads")
 
 
-def joined(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -> NodeConfig:
+def joiner_config(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -> NodeConfig:
     """Return the config of a node with store id `number` that can join the `bootstrap_config` cluster."""
     name, listen = f"n{number}", f"127.0.0.1:{free_ports(1)[0]}"
     create_joining_dir(path / name, Identity(cluster_id, number, name), SEGMENT_BYTES)
@@ -166,7 +166,7 @@ def joined(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -
 @pytest.mark.parametrize("by_snapshot", [False, True])
 async def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path, by_snapshot: bool) -> None:
     settings = {"snapshot_entries": 20, "kept_entries": 0} if by_snapshot else {}
-    first, second = founded(tmp_path, 1, **settings), joined(tmp_path, 2, **settings)
+    first, second = bootstrap_config(tmp_path, 1, **settings), joiner_config(tmp_path, 2, **settings)
     async with running(first) as (founder, stub):
         await eventually(lambda: founder.member.slots_ready, 30, "its slot")
         for _ in range(30 if by_snapshot else 1):
@@ -203,7 +203,7 @@ async def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path
 
 
 async def test_a_learner_that_was_removed_while_it_was_down_ends_itself(tmp_path: Path) -> None:
-    first, second = founded(tmp_path, 1), joined(tmp_path, 2)
+    first, second = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
     async with running(first) as (founder, _):
         await eventually(lambda: founder.member.node.is_leader, 30, "it leads")
         async with running(second) as (newcomer, _):
@@ -219,7 +219,7 @@ async def test_a_learner_that_was_removed_while_it_was_down_ends_itself(tmp_path
 
 async def test_compacted_entries_are_not_loaded_into_memory(tmp_path: Path) -> None:
     """They are still on disk, because the log is deleted in whole segments, and this log has only one."""
-    config = founded(tmp_path, 1, snapshot_entries=20, kept_entries=0)
+    config = bootstrap_config(tmp_path, 1, snapshot_entries=20, kept_entries=0)
     async with running(config) as (server, stub):
         await eventually(lambda: server.member.slots_ready, 30, "its slot")
         for _ in range(30):
@@ -232,14 +232,14 @@ async def test_compacted_entries_are_not_loaded_into_memory(tmp_path: Path) -> N
 
 
 def first_index_on_disk(config: NodeConfig) -> int:
-    directory = opened(config)
+    directory = open_directory(config)
     directory.log.close()
     directory.close()
     return directory.recovered.base_index + 1
 
 
 async def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> None:
-    config = founded(tmp_path, 1)
+    config = bootstrap_config(tmp_path, 1)
     async with running(config) as (server, _):
         await eventually(lambda: server.member.slots_ready, 30, "its incarnation is recorded")
     counter = config.data_dir / "incarnation.json"
@@ -251,18 +251,18 @@ async def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> No
     counter.write_bytes(old)
     roll_back_directory(shutil.copytree(config.data_dir, tmp_path / "saved"), config.data_dir)
     ended: list[BaseException] = []
-    server = MemberServer(config, opened(config), ended.append)
+    server = MemberServer(config, open_directory(config), ended.append)
     await server.start()
     await eventually(lambda: bool(ended), 30, "it notices")
     await asyncio.wait_for(server.stop(), 30)
     assert "is an old copy" in str(ended[0])
     with pytest.raises(Condemned, match=r"must not be used any more: .* is an old copy"):
-        opened(config)
+        open_directory(config)
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EIO])
 async def test_only_a_full_disk_can_delay_a_new_incarnation(tmp_path: Path, code: int) -> None:
-    config, disk = founded(tmp_path, 1), SimulatedDisk()
+    config, disk = bootstrap_config(tmp_path, 1), SimulatedDisk()
     init_directory("/n1", Identity(0xC1, 1, "n1"), HardState(1, 0, 0), [], fs=disk)
     common = NodeComponents(config, DataDirectory.open("/n1", fs=disk), fatal)
     disk.fail_on = lambda what, _: code if what == "write" else 0
@@ -274,8 +274,8 @@ async def test_only_a_full_disk_can_delay_a_new_incarnation(tmp_path: Path, code
 
 
 async def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) -> None:
-    first, second = founded(tmp_path, 1), joined(tmp_path, 2)
-    stranger = joined(tmp_path, 3, cluster_id=0xC2)
+    first, second = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
+    stranger = joiner_config(tmp_path, 3, cluster_id=0xC2)
     async with running(first) as (founder, _), running(stranger):
         await eventually(lambda: founder.member.node.is_leader, 30, "it leads")
         add = partial(founder.member.membership.add, learner=True, replaces="", timeout=20)
@@ -298,7 +298,7 @@ async def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) 
 @pytest.mark.ci
 async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path: Path) -> None:
     """The node was started once after the copy was made. A start from the copy would use the same incarnation again."""
-    first, second = founded(tmp_path, 1), joined(tmp_path, 2)
+    first, second = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
     async with running(first) as (founder, _):
         await eventually(lambda: founder.member.node.is_leader, 30, "it leads")
         async with running(second) as (newcomer, _):
@@ -311,17 +311,17 @@ async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path
             await eventually(lambda: newcomer.member.slots_ready, 30, "the next start")
         roll_back_directory(tmp_path / "saved", second.data_dir)
         ended: list[BaseException] = []
-        server = MemberServer(second, opened(second), ended.append)
+        server = MemberServer(second, open_directory(second), ended.append)
         await server.start()
         await eventually(lambda: ended, 30, "it is refused")
         await asyncio.wait_for(server.stop(), 30)
         assert isinstance(ended[0], OldCopy)
         with pytest.raises(Condemned, match="is an old copy"):
-            opened(second)
+            open_directory(second)
 
 
 async def test_a_data_directory_can_be_moved_after_its_node_was_stopped(tmp_path: Path) -> None:
-    config = founded(tmp_path, 1)
+    config = bootstrap_config(tmp_path, 1)
     async with running(config) as (server, _):
         await eventually(lambda: server.member.slots_ready, 30, "it runs")
         shutil.copytree(config.data_dir, tmp_path / "early")
@@ -332,8 +332,8 @@ async def test_a_data_directory_can_be_moved_after_its_node_was_stopped(tmp_path
 
 
 async def test_an_unknown_kind_in_allow_is_refused_at_startup(tmp_path: Path) -> None:
-    config = founded(tmp_path, 1, allow=("shell", "render"))
-    directory = opened(config)
+    config = bootstrap_config(tmp_path, 1, allow=("shell", "render"))
+    directory = open_directory(config)
     try:
         with pytest.raises(
             ConfigError, match="--allow render: this is not one of the kinds that need --allow"
@@ -350,7 +350,7 @@ async def test_a_kind_that_cannot_be_loaded_is_logged_and_named_in_refusals(
         registry.load().kinds, {"count": "ModuleNotFoundError: No module named 'abacus'"}
     )
     monkeypatch.setattr(registry, "load", lambda: broken)
-    async with running(founded(tmp_path, 1)) as (server, stub):
+    async with running(bootstrap_config(tmp_path, 1)) as (server, stub):
         assert "ignoring the entry point count in raftd.tasks: ModuleNotFoundError" in caplog.text
         await eventually(lambda: server.member.slots_ready, 60, "the node is ready")
         request = pb.SubmitRequest(submissions=[pb.Submission(kind="count", request_id="a")])

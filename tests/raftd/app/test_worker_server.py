@@ -32,8 +32,8 @@ from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity
 from raftd.transport.channels import NODE_KEY, RemoteNode
 from raftd.transport.peer_client import RpcFailed
-from tests.raftd.app.members import fatal, founded, running
-from tests.raftd.services.servers import channel_to, failure_of
+from tests.raftd.app.members import bootstrap_config, fatal, running
+from tests.raftd.services.servers import channel_to, rpc_failure
 from tests.support.certificates import TOKEN, write_join_file
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
@@ -49,7 +49,7 @@ def worker_config(path: Path, join: str, name: str = "w1", **changes: Any) -> No
     return NodeConfig(path / name, join_file=file, listen=f"127.0.0.1:{free_port()}", slot_nice=0, **changes)
 
 
-async def invited(config: NodeConfig) -> JoinFile:
+async def invite_worker(config: NodeConfig) -> JoinFile:
     """Return a worker's join file, adding a new invitation token on first use."""
     content = read(config.join_file)
     if content.token == TOKEN:
@@ -61,8 +61,8 @@ async def invited(config: NodeConfig) -> JoinFile:
 
 
 @asynccontextmanager
-async def working(config: NodeConfig, on_fatal: Any = fatal) -> AsyncIterator[WorkerServer]:
-    await accept_invitation(str(config.data_dir), await invited(config))
+async def running_worker(config: NodeConfig, on_fatal: Any = fatal) -> AsyncIterator[WorkerServer]:
+    await accept_invitation(str(config.data_dir), await invite_worker(config))
     worker = build_server(config, WorkerDirectory.open(str(config.data_dir)), on_fatal)
     assert isinstance(worker, WorkerServer)
     await worker.start()
@@ -72,7 +72,7 @@ async def working(config: NodeConfig, on_fatal: Any = fatal) -> AsyncIterator[Wo
         await asyncio.wait_for(worker.stop(), 30)
 
 
-async def ask(member: MemberServer, config: NodeConfig, method: str, request: Message) -> bytes:
+async def call_worker(member: MemberServer, config: NodeConfig, method: str, request: Message) -> bytes:
     """Send an RPC to a worker as the member. Clients cannot, because they send their tokens only to members."""
     store_id = read_identity(RealFileSystem(), str(config.data_dir)).store_id
     remote = RemoteNode(config.data_dir.name, store_id, config.listen)
@@ -90,7 +90,7 @@ async def until(condition: Callable[[], Awaitable[bool]], what: str) -> None:
     await eventually(asked, 60, what)
 
 
-async def done(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
+async def run_task(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
     """Run a task of this kind to completion and return it."""
     submission = pb.Submission(kind=kind, args=args)
     answer = await stub.Submit(pb.SubmitRequest(submissions=[submission]), timeout=20)
@@ -107,15 +107,15 @@ async def done(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
     return found
 
 
-async def log_of(stub: SchedulerStub, task_id: str, attempt: int) -> bytes:
+async def read_output(stub: SchedulerStub, task_id: str, attempt: int) -> bytes:
     call = stub.Logs(pb.LogsRequest(task_id=task_id, attempt=attempt), timeout=20)
     return b"".join([response.data async for response in call])
 
 
 async def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Path) -> None:
-    member = founded(tmp_path, 1, allow=("shell",), slots=1)
+    member = bootstrap_config(tmp_path, 1, allow=("shell",), slots=1)
     config = worker_config(tmp_path, member.listen, allow=("shell",))
-    async with running(member) as (server, stub), working(config) as worker:
+    async with running(member) as (server, stub), running_worker(config) as worker:
         await eventually(lambda: worker.node.slots_ready, 30, "its slot")
         await eventually(lambda: worker.members.leader_known, 30, "its leader")
         # The member's slot is busy, so the next task runs on the worker.
@@ -129,17 +129,17 @@ async def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_pa
 
         await until(holds, "one slot is busy")
         first = (await stub.Get(pb.GetRequest(task_id=holder), timeout=20)).task.attempts[0].node
-        task = await done(stub, "shell", "echo", "hello")
+        task = await run_task(stub, "shell", "echo", "hello")
         assert {first, task.attempts[0].node} == {"n1", "w1"}
-        assert await log_of(stub, task.task_id, 0) == b"hello\n"
+        assert await read_output(stub, task.task_id, 0) == b"hello\n"
         with pytest.raises(RpcFailed) as refused:
-            await ask(server, config, "Scheduler/Get", pb.GetRequest(task_id="t1"))
+            await call_worker(server, config, "Scheduler/Get", pb.GetRequest(task_id="t1"))
         assert dict(refused.value.trailing)["raftd-leader"] == f"n1={member.listen}"
         async with channel_to(member.listen) as channel:
             node_info = AdminStub(channel).NodeInfo
             info = await node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w1"),))
             assert (info.name, info.role, info.leader, info.slots_ready) == ("w1", "worker", "n1", True)
-            _, trailing = await failure_of(
+            _, trailing = await rpc_failure(
                 node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w2"),))
             )
             assert trailing["raftd-error"] == "node_not_found"
@@ -152,31 +152,31 @@ async def test_an_idle_worker_ends_only_after_its_output_was_read_and_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker_server, "POLL_S", 0.01)
-    member = founded(tmp_path, 1, allow=("shell",), slots=0)
+    member = bootstrap_config(tmp_path, 1, allow=("shell",), slots=0)
     config = worker_config(tmp_path, member.listen, allow=("shell",), temporary=True, idle_timeout=1)
     async with running(member) as (server, stub):
-        async with working(config) as worker:
+        async with running_worker(config) as worker:
             await eventually(lambda: worker.node.slots_ready, 30, "its slot")
             read_by_run = pb.Submission(kind="shell", args=["echo", "hello"], complete_output=True)
             await stub.Submit(pb.SubmitRequest(submissions=[read_by_run]), timeout=20)
             await eventually(lambda: worker.executor.logs.unread, 30, "the end of the task")
             finished = asyncio.ensure_future(worker.finished())
-            await done(stub, "noop")
+            await run_task(stub, "noop")
             await asyncio.wait((finished,), timeout=0.1)
             assert not finished.done()
             worker.executor.logs.confirm(1, 1, len(b"hello\n"), 0)
             await asyncio.wait_for(finished, 30)
             assert server.member.output_replicas.open(1, 1).end("stdout") == len(b"hello\n")
         await eventually(lambda: "w1" not in server.member.state.nodes, 30, "its removal")
-        assert await log_of(stub, "t2", 0) == b""
-        assert await log_of(stub, "t1", 0) == b"hello\n"
+        assert await read_output(stub, "t2", 0) == b""
+        assert await read_output(stub, "t1", 0) == b"hello\n"
 
 
 async def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
     file = tmp_path / "cuts.json"
-    member = founded(tmp_path, 1, cuts_file=file)
+    member = bootstrap_config(tmp_path, 1, cuts_file=file)
     config = worker_config(tmp_path, member.listen, cuts_file=file)
-    async with running(member) as (_, stub), working(config) as worker:
+    async with running(member) as (_, stub), running_worker(config) as worker:
         await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "it is attached")
 
         async def registered() -> bool:
@@ -194,11 +194,11 @@ async def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
 
 
 async def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Path) -> None:
-    member = founded(tmp_path, 1, slots=1)
+    member = bootstrap_config(tmp_path, 1, slots=1)
     config = worker_config(tmp_path, member.listen, labels={"is": "worker"})
     async with (
         running(member) as (server, stub),
-        working(config) as worker,
+        running_worker(config) as worker,
         channel_to(member.listen) as channel,
     ):
         await eventually(lambda: worker.node.slots_ready, 30, "its slot")
@@ -229,7 +229,7 @@ async def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_pa
         here = {path.name: path.parent.name for path in (config.data_dir / "blobs").glob("*/*")}
         assert here == dict.fromkeys((put.blob.digest, kept.digest, ref.digest), "cache")
         with pytest.raises(RpcFailed, match="w1 is a worker"):
-            await ask(server, config, "Blobs/Stat", blobs_pb2.StatBlobRequest(digest=ref.digest))
+            await call_worker(server, config, "Blobs/Stat", blobs_pb2.StatBlobRequest(digest=ref.digest))
         got = [
             frame.data
             async for frame in BlobsStub(channel).Get(blobs_pb2.GetBlobRequest(digest=ref.digest), timeout=20)
@@ -238,7 +238,7 @@ async def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_pa
 
 
 async def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
-    member = founded(tmp_path, 1)
+    member = bootstrap_config(tmp_path, 1)
     first = worker_config(tmp_path, member.listen)
     second = replace(worker_config(tmp_path / "again", member.listen), name="w1")
     ended: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -247,7 +247,7 @@ async def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
         if not ended.done():
             ended.set_result(error)
 
-    async with running(member) as (_, stub), working(first) as worker:
+    async with running(member) as (_, stub), running_worker(first) as worker:
         await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "it is attached")
 
         async def registered() -> bool:
@@ -255,7 +255,7 @@ async def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
             return any(row.name == "w1" and row.health == "up" for row in status.nodes)
 
         await until(registered, "it is registered")
-        async with working(second, end):
+        async with running_worker(second, end):
             assert isinstance(await asyncio.wait_for(ended, 30), NameTaken)
         await eventually(
             lambda: worker.executor.attach.attached_to == "n1", 30, "the first is still attached"
@@ -263,7 +263,7 @@ async def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
 
 
 async def test_a_worker_that_has_a_certificate_starts_without_a_member(tmp_path: Path) -> None:
-    member = founded(tmp_path, 1)
+    member = bootstrap_config(tmp_path, 1)
     config = worker_config(tmp_path, member.listen)
     path, invitation = str(config.data_dir), read(config.join_file)
     with pytest.raises(Unavailable, match=f"none of {member.listen} answers"):
@@ -271,6 +271,6 @@ async def test_a_worker_that_has_a_certificate_starts_without_a_member(tmp_path:
     async with running(member):
         with pytest.raises(Unauthenticated):
             await accept_invitation(path, replace(invitation, token="wrong"))
-        await accept_invitation(path, await invited(config))
+        await accept_invitation(path, await invite_worker(config))
     await accept_invitation(path, read(config.join_file))
     assert not any(TOKEN.encode() in file.read_bytes() for file in config.data_dir.iterdir())

@@ -43,9 +43,12 @@ class KilledCluster:
         commands += [submission(f"request-{number}", spec) for number, spec in enumerate(specs)]
         self.entries = [
             Entry(
-                1, index, EntryType.NORMAL, encode_batch(Batch(Header(START_MS, 0, date_ms=DATE_MS), (one,)))
+                1,
+                index,
+                EntryType.NORMAL,
+                encode_batch(Batch(Header(START_MS, 0, date_ms=DATE_MS), (command,))),
             )
-            for index, one in enumerate(commands, 2)
+            for index, command in enumerate(commands, 2)
         ]
         for number, store in enumerate(self.stores, 1):
             bootstrap.create_bootstrap_dir(store, f"n{number}", cluster_id, members, SEGMENT_BYTES)
@@ -80,7 +83,7 @@ class KilledCluster:
         files = (path for store in self.stores for path in store.rglob("*") if path.is_file())
         return {path: hashlib.sha256(path.read_bytes()).digest() for path in files}
 
-    def destroy(self, number: int, task: int) -> None:
+    def corrupt(self, number: int, task: int) -> None:
         """Overwrite the log sector that holds a task's record."""
         for path in (self.stores[number - 1] / "log").iterdir():
             raw = path.read_bytes()
@@ -125,8 +128,8 @@ class KilledCluster:
         if missing:
             machine.state.tasks.remove(missing)
         writer = directory.snapshots.begin(index, 1, Configuration((1, 2, 3)), received=True)
-        for piece in encode_snapshot(machine.state.freeze()):
-            writer.write(piece)
+        for chunk in encode_snapshot(machine.state.freeze()):
+            writer.write(chunk)
         writer.finish()
         directory.log.install(writer.publish(), None, self.entries[index - 1 :])
         directory.log.close()

@@ -16,19 +16,19 @@ from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, RecordBlob
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import ArraySpec, Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
-from tests.raftd.blobs.fakes import hold
+from tests.raftd.blobs.fakes import store_replica
 from tests.raftd.scheduler.world import job_resubmission, resubmission, submission
 from tests.support.backups import Source
 
 SMALL, LARGE = b"small", b"large" * SMALL_BLOB_BYTES
 
 
-def state_in(path: Path) -> State:
+def read_state(path: Path) -> State:
     pieces = [piece for part in read_backup(path) if part.section == archive.STATE for piece in part.chunks()]
     return decode_snapshot(pieces)
 
 
-def blobs_in(path: Path) -> dict[str, bytes]:
+def read_blobs(path: Path) -> dict[str, bytes]:
     return {part.name: part.data() for part in read_backup(path) if part.section == archive.BLOBS}
 
 
@@ -37,10 +37,10 @@ async def test_it_contains_what_was_committed_before_and_no_tokens(tmp_path: Pat
     task_id = source.world.submit()
     source.world.state.invitations = (Invitation("anna", "operator", b"a secret digest"),)
     late = compute_ref(b"late")
-    await hold(source.network.nodes["n1"], b"late")
+    await store_replica(source.network.nodes["n1"], b"late")
     source.late.append(RecordBlob(late, ("n1",)))
     await source.write(path)
-    state = state_in(path)
+    state = read_state(path)
     assert state.tasks[task_id] == source.world.task(task_id)
     assert state.blob(late.digest) is not None, "the node first applies what the leader has committed"
     assert b"a secret digest" not in path.read_bytes()
@@ -55,7 +55,7 @@ async def test_blobs_come_from_the_nodes_that_had_them_when_it_began(tmp_path: P
     source.world.do(ForgetBlobs(tuple(digests), at_once=True))
     assert source.world.state.blob(digests[0]) is None
     path.write_bytes(written + b"".join([piece async for piece in pieces]))
-    assert blobs_in(path) == dict(zip(digests, (SMALL, LARGE), strict=True))
+    assert read_blobs(path) == dict(zip(digests, (SMALL, LARGE), strict=True))
 
 
 @pytest.mark.parametrize("data", [SMALL, LARGE], ids=["small", "large"])
@@ -115,12 +115,12 @@ async def test_without_results_it_still_has_what_other_tasks_and_names_need(tmp_
     world.accept(submission("all", TaskSpec("noop", inputs=(f"j{job.job_id}:out",))))
 
     await source.write(path, without_results=True)
-    assert blobs_in(path).keys() == {named, used, of_job}
-    assert state_in(path).blob(left_out) is None
+    assert read_blobs(path).keys() == {named, used, of_job}
+    assert read_state(path).blob(left_out) is None
     found = check_backup(path)
     assert (found.about.without_results, found.missing_count) == (True, 0)
     await source.write(path)
-    assert blobs_in(path).keys() == {left_out, named, used, of_job}
+    assert read_blobs(path).keys() == {left_out, named, used, of_job}
 
 
 @pytest.mark.ci
@@ -154,7 +154,7 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
     assert b"needed" in path.read_bytes()
     found = check_backup(path)
     assert (found.one_machine, found.blob_count) == (True, form == "blob")
-    restored = state_in(path)
+    restored = read_state(path)
     assert validate_request(restored, resubmission("again", sharing)) is None
     for retry in retries:
         assert validate_request(world.state, retry) is None

@@ -26,13 +26,13 @@ FAILING = SUBMITTED + 5
 """The index of the first entry after those of ``KilledCluster``."""
 
 
-def submitting(*owners: str, number: int = FORMAT) -> tuple[EntryType, bytes]:
+def submit_entry(*owners: str, number: int = FORMAT) -> tuple[EntryType, bytes]:
     commands = tuple(submission(owner, TaskSpec("noop", name="sweep", owner=owner)) for owner in owners)
     return EntryType.NORMAL, encode_batch(Batch(Header(START_MS, 0, number), commands))
 
 
 @pytest.fixture(autouse=True)
-def _bugs(monkeypatch: pytest.MonkeyPatch) -> None:
+def _inject_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make membership changes raise, and submissions by sam and max raise after creating their tasks."""
     submit = state_machine._RULES[Submit]
 
@@ -51,7 +51,7 @@ def _bugs(monkeypatch: pytest.MonkeyPatch) -> None:
 def cluster_with(path: Path, failing: tuple[EntryType, bytes], *, committed: bool = True) -> KilledCluster:
     """Return three members whose logs end with this entry and a submission by bert."""
     cluster = KilledCluster(path)
-    entries = [Entry(1, FAILING, *failing), Entry(1, FAILING + 1, *submitting("bert"))]
+    entries = [Entry(1, FAILING, *failing), Entry(1, FAILING + 1, *submit_entry("bert"))]
     for number in (1, 2, 3):
         with cluster.running(number) as directory:
             directory.log.append(HardState(1, 0, FAILING if committed else FAILING - 2), entries, sync=True)
@@ -59,7 +59,7 @@ def cluster_with(path: Path, failing: tuple[EntryType, bytes], *, committed: boo
 
 
 FAILURES = {
-    "a rule": submitting("anna", "sam"),
+    "a rule": submit_entry("anna", "sam"),
     "a change of the members": (
         EntryType.CONF_CHANGE,
         encode_conf_change([MembershipChange(MembershipChangeKind.REMOVE, 3)]),
@@ -110,7 +110,7 @@ def test_recover_says_whose_work_it_has_left_out_also_after_a_snapshot(tmp_path:
 
 @pytest.mark.parametrize(
     ("entry", "error"),
-    [(submitting("anna", number=FORMAT + 1), UnknownFormat), (submitting("max"), MemoryError)],
+    [(submit_entry("anna", number=FORMAT + 1), UnknownFormat), (submit_entry("max"), MemoryError)],
     ids=["a newer format", "too little memory"],
 )
 def test_an_entry_that_can_be_applied_elsewhere_is_not_left_out(

@@ -65,8 +65,8 @@ def test_a_dry_run_finds_the_same_and_writes_nothing(cluster: KilledCluster) -> 
 def test_files_come_from_all_directories_and_damaged_copies_are_not_used(cluster: KilledCluster) -> None:
     large = cluster.stores[0] / "blobs" / "pinned" / compute_ref(LARGE).digest
     large.write_bytes(b"x" + LARGE[1:])
-    cluster.destroy(2, 3)  # so that there is no majority
-    cluster.destroy(3, 3)
+    cluster.corrupt(2, 3)  # so that there is no majority
+    cluster.corrupt(3, 3)
     assert cluster.recover(1, 3).tasks_without_files == ("t2",)
     assert cluster.recover(1, 2, 3).tasks_without_files == ()
 
@@ -157,7 +157,7 @@ def test_directories_must_be_stopped_members_of_one_cluster(cluster: KilledClust
 
 def test_what_is_lost_on_all_disks_must_be_accepted(cluster: KilledCluster) -> None:
     for number in (1, 2):
-        cluster.destroy(number, 3)
+        cluster.corrupt(number, 3)
     with pytest.raises(StorageError, match=r"which entry 10 is valid, .* entries 10 to 12 are lost"):
         cluster.recover(1, 2)
     assert not (cluster.path / "a.backup").exists()
@@ -172,14 +172,14 @@ def test_errors_name_the_file(cluster: KilledCluster) -> None:
 
 
 def test_a_damaged_end_must_be_accepted(cluster: KilledCluster) -> None:
-    cluster.destroy(1, 5)
+    cluster.corrupt(1, 5)
     with pytest.raises(StorageError, match="the end of the log of n1 is damaged"):
         cluster.recover(1)
     assert cluster.recover(1, accept_loss=True).counts.pending == SUBMITTED - 1
 
 
 def test_a_damaged_snapshot_is_replaced_by_the_log_of_another_node(cluster: KilledCluster) -> None:
-    cluster.destroy(2, 5)
+    cluster.corrupt(2, 5)
     snapshot = cluster.take_snapshot(1, 7)
     whole = cluster.recover(1)
     assert whole.counts.pending == SUBMITTED

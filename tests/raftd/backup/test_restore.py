@@ -41,7 +41,7 @@ def backup(tmp_path: Path) -> Path:
     return tmp_path / "a.backup"
 
 
-def found(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") -> Path:
+def restore_member(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") -> Path:
     """Create a member's store from a backup and return its directory."""
     data = backup.parent / "new" / name / "data"
     source = RestoreSource(epoch, checksum or read_checksum(backup), backup)
@@ -59,7 +59,7 @@ def start(data: Path) -> InitialState:
         directory.close()
 
 
-def blobs_in(data: Path, begun: InitialState) -> list[bytes]:
+def read_blobs(data: Path, begun: InitialState) -> list[bytes]:
     """Read every recorded blob from this member's store."""
 
     async def read() -> list[bytes]:
@@ -71,7 +71,7 @@ def blobs_in(data: Path, begun: InitialState) -> list[bytes]:
 
 
 def test_all_members_begin_with_the_same_state_and_have_all_blobs(backup: Path) -> None:
-    directories = [found(backup, name) for name in ("n1", "n2")]
+    directories = [restore_member(backup, name) for name in ("n1", "n2")]
     first, second = map(start, directories)
     assert b"".join(encode_snapshot(first.state.freeze())) == b"".join(encode_snapshot(second.state.freeze()))
     assert first.applied == second.applied == (first.state.applied_index, bootstrap.GENESIS_TERM)
@@ -80,21 +80,21 @@ def test_all_members_begin_with_the_same_state_and_have_all_blobs(backup: Path) 
     assert [task.state for task in first.state.tasks.values()] == [TaskState.PENDING]
 
     for data in directories:
-        assert blobs_in(data, first) == sorted(BLOBS)
+        assert read_blobs(data, first) == sorted(BLOBS)
 
 
 def test_the_epoch_is_higher_than_in_the_backup_even_if_the_clock_is_wrong(backup: Path) -> None:
-    assert start(found(backup, "n1", epoch=0)).state.epoch == 2
+    assert start(restore_member(backup, "n1", epoch=0)).state.epoch == 2
 
 
 def test_members_refuse_a_file_that_has_changed(backup: Path) -> None:
     with pytest.raises(StorageError, match="is not the backup from which"):
-        found(backup, "n1", checksum="ab" * 32)
+        restore_member(backup, "n1", checksum="ab" * 32)
     damaged = bytearray(backup.read_bytes())
     damaged[len(damaged) // 2] ^= 1
     backup.write_bytes(damaged)
     with pytest.raises(ContentMismatch):
-        found(backup, "n1")
+        restore_member(backup, "n1")
     with pytest.raises(NotInitialised):
         start(backup.parent / "new" / "n1" / "data")
     with pytest.raises(ConfigError, match="EPOCH:CHECKSUM:FILE"):
@@ -105,7 +105,7 @@ def restore_with_crashes(backup: Path) -> None:
     data = backup.parent / "new" / "n1" / "data"
 
     def restore() -> None:
-        found(backup, "n1")
+        restore_member(backup, "n1")
 
     def is_complete() -> bool:
         try:
@@ -113,7 +113,7 @@ def restore_with_crashes(backup: Path) -> None:
         except NotInitialised:
             return False
         assert begun.state.tasks, "a store that can be started has the backup"
-        assert blobs_in(data, begun) == sorted(BLOBS)
+        assert read_blobs(data, begun) == sorted(BLOBS)
         return True
 
     kill_before_each_change(restore, is_complete)

@@ -22,7 +22,7 @@ def load(flags: dict[str, Any], environment: dict[str, str], file: Path | None) 
     return config.load(flags, environment, file, {"name": "n1"}, Path("/nodes"))
 
 
-def refused(
+def config_error(
     flags: dict[str, Any] | None = None, environment: dict[str, str] | None = None, file: Path | None = None
 ) -> str:
     """Assert that these settings are rejected, and return the error."""
@@ -83,7 +83,7 @@ def test_a_peer_consists_of_name_store_and_address() -> None:
     assert load({**DATA, "peers": [peer]}, {}, None).peers == (peer,)
     assert config.parse_member("peers", peer) == ("n2", 0xAB, "127.0.0.1:5")
     for wrong in ("n2", "n2@127.0.0.1:5", "n2=ab@127.0.0.1:0", "n2=xy@127.0.0.1:5"):
-        assert wrong.partition("=")[0] in refused({"peers": [wrong]})
+        assert wrong.partition("=")[0] in config_error({"peers": [wrong]})
 
 
 def test_a_limit_that_the_system_does_not_support_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,16 +91,19 @@ def test_a_limit_that_the_system_does_not_support_is_refused(monkeypatch: pytest
     monkeypatch.setattr("sys.platform", "darwin")
     load({"data_dir": "/d", "task_file_bytes": 1, "task_output_bytes": 1}, {}, None)
     for key in ("task_cpu_ms", "task_memory_bytes", "task_processes"):
-        assert "this limit works only on Linux" in refused({key: 1})
+        assert "this limit works only on Linux" in config_error({key: 1})
 
 
 def test_the_error_for_a_number_names_the_limits_and_the_source(tmp_path: Path) -> None:
     assert [load({**DATA, "slot_nice": value}, {}, None).slot_nice for value in ("0", 19)] == [0, 19]
     for wrong in (-1, 20, "20", "", "ten", "1.5", "9" * 5_000, True, 1.5):
-        assert refused({"slot_nice": wrong}) == f"--slot-nice = {wrong!r} must be a whole number from 0 to 19"
-    assert refused({}, {"RAFTD_SLOT_NICE": "20"}).startswith("RAFTD_SLOT_NICE = '20' must be")
+        assert (
+            config_error({"slot_nice": wrong})
+            == f"--slot-nice = {wrong!r} must be a whole number from 0 to 19"
+        )
+    assert config_error({}, {"RAFTD_SLOT_NICE": "20"}).startswith("RAFTD_SLOT_NICE = '20' must be")
     file = toml(tmp_path, "slot_nice = 20")
-    assert refused(file=file).startswith(f"{file}: slot_nice = 20 must be")
+    assert config_error(file=file).startswith(f"{file}: slot_nice = 20 must be")
 
 
 @pytest.mark.parametrize("setting", SETTINGS.values(), ids=list(SETTINGS))
@@ -146,7 +149,7 @@ def test_every_setting_has_a_help_text_and_every_number_has_limits(setting: conf
     ],
 )  # fmt: skip
 def test_the_error_names_the_wrong_setting(flags: dict[str, Any], said: str) -> None:
-    assert said in refused(flags)
+    assert said in config_error(flags)
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
@@ -180,7 +183,7 @@ def test_addresses_are_split_into_host_and_port() -> None:
 )
 def test_the_error_names_an_invalid_file(tmp_path: Path, text: str, said: str) -> None:
     file = toml(tmp_path, text)
-    message = refused(file=file)
+    message = config_error(file=file)
     assert said in message
     assert str(file) in message
 
@@ -200,11 +203,11 @@ def test_the_error_for_a_misspelt_setting_suggests_a_name(tmp_path: Path, key: s
 
 
 def test_an_unreadable_settings_file_is_reported(tmp_path: Path) -> None:
-    assert "cannot read the settings file" in refused(file=tmp_path / "none.toml")
-    assert "cannot read the settings file" in refused(file=tmp_path)
+    assert "cannot read the settings file" in config_error(file=tmp_path / "none.toml")
+    assert "cannot read the settings file" in config_error(file=tmp_path)
     binary = tmp_path / "binary.toml"
     binary.write_bytes(b"\xff\xfe")
-    assert "is not valid TOML" in refused(file=binary)
+    assert "is not valid TOML" in config_error(file=binary)
 
 
 def test_a_small_container_on_a_large_machine_gets_few_slots(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,4 +220,4 @@ def test_settings_and_records_have_the_same_limits_for_labels() -> None:
     assert config.MAX_LABELS == model.MAX_LABELS
     assert addresses.MAX_TEXT_CHARS == nodes.MAX_TEXT_CHARS
     assert load({**DATA, "slots": 0}, {}, None).slots == 0
-    assert refused({"slots": -1}).endswith(f" to {model.MAX_SLOTS}")
+    assert config_error({"slots": -1}).endswith(f" to {model.MAX_SLOTS}")

@@ -45,7 +45,7 @@ async def stream(frames: Iterable[bytes]) -> AsyncIterator[bytes]:
         yield frame
 
 
-class FakeFiles(RealFileSystem):
+class FaultyFileSystem(RealFileSystem):
     """A file system that is full or unreadable whenever the corresponding predicate is true."""
 
     def __init__(
@@ -73,10 +73,10 @@ def local_blobs(
 ) -> LocalBlobs:
     """Return a blob store in this directory. ``options`` go to ``DiskBlobs``."""
     disk = DiskBlobs(path, open_file=partial(FlakyFile, is_unreadable), **options)
-    return LocalBlobs(disk, PackStore(FakeFiles(is_full, is_unreadable), f"{path}/packs"))
+    return LocalBlobs(disk, PackStore(FaultyFileSystem(is_full, is_unreadable), f"{path}/packs"))
 
 
-async def hold(local: LocalBlobs, data: bytes) -> BlobRef:
+async def store_replica(local: LocalBlobs, data: bytes) -> BlobRef:
     """Store a replica on one node."""
     blob = await local.ingest(data)
     await local.write([blob])
@@ -100,9 +100,9 @@ class FakeNetwork:
         """Partitioned nodes; RPCs to them fail immediately."""
         self.paused: set[str] = set()
         """Nodes that hang without closing their connections."""
-        self.lying: set[str] = set()
+        self.corrupting: set[str] = set()
         """Nodes that send corrupt data."""
-        self.before_piece: Callable[[str], Awaitable[object]] = lambda _: asyncio.sleep(0)
+        self.before_chunk: Callable[[str], Awaitable[object]] = lambda _: asyncio.sleep(0)
         """Awaited with a node's name before each chunk is pushed to it or pulled from it."""
         self.pushes: list[str] = []
         self.pulls: list[str] = []
@@ -130,15 +130,15 @@ class FakeNetwork:
         self, name: str, directory: FakeDirectory, *, is_worker: bool = False, **limits: float
     ) -> ClusterBlobs:
         """Return this node's ``ClusterBlobs``. Keyword arguments go to ``TransferTimeouts``."""
-        patient = TransferTimeouts(
+        timeouts = TransferTimeouts(
             **{"hedge_delay_s": 60, "stall_s": 60, "timeout_s": 60, "renew_interval_s": 60, **limits}
         )
         drop = None if is_worker else partial(directory.drop, name)
         return ClusterBlobs(
-            name, self.nodes[name], FakePeers(self, directory), directory, directory.enter, drop, patient
+            name, self.nodes[name], FakePeers(self, directory), directory, directory.enter, drop, timeouts
         )
 
-    def damage(self, name: str, data: bytes) -> None:
+    def corrupt(self, name: str, data: bytes) -> None:
         """Flip a bit in a node's replica."""
         for path in filter(Path.is_file, (self._path / name).rglob("*")):
             path.write_bytes(path.read_bytes().replace(data, bytes([data[0] ^ 1]) + data[1:]))
@@ -156,21 +156,21 @@ class FakePeers:
         self._network = network
         self._directory = directory
 
-    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Chunk]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
         self._network.pushes.append(node)
         await self._reach(node)
-        other = self._network.nodes[node]
-        await other.write(await other.receive_group(self._delayed(node, pieces)))
+        peer = self._network.nodes[node]
+        await peer.write(await peer.receive_group(self._delayed(node, chunks)))
 
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         self._network.pulls.append(node)
         await self._network.pull_gate.wait()
         await self._reach(node)
-        other, lies = self._network.nodes[node], node in self._network.lying
-        async with aclosing(other.send(await other.load(digests), "")) as pieces:
-            async for piece in pieces:
-                await self._network.before_piece(node)
-                yield {ref: bytes(len(data)) if lies else data for ref, data in piece.items()}
+        peer, corrupts = self._network.nodes[node], node in self._network.corrupting
+        async with aclosing(peer.send(await peer.load(digests), "")) as chunks:
+            async for chunk in chunks:
+                await self._network.before_chunk(node)
+                yield {ref: bytes(len(data)) if corrupts else data for ref, data in chunk.items()}
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         await self._reach(node)
@@ -180,10 +180,10 @@ class FakePeers:
         await self._reach(node)
         await self._network.nodes[node].renew(refs)
 
-    async def _delayed(self, node: str, pieces: AsyncIterator[Chunk]) -> AsyncIterator[Chunk]:
-        async for piece in pieces:
-            await self._network.before_piece(node)
-            yield piece
+    async def _delayed(self, node: str, chunks: AsyncIterator[Chunk]) -> AsyncIterator[Chunk]:
+        async for chunk in chunks:
+            await self._network.before_chunk(node)
+            yield chunk
 
     async def _reach(self, node: str) -> None:
         if node in self._network.cut:
@@ -202,7 +202,7 @@ class FakeDirectory:
 
     def __init__(self, voters: Sequence[str], world: SchedulerWorld | None = None) -> None:
         self.world = world or SchedulerWorld(voters)
-        self.older: dict[str, BlobRecord | None] = {}
+        self.stale_records: dict[str, BlobRecord | None] = {}
         self.down: set[str] = set()
         self.entry_count = 0
         self.elect(*voters)
@@ -217,16 +217,16 @@ class FakeDirectory:
     async def drop(self, name: str, digests: Sequence[str]) -> None:
         await self.propose([DropCopies(name, tuple(digests))])
 
-    def note(self, ref: BlobRef, *holders: str) -> None:
+    def set_holders(self, ref: BlobRef, *holders: str) -> None:
         """Record exactly these nodes as a blob's holders."""
         state = self.world.state
         state.put_blob(BlobRecord(ref, holders, state.cluster_time_ms))
 
     def record(self, digest: str) -> BlobRecord | None:
-        return self.older[digest] if digest in self.older else self.world.state.blob(digest)
+        return self.stale_records[digest] if digest in self.stale_records else self.world.state.blob(digest)
 
     async def latest_record(self, digest: str) -> BlobRecord | None:
-        self.older.clear()
+        self.stale_records.clear()
         return self.record(digest)
 
     def voters(self) -> list[str]:

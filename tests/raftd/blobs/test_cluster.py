@@ -24,7 +24,7 @@ any_size = pytest.mark.parametrize(
 )
 
 
-class Scene:
+class BlobCluster:
     """Five voters and the worker w1."""
 
     def __init__(self, path: Path, **options: float) -> None:
@@ -40,49 +40,49 @@ class Scene:
         refs, holders = await self.blobs[by].store(blobs)
         assert refs == [compute_ref(blob) for blob in blobs]
         for ref in refs:
-            self.directory.note(ref, *holders)
+            self.directory.set_holders(ref, *holders)
         return holders
 
 
 @any_size
 async def test_the_loss_of_any_minority_loses_no_stored_blob(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path)
+    cluster = BlobCluster(tmp_path)
     for lost in combinations(NAMES, 2):
-        scene.network.cut = set()
+        cluster.network.cut = set()
         blob = data + "".join(lost).encode()
-        holders = await scene.store(blob, by=lost[0])
+        holders = await cluster.store(blob, by=lost[0])
         assert len(holders) == 3
         assert lost[0] in holders
-        assert set(holders) == scene.network.holders(blob)
-        scene.network.cut = set(lost)
-        assert (await scene.blobs["w1"].fetch(compute_ref(blob).digest)).read_bytes() == blob
+        assert set(holders) == cluster.network.holders(blob)
+        cluster.network.cut = set(lost)
+        assert (await cluster.blobs["w1"].fetch(compute_ref(blob).digest)).read_bytes() == blob
 
 
 @any_size
 async def test_the_copy_on_a_worker_does_not_count_and_can_be_evicted(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path)
-    ref = await scene.blobs["w1"].put(data, 1)
-    record = scene.directory.record(ref.digest)
+    cluster = BlobCluster(tmp_path)
+    ref = await cluster.blobs["w1"].put(data, 1)
+    record = cluster.directory.record(ref.digest)
     assert record is not None
     assert len(record.holders) == 3
-    assert set(record.holders) == scene.network.holders(data)
+    assert set(record.holders) == cluster.network.holders(data)
 
 
 async def test_small_and_large_blobs_can_be_stored_together(tmp_path: Path) -> None:
-    scene = Scene(tmp_path)
+    cluster = BlobCluster(tmp_path)
     blobs = (b"", bytes(SMALL_BLOB_BYTES + 1), bytes(SMALL_BLOB_BYTES), bytes(SMALL_BLOB_BYTES + 2))
-    holders = await scene.store(*blobs)
-    assert all(scene.network.holders(blob) == set(holders) for blob in blobs)
+    holders = await cluster.store(*blobs)
+    assert all(cluster.network.holders(blob) == set(holders) for blob in blobs)
 
 
 @pytest.mark.parametrize(("voter_count", "majority"), [(2, 2), (4, 3)])
 async def test_half_of_the_voters_are_not_enough(tmp_path: Path, voter_count: int, majority: int) -> None:
-    scene = Scene(tmp_path)
-    scene.directory.elect(*NAMES[:voter_count])
-    assert len(await scene.store(b"one")) == majority
-    scene.network.cut = set(NAMES[voter_count // 2 :])
+    cluster = BlobCluster(tmp_path)
+    cluster.directory.elect(*NAMES[:voter_count])
+    assert len(await cluster.store(b"one")) == majority
+    cluster.network.cut = set(NAMES[voter_count // 2 :])
     with pytest.raises(NotEnoughReplicas):
-        await scene.store(b"two")
+        await cluster.store(b"two")
 
 
 async def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
@@ -94,88 +94,88 @@ async def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
         synced.append(file)
 
     monkeypatch.setattr(RealFile, "sync", sync)
-    scene = Scene(tmp_path)
-    await asyncio.gather(*(scene.store(blob) for blob in BLOBS))
-    assert len(scene.network.pushes) == 2, "one call to each of two other nodes"
+    cluster = BlobCluster(tmp_path)
+    await asyncio.gather(*(cluster.store(blob) for blob in BLOBS))
+    assert len(cluster.network.pushes) == 2, "one call to each of two other nodes"
     assert len(synced) == 3, "one fsync on each holder"
-    assert all(len(scene.network.holders(blob)) == 3 for blob in BLOBS)
-    found = await scene.blobs["w1"].read([compute_ref(blob).digest for blob in BLOBS])
+    assert all(len(cluster.network.holders(blob)) == 3 for blob in BLOBS)
+    found = await cluster.blobs["w1"].read([compute_ref(blob).digest for blob in BLOBS])
     assert sorted(found.values()) == sorted(BLOBS)
-    assert len(scene.network.pulls) == 1
+    assert len(cluster.network.pulls) == 1
 
 
 async def test_large_blobs_do_not_delay_small_ones(tmp_path: Path) -> None:
-    scene = Scene(tmp_path)
-    scene.network.paused = set(NAMES[1:])
-    large = [asyncio.create_task(scene.store(bytes(SMALL_BLOB_BYTES + more))) for more in (1, 2, 3)]
-    await eventually(lambda: len(scene.network.pushes) == 6, 20, "the transfers")
-    scene.network.paused = set()
-    assert len(await scene.store(b"small")) == 3
+    cluster = BlobCluster(tmp_path)
+    cluster.network.paused = set(NAMES[1:])
+    large = [asyncio.create_task(cluster.store(bytes(SMALL_BLOB_BYTES + more))) for more in (1, 2, 3)]
+    await eventually(lambda: len(cluster.network.pushes) == 6, 20, "the transfers")
+    cluster.network.paused = set()
+    assert len(await cluster.store(b"small")) == 3
     for one in large:
         one.cancel()
 
 
 async def test_blobs_collect_while_others_are_stored(tmp_path: Path) -> None:
-    scene = Scene(tmp_path)
-    scene.network.paused = set(NAMES[1:])
+    cluster = BlobCluster(tmp_path)
+    cluster.network.paused = set(NAMES[1:])
     storing = []
     for blob in BLOBS:
-        storing.append(asyncio.create_task(scene.store(blob)))
+        storing.append(asyncio.create_task(cluster.store(blob)))
         for _ in range(5):
             await asyncio.sleep(0)
-    assert len(scene.network.pushes) == 4, "two groups are on their way, each to two other nodes"
+    assert len(cluster.network.pushes) == 4, "two groups are on their way, each to two other nodes"
     for one in storing:
         one.cancel()
 
 
 async def test_a_large_group_is_split(tmp_path: Path) -> None:
-    scene = Scene(tmp_path)
+    cluster = BlobCluster(tmp_path)
     blobs = [bytes([number]) * (GROUP_BYTES // 4) for number in range(12)]
-    await asyncio.gather(*(scene.store(blob) for blob in blobs))
-    assert len(scene.network.pushes) == 6
+    await asyncio.gather(*(cluster.store(blob) for blob in blobs))
+    assert len(cluster.network.pushes) == 6
 
 
 @any_size
 @pytest.mark.steady_time
 async def test_a_node_that_does_not_answer_is_replaced_and_avoided(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path, hedge_delay_s=0.2, stall_s=0.2)
-    scene.network.paused = {"n2", "n3"}
+    cluster = BlobCluster(tmp_path, hedge_delay_s=0.2, stall_s=0.2)
+    cluster.network.paused = {"n2", "n3"}
     for number in range(10):
-        assert await scene.store(data + bytes(number)) == ("n1", "n4", "n5")
-    assert scene.network.pushes.count("n2") + scene.network.pushes.count("n3") <= 4
+        assert await cluster.store(data + bytes(number)) == ("n1", "n4", "n5")
+    assert cluster.network.pushes.count("n2") + cluster.network.pushes.count("n3") <= 4
 
 
 @any_size
 async def test_nodes_that_are_up_are_tried_first_and_share_the_blobs(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path)
-    scene.directory.down = {"n2"}
+    cluster = BlobCluster(tmp_path)
+    cluster.directory.down = {"n2"}
     for number in range(5):
-        await scene.store(data + bytes(number))
-    assert set(scene.network.pushes) == {"n3", "n4", "n5"}
+        await cluster.store(data + bytes(number))
+    assert set(cluster.network.pushes) == {"n3", "n4", "n5"}
 
 
 @any_size
 async def test_other_nodes_store_what_a_full_disk_cannot(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path)
-    scene.network.full = {"n2", "n3"}
-    assert await scene.store(data) == ("n1", "n4", "n5")
-    scene.network.full.add("n4")
+    cluster = BlobCluster(tmp_path)
+    cluster.network.full = {"n2", "n3"}
+    assert await cluster.store(data) == ("n1", "n4", "n5")
+    cluster.network.full.add("n4")
     with pytest.raises(DiskFull, match="too many disks are full: n2, n3, n4"):
-        await scene.store(data + b"more")
+        await cluster.store(data + b"more")
 
 
 async def test_a_node_with_a_full_disk_can_store_small_blobs_elsewhere(tmp_path: Path) -> None:
-    scene = Scene(tmp_path)
-    scene.network.full = {"n1", "n2"}
-    assert await scene.store(b"data") == ("n3", "n4", "n5")
+    cluster = BlobCluster(tmp_path)
+    cluster.network.full = {"n1", "n2"}
+    assert await cluster.store(b"data") == ("n3", "n4", "n5")
 
 
 @any_size
 async def test_without_a_majority_the_error_names_each_failure(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path)
-    scene.network.cut = {"n2", "n3", "n4"}
+    cluster = BlobCluster(tmp_path)
+    cluster.network.cut = {"n2", "n3", "n4"}
     with pytest.raises(NotEnoughReplicas, match="n2: n2 cannot be reached") as raised:
-        await scene.store(data)
+        await cluster.store(data)
     assert raised.value.holders == ("n1", "n5")
     assert set(raised.value.failures) == {"n2", "n3", "n4"}
     assert raised.value.retryable
@@ -183,40 +183,40 @@ async def test_without_a_majority_the_error_names_each_failure(tmp_path: Path, d
 
 @any_size
 async def test_a_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path, timeout_s=0.1)
-    scene.network.paused = {"n2", "n3", "n4"}
+    cluster = BlobCluster(tmp_path, timeout_s=0.1)
+    cluster.network.paused = {"n2", "n3", "n4"}
     with pytest.raises(NotEnoughReplicas, match="no progress for"):
-        await scene.store(data)
+        await cluster.store(data)
     assert len(asyncio.all_tasks()) == 1, "only this test may still run"
 
 
 @any_size
 async def test_a_store_does_not_need_the_next_voters(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path)
-    scene.directory.elect("n1", "n2", "n3", n6="n1")
-    await scene.directory.propose([SetDeparting("n1", True)])
-    scene.network.cut = {"n3", "n6"}
-    assert await scene.store(data) == ("n1", "n2")
+    cluster = BlobCluster(tmp_path)
+    cluster.directory.elect("n1", "n2", "n3", n6="n1")
+    await cluster.directory.propose([SetDeparting("n1", True)])
+    cluster.network.cut = {"n3", "n6"}
+    assert await cluster.store(data) == ("n1", "n2")
 
 
 @any_size
 async def test_an_upload_is_skipped_only_if_a_majority_has_verified_the_blob(
     tmp_path: Path, data: bytes
 ) -> None:
-    scene, ref = Scene(tmp_path), compute_ref(data)
-    assert await scene.blobs["n1"].replicate_existing(ref) == ()
-    holders = await scene.store(data)
-    scene.network.damage(holders[0], data)
-    assert await scene.blobs["n1"].replicate_existing(ref) == holders
-    assert await scene.network.nodes[holders[0]].is_intact(ref.digest)
+    cluster, ref = BlobCluster(tmp_path), compute_ref(data)
+    assert await cluster.blobs["n1"].replicate_existing(ref) == ()
+    holders = await cluster.store(data)
+    cluster.network.corrupt(holders[0], data)
+    assert await cluster.blobs["n1"].replicate_existing(ref) == holders
+    assert await cluster.network.nodes[holders[0]].is_intact(ref.digest)
     for name in holders:
-        scene.network.damage(name, data)
-    assert await scene.blobs["n1"].replicate_existing(ref) == ()
+        cluster.network.corrupt(name, data)
+    assert await cluster.blobs["n1"].replicate_existing(ref) == ()
 
 
 async def test_a_damaged_file_does_not_count(tmp_path: Path) -> None:
-    scene = Scene(tmp_path)
-    blobs = scene.blobs["n1"]
+    cluster = BlobCluster(tmp_path)
+    blobs = cluster.blobs["n1"]
     blob = await blobs.local.ingest(bytes(SMALL_BLOB_BYTES + 1))
     (await blobs.local.path(blob.ref.digest)).write_bytes(b"rot")
     with pytest.raises(NotEnoughReplicas) as raised:
@@ -225,22 +225,22 @@ async def test_a_damaged_file_does_not_count(tmp_path: Path) -> None:
 
 
 async def test_a_node_that_sends_wrong_bytes_is_replaced_by_another_one(tmp_path: Path) -> None:
-    scene = Scene(tmp_path)
-    holders = await scene.store(b"data", by="n2")
+    cluster = BlobCluster(tmp_path)
+    holders = await cluster.store(b"data", by="n2")
     reader = next(name for name in NAMES if name not in holders)
     for liar in holders:
-        scene.network.lying = {liar}
-        assert await scene.blobs[reader].read([compute_ref(b"data").digest]) == {
+        cluster.network.corrupting = {liar}
+        assert await cluster.blobs[reader].read([compute_ref(b"data").digest]) == {
             compute_ref(b"data").digest: b"data"
         }
-    scene.network.lying = set(holders)
-    assert await scene.blobs[reader].read([compute_ref(b"data").digest]) == {}
+    cluster.network.corrupting = set(holders)
+    assert await cluster.blobs[reader].read([compute_ref(b"data").digest]) == {}
 
 
 async def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:
     """A node keeps a cached copy in a file, and earlier versions did so with replicas."""
-    scene = Scene(tmp_path)
-    ref = scene.network.nodes["n2"].disk.put(b"old")
-    scene.directory.note(ref, "n2")
+    cluster = BlobCluster(tmp_path)
+    ref = cluster.network.nodes["n2"].disk.put(b"old")
+    cluster.directory.set_holders(ref, "n2")
     for reader in ("n1", "n2"):
-        assert await scene.blobs[reader].read([ref.digest]) == {ref.digest: b"old"}
+        assert await cluster.blobs[reader].read([ref.digest]) == {ref.digest: b"old"}

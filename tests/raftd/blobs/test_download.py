@@ -12,26 +12,26 @@ from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import FRAME_BYTES, BadDigest, compute_ref
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
 from raftd.scheduler.state.model import BlobRecord, BlobRef
-from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, hold
+from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, store_replica
 from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 DATA = bytes(range(256)) * (FRAME_BYTES // 100)
 
 
-async def held_by_others(
+async def store_on_peers(
     path: Path, *, stall_s: float = 60
 ) -> tuple[FakeNetwork, FakeDirectory, ClusterBlobs, BlobRef]:
     """Store the blob on n2, n3 and n4. Return the network, the directory, n1's store and the blob ref."""
     network, directory = FakeNetwork(path, NAMES), FakeDirectory(NAMES)
     for name in ("n2", "n3", "n4"):
-        await hold(network.nodes[name], DATA)
-    directory.note(compute_ref(DATA), "n2", "n3", "n4")
+        await store_replica(network.nodes[name], DATA)
+    directory.set_holders(compute_ref(DATA), "n2", "n3", "n4")
     return network, directory, network.blobs("n1", directory, stall_s=stall_s), compute_ref(DATA)
 
 
 async def test_a_fetched_blob_is_kept_as_a_cached_copy(tmp_path: Path) -> None:
-    network, _, blobs, ref = await held_by_others(tmp_path)
+    network, _, blobs, ref = await store_on_peers(tmp_path)
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
     assert network.pulls == ["n2"]
@@ -41,14 +41,14 @@ async def test_a_fetched_blob_is_kept_as_a_cached_copy(tmp_path: Path) -> None:
 
 
 async def test_nodes_that_are_up_are_tried_first(tmp_path: Path) -> None:
-    network, directory, blobs, ref = await held_by_others(tmp_path)
+    network, directory, blobs, ref = await store_on_peers(tmp_path)
     directory.down = {"n2", "n3"}
     await blobs.fetch(ref.digest)
     assert network.pulls == ["n4"]
 
 
 async def test_concurrent_requests_share_one_transfer(tmp_path: Path) -> None:
-    network, _, blobs, ref = await held_by_others(tmp_path)
+    network, _, blobs, ref = await store_on_peers(tmp_path)
     network.pull_gate.clear()
     tasks = [asyncio.create_task(blobs.fetch(ref.digest)) for _ in range(10)]
     await eventually(lambda: network.pulls, 30, "the pull")
@@ -61,7 +61,7 @@ async def test_concurrent_requests_share_one_transfer(tmp_path: Path) -> None:
 
 
 async def test_a_transfer_is_cancelled_when_no_request_is_left(tmp_path: Path) -> None:
-    network, _, blobs, ref = await held_by_others(tmp_path)
+    network, _, blobs, ref = await store_on_peers(tmp_path)
     network.pull_gate.clear()
     task = asyncio.create_task(blobs.fetch(ref.digest))
     await eventually(lambda: network.pulls, 30, "the pull")
@@ -75,29 +75,29 @@ async def test_a_transfer_is_cancelled_when_no_request_is_left(tmp_path: Path) -
 
 
 async def test_after_a_failure_the_next_holder_is_tried(tmp_path: Path) -> None:
-    network, _, blobs, ref = await held_by_others(tmp_path)
-    network.cut, network.lying = {"n2"}, {"n3"}
+    network, _, blobs, ref = await store_on_peers(tmp_path)
+    network.cut, network.corrupting = {"n2"}, {"n3"}
     (await network.nodes["n4"].path(ref.digest)).write_bytes(b"rot")
     with pytest.raises(PeerUnreachable) as raised:
         await blobs.fetch(ref.digest)
     assert all(name in raised.value.message for name in ("n2: ", "n3: ", "n4: "))
     assert network.nodes["n1"].usage() == (0, 0)
     network.pulls.clear()
-    network.lying = set()
+    network.corrupting = set()
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
     assert network.pulls == ["n2", "n3"]
 
 
 @pytest.mark.steady_time
 async def test_a_holder_that_stops_sending_is_replaced_by_the_next(tmp_path: Path) -> None:
-    network, _, blobs, ref = await held_by_others(tmp_path, stall_s=0.5)
+    network, _, blobs, ref = await store_on_peers(tmp_path, stall_s=0.5)
     network.paused = {"n2"}
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
     assert network.pulls == ["n2", "n3"]
 
 
 async def test_with_a_full_disk_no_other_holder_is_tried(tmp_path: Path) -> None:
-    network, _, blobs, ref = await held_by_others(tmp_path)
+    network, _, blobs, ref = await store_on_peers(tmp_path)
     network.full = {"n1"}
     with pytest.raises(DiskFull) as raised:
         await blobs.fetch(ref.digest)
@@ -111,19 +111,19 @@ async def test_with_a_full_disk_no_other_holder_is_tried(tmp_path: Path) -> None
 async def test_the_leader_is_asked_before_a_blob_is_reported_as_missing(
     tmp_path: Path, old: BlobRecord | None
 ) -> None:
-    _, directory, blobs, ref = await held_by_others(tmp_path)
-    directory.older[ref.digest] = old
+    _, directory, blobs, ref = await store_on_peers(tmp_path)
+    directory.stale_records[ref.digest] = old
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
 
 
 async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path) -> None:
-    _, directory, blobs, _ = await held_by_others(tmp_path)
+    _, directory, blobs, _ = await store_on_peers(tmp_path)
     with pytest.raises(BlobNotFound, match="there is no blob"):
         await blobs.fetch(compute_ref(b"never").digest)
-    directory.note(compute_ref(b"lost"), "n1")
+    directory.set_holders(compute_ref(b"lost"), "n1")
     with pytest.raises(BlobNotFound, match="no other node"):
         await blobs.fetch(compute_ref(b"lost").digest)
-    directory.note(compute_ref(b"gone"), "n2")
+    directory.set_holders(compute_ref(b"gone"), "n2")
     with pytest.raises(BlobNotFound, match="n2: it has no copy"):
         await blobs.fetch(compute_ref(b"gone").digest)
     with pytest.raises(BadDigest):
@@ -131,9 +131,9 @@ async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path) -> None:
 
 
 async def test_a_damaged_local_replica_is_replaced_by_a_copy_from_another_node(tmp_path: Path) -> None:
-    network, directory, blobs, ref = await held_by_others(tmp_path)
-    await hold(network.nodes["n1"], DATA)
-    directory.note(ref, "n1", "n3")
+    network, directory, blobs, ref = await store_on_peers(tmp_path)
+    await store_replica(network.nodes["n1"], DATA)
+    directory.set_holders(ref, "n1", "n3")
     path = await network.nodes["n1"].path(ref.digest)
     path.write_bytes(DATA[:-1] + b"!")
     async with aclosing(await blobs.open(ref.digest)) as frames:

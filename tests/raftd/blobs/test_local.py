@@ -17,7 +17,7 @@ from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import PackStore
 from raftd.blobs.ref import FRAME_BYTES, ContentMismatch, compute_ref, split_frames
 from raftd.errors import BlobNotFound
-from tests.raftd.blobs.fakes import FakeFiles, local_blobs, stream
+from tests.raftd.blobs.fakes import FaultyFileSystem, local_blobs, stream
 from tests.support.waiting import eventually
 
 BIG = bytes(range(256)) * (FRAME_BYTES // 100)
@@ -119,7 +119,7 @@ async def test_a_put_cancelled_while_the_upload_is_created_leaves_no_files(tmp_p
             return upload
 
     temp = tmp_path / "blobs" / "temp"
-    local = LocalBlobs(SlowDisk(tmp_path / "blobs"), PackStore(FakeFiles(), f"{tmp_path}/blobs/packs"))
+    local = LocalBlobs(SlowDisk(tmp_path / "blobs"), PackStore(FaultyFileSystem(), f"{tmp_path}/blobs/packs"))
     put = asyncio.create_task(local.receive(stream([BIG]), None, None))
     await eventually(lambda: list(temp.iterdir()), 30, "the temporary file")
     put.cancel()

@@ -14,7 +14,7 @@ from raftd.leader.blob_repair import RepairPass
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.scheduler.state.commands import ForgetBlobs
-from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, local_blobs
+from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, local_blobs, store_replica
 from tests.support.read_errors import fail_stat
 
 NAMES = ("n1", "n2", "n3")
@@ -43,8 +43,8 @@ class Cluster:
 
     async def store(self, *holders: str) -> None:
         for name in holders:
-            await hold(self.network.nodes[name], self.data)
-        self.directory.note(compute_ref(self.data), *holders)
+            await store_replica(self.network.nodes[name], self.data)
+        self.directory.set_holders(compute_ref(self.data), *holders)
 
     async def clean(self) -> None:
         """Scrub and collect garbage on all nodes, without any grace period."""
@@ -168,7 +168,7 @@ def test_a_full_disk_keeps_a_replica_that_failed_during_a_download(tmp_path: Pat
 @any_size
 async def test_a_replica_that_cannot_be_opened_is_unreadable(tmp_path: Path, data: bytes) -> None:
     local = local_blobs(tmp_path)
-    digest = (await hold(local, data)).digest
+    digest = (await store_replica(local, data)).digest
     [file] = files(tmp_path)
     moved = file.rename(tmp_path / "moved")
     file.symlink_to(file)

@@ -17,7 +17,7 @@ from raftd.blobs.ref import NotEnoughReplicas, compute_ref
 from raftd.errors import PeerUnreachable
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.scheduler.state.model import BlobRecord
-from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
+from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, store_replica
 from tests.verification.sim.loop import SimulatedLoop, sleep
 
 VOTERS = ("n1", "n2", "n3")
@@ -25,14 +25,14 @@ DATA = bytes(50 * MIN_FRAME_BYTES)
 REF = compute_ref(DATA)
 
 
-class Scene:
+class SlowCluster:
     """Three voters and the worker w1. A frame to or from a ``slow`` node takes 4 s, and so ``DATA`` takes 200 s."""
 
     def __init__(self, path: Path) -> None:
         self.now_s = asyncio.get_running_loop().time
         self.slow = set(VOTERS)
         self.network = FakeNetwork(path, (*VOTERS, "w1"), clock_ms=lambda: round(1000 * self.now_s()))
-        self.network.before_piece = lambda name: sleep(4 * (name in self.slow))
+        self.network.before_chunk = lambda name: sleep(4 * (name in self.slow))
         self.directory = FakeDirectory(VOTERS)
         self.blobs = {
             name: self.network.blobs(name, self.directory, is_worker=name == "w1", **asdict(DEFAULT_TIMEOUTS))
@@ -40,10 +40,10 @@ class Scene:
         }
 
 
-def simulated(test: Callable[[Scene], Coroutine[None, None, None]]) -> Callable[[Path], None]:
+def simulated(test: Callable[[SlowCluster], Coroutine[None, None, None]]) -> Callable[[Path], None]:
     def run_test(tmp_path: Path) -> None:
         async def with_scene() -> None:
-            await test(Scene(tmp_path))
+            await test(SlowCluster(tmp_path))
 
         with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
             runner.run(with_scene())
@@ -52,80 +52,80 @@ def simulated(test: Callable[[Scene], Coroutine[None, None, None]]) -> Callable[
 
 
 @simulated
-async def test_a_slow_store_ends_without_a_further_copy_and_says_how_far_it_is(scene: Scene) -> None:
-    storing = asyncio.create_task(scene.blobs["w1"].put(DATA, 17))
+async def test_a_slow_store_ends_without_a_further_copy_and_says_how_far_it_is(cluster: SlowCluster) -> None:
+    storing = asyncio.create_task(cluster.blobs["w1"].put(DATA, 17))
     await sleep(102)
-    assert scene.blobs["w1"].upload_progress(17) == (len(DATA) // 2, len(DATA))
+    assert cluster.blobs["w1"].upload_progress(17) == (len(DATA) // 2, len(DATA))
     assert await storing == REF
-    assert len(scene.network.pushes) == 2
-    assert scene.blobs["w1"].upload_progress(17) == (0, 0)
+    assert len(cluster.network.pushes) == 2
+    assert cluster.blobs["w1"].upload_progress(17) == (0, 0)
 
 
 @simulated
-async def test_a_transfer_that_stalls_gets_one_further_copy(scene: Scene) -> None:
-    storing = asyncio.create_task(scene.blobs["w1"].store([DATA]))
+async def test_a_transfer_that_stalls_gets_one_further_copy(cluster: SlowCluster) -> None:
+    storing = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
     await sleep(100)
-    stalled = scene.network.pushes[0]
-    scene.network.before_piece = lambda name: sleep(1e6 if name == stalled else 4)
+    stalled = cluster.network.pushes[0]
+    cluster.network.before_chunk = lambda name: sleep(1e6 if name == stalled else 4)
     assert set((await storing)[1]) == set(VOTERS) - {stalled}
-    assert len(scene.network.pushes) == 3
+    assert len(cluster.network.pushes) == 3
 
 
 @simulated
-async def test_the_further_copy_is_stopped_if_the_stalled_transfer_moves_again(scene: Scene) -> None:
-    storing = asyncio.create_task(scene.blobs["w1"].store([DATA]))
+async def test_the_further_copy_is_stopped_if_the_stalled_transfer_moves_again(cluster: SlowCluster) -> None:
+    storing = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
     await sleep(50)
-    first, pieces = scene.network.pushes[0], Counter[str]()
+    first, pieces = cluster.network.pushes[0], Counter[str]()
 
     async def stall_once(name: str) -> None:
         pieces[name] += 1
         await sleep(12 if name == first and pieces[name] == 1 else 4)
 
-    scene.network.before_piece = stall_once
+    cluster.network.before_chunk = stall_once
     assert first in (await storing)[1]
-    assert pieces[scene.network.pushes[2]] <= 3
+    assert pieces[cluster.network.pushes[2]] <= 3
 
 
 @simulated
-async def test_no_copy_is_deleted_while_another_one_is_on_its_way(scene: Scene) -> None:
-    scene.directory.down, scene.slow = {"n3"}, {"n2"}
+async def test_no_copy_is_deleted_while_another_one_is_on_its_way(cluster: SlowCluster) -> None:
+    cluster.directory.down, cluster.slow = {"n3"}, {"n2"}
     cleanups = []
     for name in ("w1", "n1"):
-        member = FakeMember(name, scene.network, scene.directory, is_leader=False)
+        member = FakeMember(name, cluster.network, cluster.directory, is_leader=False)
         cleanups.append(asyncio.create_task(BlobGarbageCollector(member.as_member(), lambda: sleep(0)).run()))
-    assert (await scene.blobs["w1"].store([DATA]))[1] == ("n1", "n2")
-    assert scene.network.holders(DATA) == {"w1", "n1", "n2"}
+    assert (await cluster.blobs["w1"].store([DATA]))[1] == ("n1", "n2")
+    assert cluster.network.holders(DATA) == {"w1", "n1", "n2"}
     await sleep(40)
-    assert scene.network.holders(DATA) == {"n2"}, "the cleanups do run, and the blob was never recorded"
+    assert cluster.network.holders(DATA) == {"n2"}, "the cleanups do run, and the blob was never recorded"
 
 
 @simulated
-async def test_a_copy_that_cannot_be_renewed_does_not_count(scene: Scene) -> None:
-    scene.network.cut, scene.slow = {"n3"}, {"n2"}
-    storing = asyncio.create_task(scene.blobs["w1"].store([DATA]))
+async def test_a_copy_that_cannot_be_renewed_does_not_count(cluster: SlowCluster) -> None:
+    cluster.network.cut, cluster.slow = {"n3"}, {"n2"}
+    storing = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
     await sleep(100)
-    scene.network.cut.add("n1")
+    cluster.network.cut.add("n1")
     with pytest.raises(NotEnoughReplicas) as raised:
         await storing
     assert raised.value.holders == ("n2",)
 
 
 @simulated
-async def test_a_hold_may_take_long_but_must_not_stall(scene: Scene) -> None:
-    await hold(scene.network.nodes["n2"], DATA)
-    scene.directory.note(REF, "n2")
-    reading = asyncio.create_task(scene.blobs["n1"].fetch(REF.digest))
+async def test_a_hold_may_take_long_but_must_not_stall(cluster: SlowCluster) -> None:
+    await store_replica(cluster.network.nodes["n2"], DATA)
+    cluster.directory.set_holders(REF, "n2")
+    reading = asyncio.create_task(cluster.blobs["n1"].fetch(REF.digest))
     await sleep(10)
-    assert await scene.blobs["n1"].hold_on("n1", [BlobRecord(REF, ("n2",))]) == {}
+    assert await cluster.blobs["n1"].hold_on("n1", [BlobRecord(REF, ("n2",))]) == {}
     assert (await reading).read_bytes() == DATA
-    assert (scene.network.pulls, scene.network.holders(DATA)) == (["n2"], {"n1", "n2"})
-    scene.network.paused = {"n3"}
+    assert (cluster.network.pulls, cluster.network.holders(DATA)) == (["n2"], {"n1", "n2"})
+    cluster.network.paused = {"n3"}
     with pytest.raises(PeerUnreachable):
-        await scene.blobs["n1"].hold_on("n3", [BlobRecord(REF, ("n2",))])
+        await cluster.blobs["n1"].hold_on("n3", [BlobRecord(REF, ("n2",))])
 
 
 @simulated
-async def test_a_caller_gets_reports_only_while_there_is_progress(scene: Scene) -> None:
+async def test_a_caller_gets_reports_only_while_there_is_progress(cluster: SlowCluster) -> None:
     async def answers() -> AsyncGenerator[str, None]:
         for _ in range(3):
             await asyncio.to_thread(record_progress)
@@ -136,7 +136,9 @@ async def test_a_caller_gets_reports_only_while_there_is_progress(scene: Scene) 
 
 
 @simulated
-async def test_a_transfer_that_waits_for_others_on_its_connection_has_not_stalled(scene: Scene) -> None:
+async def test_a_transfer_that_waits_for_others_on_its_connection_has_not_stalled(
+    cluster: SlowCluster,
+) -> None:
     connection = SharedProgress()
 
     async def transfer(*frames_s: float) -> None:

@@ -25,52 +25,52 @@ ROOTS = (Batch, Genesis, MembershipChange, Slice, Task, RequestRecord, Entry)
 
 def describe() -> dict[str, list[str]]:
     """Return all records with their fields, and all enums with their values, as in ``formats/N.json``."""
-    found: dict[str, list[str]] = {}
-    waiting = list(inspect.multi_type_info(ROOTS))
-    while waiting:
-        one = waiting.pop()
-        if isinstance(one, inspect.EnumType):
-            found[one.cls.__name__] = [f"{value.name} {value.value}" for value in one.cls]
-        elif isinstance(one, inspect.StructType) and one.cls.__name__ not in found:
-            found[one.cls.__name__] = []
-            if one.tag is not None:
-                found[f"tag of {one.cls.__name__}"] = [str(one.tag)]
-            for field in one.fields:
+    schema: dict[str, list[str]] = {}
+    stack = list(inspect.multi_type_info(ROOTS))
+    while stack:
+        info = stack.pop()
+        if isinstance(info, inspect.EnumType):
+            schema[info.cls.__name__] = [f"{value.name} {value.value}" for value in info.cls]
+        elif isinstance(info, inspect.StructType) and info.cls.__name__ not in schema:
+            schema[info.cls.__name__] = []
+            if info.tag is not None:
+                schema[f"tag of {info.cls.__name__}"] = [str(info.tag)]
+            for field in info.fields:
                 # The header's defaults are the current format and version.
-                has_default = field.default is not NODEFAULT and one.cls.__name__ != "Header"
+                has_default = field.default is not NODEFAULT and info.cls.__name__ != "Header"
                 default = f" = {field.default!r}" if has_default else ""
-                found[one.cls.__name__].append(f"{field.name} {name_of(field.type)}{default}")
-        waiting += parts_of(one)
-    return dict(sorted(found.items()))
+                schema[info.cls.__name__].append(f"{field.name} {type_name(field.type)}{default}")
+        stack += child_types(info)
+    return dict(sorted(schema.items()))
 
 
-def parts_of(one: inspect.Type) -> list[inspect.Type]:
-    match one:
+def child_types(info: inspect.Type) -> list[inspect.Type]:
+    match info:
         case inspect.StructType():
-            return [field.type for field in one.fields]
+            return [field.type for field in info.fields]
         case inspect.UnionType():
-            return list(one.types)
+            return list(info.types)
         case inspect.TupleType():
-            return list(one.item_types)
+            return list(info.item_types)
         case inspect.VarTupleType():
-            return [one.item_type]
+            return [info.item_type]
         case inspect.DictType():
-            return [one.key_type, one.value_type]
+            return [info.key_type, info.value_type]
         case inspect.Metadata():
-            return [one.type]
+            return [info.type]
     return []
 
 
-def name_of(one: inspect.Type) -> str:
-    match one:
+def type_name(info: inspect.Type) -> str:
+    match info:
         case inspect.StructType() | inspect.EnumType():
-            return str(one.cls.__name__)
+            return str(info.cls.__name__)
         case inspect.Metadata():
-            return name_of(one.type)
+            return type_name(info.type)
         case inspect.UnionType():
-            return " | ".join(map(name_of, one.types))
-    inner = ", ".join(map(name_of, parts_of(one)))
-    return type(one).__name__.removesuffix("Type").lower() + (f"[{inner}]" if inner else "")
+            return " | ".join(map(type_name, info.types))
+    inner = ", ".join(map(type_name, child_types(info)))
+    return type(info).__name__.removesuffix("Type").lower() + (f"[{inner}]" if inner else "")
 
 
 @contextmanager

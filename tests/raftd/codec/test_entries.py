@@ -218,13 +218,18 @@ def test_every_command_has_a_sample() -> None:
     assert {type(command) for command in COMMANDS} == set(get_args(Command))
 
 
-def later(*commands: object) -> bytes:
+def future_entry(*commands: object) -> bytes:
     """Encode an entry as a future version would."""
     return encode(((5, 6, FORMAT + 1, release_number("12.3.4")), commands))
 
 
 @pytest.mark.parametrize(
-    "data", [later(), later((99, "of a later version")), later((7, "n1", 3, (), 0, "a later field"))]
+    "data",
+    [
+        future_entry(),
+        future_entry((99, "of a later version")),
+        future_entry((7, "n1", 3, (), 0, "a later field")),
+    ],
 )
 def test_an_entry_of_a_later_version_raises_an_error_with_both_versions(data: bytes) -> None:
     with pytest.raises(UnknownFormat) as caught:

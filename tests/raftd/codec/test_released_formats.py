@@ -75,7 +75,7 @@ def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length
         assert list(newer_features(state, number)) == []
 
 
-def changes(before: dict[str, list[str]], now: dict[str, list[str]]) -> list[str]:
+def breaking_changes(before: dict[str, list[str]], now: dict[str, list[str]]) -> list[str]:
     """Return the breaking changes: anything but new records and appended fields or enum values."""
     return [
         f"{name}: {text}"
@@ -95,7 +95,9 @@ def is_compatible(before: str, now: str) -> bool:
 def test_changes_of_released_fields_are_found() -> None:
     before = {"A": ["one int", "two B | C = ''"], "tag of A": ["1"]}
     assert (
-        changes(before, {"A": ["one int", "two B | D | C = ''", "three int = 0"], "tag of A": ["1"], "D": []})
+        breaking_changes(
+            before, {"A": ["one int", "two B | D | C = ''", "three int = 0"], "tag of A": ["1"], "D": []}
+        )
         == []
     )
     for broken in (
@@ -106,7 +108,7 @@ def test_changes_of_released_fields_are_found() -> None:
         {"A": ["one int", "two B = ''"]},
         {"tag of A": ["2"]},
     ):
-        assert changes(before, before | broken)
+        assert breaking_changes(before, before | broken)
 
 
 @pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
@@ -119,7 +121,7 @@ def test_later_versions_still_read_every_released_format(number: int) -> None:
         assert "dev" in __version__, "before a release: UPDATE_GOLDEN=1 scripts/test tests/raftd/codec"
         return
     before, now = json.loads(file.read_text(encoding="utf-8")), describe()
-    assert changes(before, now) == [], (
+    assert breaking_changes(before, now) == [], (
         "never change or remove a released field; docs/internals/formats.md says what to do"
     )
     if number == FORMAT:

@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.raftd.executor.fakes import Rig, assignment, token
 
 
-def say(what: str, **more: object) -> None:
+def emit(what: str, **more: object) -> None:
     print(json.dumps({"what": what, **more}), flush=True)
 
 
@@ -21,11 +21,11 @@ async def main() -> None:
     rig = Rig(Path(directory), lease_ms=int(lease_ms))
 
     async def report_end() -> None:
-        say("ended", outcome=(await rig.leader.end_of(token(1))).outcome.name)
+        emit("ended", outcome=(await rig.leader.wait_for_end(token(1))).outcome.name)
 
     rig.leader.heartbeat_ms = max(20, int(lease_ms) // 3)
     async with rig:
-        say("ready", supervisor=rig.executor.supervisor.pid)
+        emit("ready", supervisor=rig.executor.supervisor.pid)
         if argv:
             rig.leader.start(assignment(1, "shell", *argv))
         reporter = asyncio.create_task(report_end())

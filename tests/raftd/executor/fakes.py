@@ -49,13 +49,13 @@ class FakeClock:
         return self.now_ms
 
 
-class FakeLeaders:
+class FakeLeaderWatcher:
     """A ``LeaderWatcher`` whose leader is set by the test."""
 
     def __init__(self, leader: tuple[str, str] | None = None) -> None:
         self._leader = leader
         self._moved = asyncio.Event()
-        self.judged: list[tuple[str, tuple[str, str]]] = []
+        self.reports: list[tuple[str, tuple[str, str]]] = []
 
     def set(self, leader: tuple[str, str] | None) -> None:
         self._leader = leader
@@ -71,10 +71,10 @@ class FakeLeaders:
         return self._leader
 
     def report_failure(self, leader: tuple[str, str], /) -> None:
-        self.judged.append(("failed", leader))
+        self.reports.append(("failed", leader))
 
     def report_success(self, leader: tuple[str, str], /) -> None:
-        self.judged.append(("worked", leader))
+        self.reports.append(("worked", leader))
 
 
 class FakeStream:
@@ -88,7 +88,7 @@ class FakeStream:
     async def send(self, message: AttachUp) -> None:
         if self.closed:
             raise PeerUnreachable("the stream is closed")
-        self._leader.hear(self, message)
+        self._leader.handle(self, message)
 
     async def receive(self) -> AttachDown:
         item = await self._down.get() or PeerUnreachable("the leader has closed the stream")
@@ -99,7 +99,7 @@ class FakeStream:
     async def close(self) -> None:
         self.closed = True
 
-    def say(self, item: AttachDown | RaftdError | None) -> None:
+    def push(self, item: AttachDown | RaftdError | None) -> None:
         self._down.put_nowait(item)
 
 
@@ -116,63 +116,63 @@ class FakeLeader:
         self.heartbeat_ms = heartbeat_ms
         self.desired: dict[FencingToken, Assignment] = {}
         self.renewing = True
-        self.own_leases: tuple[AttemptLease, ...] = ()
+        self.attempt_leases: tuple[AttemptLease, ...] = ()
         self.recording = True
         self.welcoming = True
-        self.patience_s = WAIT_S
-        self.refusal: Callable[[Hello], RaftdError | None] = lambda hello: None
+        self.timeout_s = WAIT_S
+        self.rejection: Callable[[Hello], RaftdError | None] = lambda hello: None
         self.hellos: list[Hello] = []
         self.heartbeats: list[Heartbeat] = []
         self.ended: list[AttemptEnded] = []
-        self.heard: list[AttachUp] = []
+        self.received: list[AttachUp] = []
         self.streams: list[FakeStream] = []
         self.stream: FakeStream | None = None
 
-    def hear(self, stream: FakeStream, message: AttachUp) -> None:
-        self.heard.append(message)
+    def handle(self, stream: FakeStream, message: AttachUp) -> None:
+        self.received.append(message)
         if message.hello is not None:
             self._welcome(stream, message.hello)
             return
         if message.heartbeat is not None:
             self.heartbeats.append(message.heartbeat)
             if self.renewing:
-                stream.say(AttachDown(renewal=Renewal(message.heartbeat.sequence, self.own_leases)))
+                stream.push(AttachDown(renewal=Renewal(message.heartbeat.sequence, self.attempt_leases)))
         if message.ended:
             self.ended.extend(message.ended)
             if self.recording:
                 for end in message.ended:
                     self.desired.pop(end.token, None)
-                stream.say(AttachDown(recorded=tuple(end.token for end in message.ended)))
+                stream.push(AttachDown(recorded=tuple(end.token for end in message.ended)))
 
     def _welcome(self, stream: FakeStream, hello: Hello) -> None:
         self.hellos.append(hello)
         self.stream = stream
-        refusal = self.refusal(hello)
-        if refusal is not None:
-            stream.say(refusal)
+        rejection = self.rejection(hello)
+        if rejection is not None:
+            stream.push(rejection)
         elif self.welcoming:
             welcome = Welcome(self.lease_ms, self.heartbeat_ms, tuple(self.desired.values()), self.name)
-            stream.say(AttachDown(welcome=welcome))
+            stream.push(AttachDown(welcome=welcome))
 
-    def say(self, message: AttachDown) -> None:
+    def push(self, message: AttachDown) -> None:
         assert self.stream is not None
-        self.stream.say(message)
+        self.stream.push(message)
 
     def start(self, *assignments: Assignment) -> None:
         self.desired.update({assignment.token: assignment for assignment in assignments})
         if self.stream is not None:
-            self.say(AttachDown(start=assignments))
+            self.push(AttachDown(start=assignments))
 
     def stop(self, token: FencingToken, reason: StopReason = StopReason.CANCELLED) -> None:
-        self.say(AttachDown(stop=(Stop(token, reason),)))
+        self.push(AttachDown(stop=(Stop(token, reason),)))
 
-    async def end_of(self, token: FencingToken) -> AttemptEnded:
+    async def wait_for_end(self, token: FencingToken) -> AttemptEnded:
         """Wait for an attempt's end report and return it."""
 
-        def told() -> AttemptEnded | None:
+        def find_report() -> AttemptEnded | None:
             return next((end for end in self.ended if end.token == token), None)
 
-        end = await eventually(told, self.patience_s, f"the end of {token}")
+        end = await eventually(find_report, self.timeout_s, f"the end of {token}")
         assert end is not None
         return end
 
@@ -199,20 +199,20 @@ class FakeStore:
 
     def __init__(self, directory: Path | None = None) -> None:
         self._directory = directory
-        self.kept: dict[str, bytes] = {}
-        self.refusals: list[RaftdError] = []
+        self.blobs: dict[str, bytes] = {}
+        self.pending_errors: list[RaftdError] = []
         self.puts = 0
 
     async def put(self, data: bytes, task_id: int = 0) -> BlobRef:
         self.puts += 1
-        if self.refusals:
-            raise self.refusals.pop(0)
+        if self.pending_errors:
+            raise self.pending_errors.pop(0)
         return BlobRef(self.add(data), len(data))
 
     def add(self, data: bytes) -> str:
         """Add a blob as a client would, and return its digest."""
         digest = digest_of(data)
-        self.kept[digest] = data
+        self.blobs[digest] = data
         return digest
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:
@@ -222,37 +222,37 @@ class FakeStore:
         return await self.put(await asyncio.to_thread(path.read_bytes), task_id)
 
     async def fetch(self, digest: str) -> Path:
-        if self.refusals:
-            raise self.refusals.pop(0)
-        if digest not in self.kept or self._directory is None:
+        if self.pending_errors:
+            raise self.pending_errors.pop(0)
+        if digest not in self.blobs or self._directory is None:
             raise BlobNotFound(f"no blob {digest}")
         path = self._directory / digest
-        path.write_bytes(self.kept[digest])
+        path.write_bytes(self.blobs[digest])
         return path
 
 
-class Incarnations:
+class IncarnationCounter:
     """An incarnation counter that raises `rejection` if set."""
 
     def __init__(self) -> None:
         self.value = 1
-        self.refusal: RaftdError | None = None
-        self.refused = 0
+        self.rejection: RaftdError | None = None
+        self.rejected_count = 0
 
     async def next(self) -> int:
-        if self.refusal is not None:
-            self.refused += 1
-            raise self.refusal
+        if self.rejection is not None:
+            self.rejected_count += 1
+            raise self.rejection
         self.value += 1
         return self.value
 
 
-class FakeAttempts(SlotCore):
+class FakeSlotCore(SlotCore):
     """A slotless core that records its `calls`. Discarded attempts linger while `are_dying` is set."""
 
     def __init__(self) -> None:
         self.present: dict[FencingToken, Assignment] = {}
-        self.asked: list[tuple[str, object]] = []
+        self.calls: list[tuple[str, object]] = []
         self.deadlines: list[int] = []
         self.leases: dict[FencingToken, int] = {}
         self.newest: FencingToken | None = None
@@ -276,16 +276,16 @@ class FakeAttempts(SlotCore):
         self.leases = dict(attempts)
 
     def assign(self, assignment: Assignment) -> None:
-        self.asked.append(("start", assignment.token))
+        self.calls.append(("start", assignment.token))
         self.present[assignment.token] = assignment
         self.newest = assignment.token
 
     def stop(self, token: FencingToken, reason: StopReason) -> None:
-        self.asked.append(("stop", token))
+        self.calls.append(("stop", token))
 
     def discard(self, tokens: Iterable[FencingToken]) -> None:
         for one in tokens:
-            self.asked.append(("discard", one))
+            self.calls.append(("discard", one))
             del self.present[one]
 
 
@@ -326,16 +326,16 @@ class Rig(AbstractAsyncContextManager["Rig"]):
     ) -> None:
         """``settings`` are fields of ``NodeConfig`` or of ``ExecutorConfig``."""
         self.leader = FakeLeader(lease_ms=lease_ms)
-        self.leaders = FakeLeaders((self.leader.name, "nowhere:1"))
+        self.leaders = FakeLeaderWatcher((self.leader.name, "nowhere:1"))
         self.network = FakeNetwork(self.leader)
         self.store = FakeStore(directory)
-        self.incarnations = Incarnations()
+        self.incarnations = IncarnationCounter()
         self.fatal: list[BaseException] = []
         settings = {"slots": 1, "slot_nice": 0, **settings}
-        of_node = {key: settings.pop(key) for key in SETTINGS if key in settings}
-        of_node |= {f"task_{key}": value for key, value in structs.asdict(limits).items()}
+        node_settings = {key: settings.pop(key) for key in SETTINGS if key in settings}
+        node_settings |= {f"task_{key}": value for key, value in structs.asdict(limits).items()}
         values: dict[str, Any] = {
-            "node": NodeConfig(directory, **of_node),
+            "node": NodeConfig(directory, **node_settings),
             "store_id": int.from_bytes(hashlib.sha256(str(directory).encode()).digest()[:8], "big"),
             "name": "n1",
             "kinds": KINDS,
@@ -374,7 +374,7 @@ class Rig(AbstractAsyncContextManager["Rig"]):
     async def run(self, assignment: Assignment) -> AttemptEnded:
         """Run an attempt to completion and return the executor's report."""
         self.leader.start(assignment)
-        return await self.leader.end_of(assignment.token)
+        return await self.leader.wait_for_end(assignment.token)
 
     def output(self, counter: int, stream: str = "stdout") -> bytes:
         """Return an attempt's output so far."""

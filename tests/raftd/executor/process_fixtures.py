@@ -39,14 +39,14 @@ def family(tmp_path: Path) -> Iterator[Family]:
     send_signal(family.pids, signal.SIGKILL)
 
 
-def processes_of(directory: Path) -> set[int]:
+def find_processes(directory: Path) -> set[int]:
     """Return the other processes whose command line contains this directory."""
-    found = set()
+    pids = set()
     for path in glob("/proc/[0-9]*/cmdline"):
         with suppress(FileNotFoundError, ProcessLookupError), open(path, "rb") as command:
             if os.fsencode(directory) in command.read():
-                found.add(int(path.split("/")[2]))
-    return found - {os.getpid()}
+                pids.add(int(path.split("/")[2]))
+    return pids - {os.getpid()}
 
 
 @pytest.fixture(autouse=True)
@@ -59,7 +59,7 @@ def _no_process_is_left(request: pytest.FixtureRequest) -> Iterator[None]:
     if directory is None:
         return
     try:
-        wait_until(lambda: not processes_of(directory), 20, "every process of this test to end")
+        wait_until(lambda: not find_processes(directory), 20, "every process of this test to end")
     except AssertionError:
-        send_signal(processes_of(directory), signal.SIGKILL)
+        send_signal(find_processes(directory), signal.SIGKILL)
         raise

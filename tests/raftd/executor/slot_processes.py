@@ -45,17 +45,17 @@ def keeps_first_interpreter(rig: Rig) -> bool:
     return any((rig.config.node.data_dir / "work").glob("*/python-1"))
 
 
-async def running_on_slot(rig: Rig, counter: int) -> None:
+async def wait_until_started(rig: Rig, counter: int) -> None:
     """Wait until a slot process has started an attempt."""
 
-    def there() -> bool:
+    def has_started() -> bool:
         attempt = rig.find_running(token(counter))
         if attempt is None or not attempt.started_at_ms:
             return False
         link = rig.executor._pool._links.get(attempt.slot)
         return link is not None and not select.select([link.queue._reader], [], [], 0)[0]
 
-    await eventually(there, WAIT_S, f"{counter} to be on its slot")
+    await eventually(has_started, WAIT_S, f"{counter} to be on its slot")
 
 
 def with_test_kinds() -> dict[str, str]:

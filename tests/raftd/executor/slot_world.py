@@ -69,7 +69,7 @@ class FakeProcess:
         self._crashed, self.running = self._crashed or self.running, None
         self.is_dead = True
 
-    def drain_queue(self, meanwhile: Callable[[], object]) -> frozenset[str]:
+    def drain_queue(self, on_retract: Callable[[], object]) -> frozenset[str]:
         """Drain the queue and return its tokens, calling ``on_retract`` after each request.
 
         The callback models the process dequeuing a request while raftd retracts the others.
@@ -77,7 +77,7 @@ class FakeProcess:
         tokens = set()
         while self.queue:
             tokens.add(self.queue.popleft().token)
-            meanwhile()
+            on_retract()
         return frozenset(tokens)
 
     def proceed(self) -> None:
@@ -148,10 +148,10 @@ class SlotWorld:
         self.core = SlotCore(self._port, "n1", slots, ("noop",), GRACE_MS)
         self.processes: dict[int, FakeProcess] = {}
         self.ended: dict[int, AttemptEnded] = {}
-        self.could_wait: list[int] = []
+        self.deferrable: list[int] = []
         self.storing: list[int] = []
-        self.asked: list[str] = []
-        self.meanwhile: Callable[[int], object] = lambda slot: None
+        self.calls: list[str] = []
+        self.on_retract: Callable[[int], object] = lambda slot: None
         self._open_waits: defaultdict[int, list[ExitStack]] = defaultdict(list)
         for slot in range(slots):
             self.start_process(slot)
@@ -232,7 +232,7 @@ class SlotWorld:
         while self.run_one(slot):
             continue
 
-    def go_on(self, slot: int = 0) -> None:
+    def advance(self, slot: int = 0) -> None:
         """Finish a slot's running attempt and start the next, without raftd noticing yet."""
         if self.processes[slot].running is not None:
             self.end(slot)
@@ -262,14 +262,14 @@ class SlotWorld:
 
     # --- raftd ------------------------------------------------------------------------------------------------------
 
-    def shut_down(self, why: str, limit_ms: int | None = None) -> None:
+    def shut_down(self, reason: str, limit_ms: int | None = None) -> None:
         """Shut the node down."""
-        self.core.shut_down(why, limit_ms)
+        self.core.shut_down(reason, limit_ms)
         self.check()
 
-    def fail(self, counter: int, why: str) -> None:
+    def fail(self, counter: int, reason: str) -> None:
         """Fail an attempt for violating one of the node's rules."""
-        self.core.fail(self.core._attempts[token(counter)], why)
+        self.core.fail(self.core._attempts[token(counter)], reason)
         self.check()
 
     def signal(self, counter: int, number: int) -> None:
@@ -308,9 +308,9 @@ class SlotWorld:
         """Check that raftd and the slots agree."""
         check_agreement(self.core, self.processes, self.now_ms)
 
-    def ask(self, what: str, number: int) -> None:
+    def record_call(self, what: str, number: int) -> None:
         """Record a request from raftd to the supervisor or a slot."""
-        self.asked.append(f"{what} {number}")
+        self.calls.append(f"{what} {number}")
 
 
 class RecordingPort(SlotPort):
@@ -341,25 +341,25 @@ class RecordingPort(SlotPort):
         return True
 
     def drain_queue(self, slot: int) -> Collection[str]:
-        return self._world.processes[slot].drain_queue(lambda: self._world.meanwhile(slot))
+        return self._world.processes[slot].drain_queue(lambda: self._world.on_retract(slot))
 
     def stop(self, attempt: AttemptState) -> None:
-        self._world.ask("stop", attempt.assignment.task_id)
+        self._world.record_call("stop", attempt.assignment.task_id)
 
     def signal(self, attempt: AttemptState, number: int) -> None:
-        self._world.ask(f"signal {number} for", attempt.assignment.task_id)
+        self._world.record_call(f"signal {number} for", attempt.assignment.task_id)
 
     def kill(self, slot: int) -> None:
-        self._world.ask("kill slot", slot)
+        self._world.record_call("kill slot", slot)
 
     def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
-        self._world.ask(f"lease slot {slot} until", max(0, deadline_ms - START_MS))
+        self._world.record_call(f"lease slot {slot} until", max(0, deadline_ms - START_MS))
 
     def continue_slot(self, slot: int) -> None:
         self._world.processes[slot].proceed()
 
     def set_added(self, slot: int, enabled: bool) -> None:
-        self._world.ask("add slot" if enabled else "remove slot", slot)
+        self._world.record_call("add slot" if enabled else "remove slot", slot)
 
     def capture_output(self, attempt: AttemptState) -> None:
         """Do nothing: these attempts have no output."""
@@ -368,7 +368,7 @@ class RecordingPort(SlotPort):
         self._world.storing.append(attempt.assignment.task_id)
 
     def remove_result(self, path: bytes) -> None:
-        self._world.asked.append(f"remove {path.decode()}")
+        self._world.calls.append(f"remove {path.decode()}")
 
     def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
         world, counter = self._world, attempt.assignment.task_id
@@ -378,7 +378,7 @@ class RecordingPort(SlotPort):
             assert counter not in world.ended, "an attempt ends once"
             world.ended[counter] = ended
             if can_defer:
-                world.could_wait.append(counter)
+                world.deferrable.append(counter)
 
     def report_waiting(self) -> None:
-        self._world.asked.append("report waiting")
+        self._world.calls.append("report waiting")

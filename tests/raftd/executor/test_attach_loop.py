@@ -25,12 +25,12 @@ from raftd.executor.config import ExecutorConfig
 from raftd.scheduler.state.attach import AttachDown, AttemptEnded, AttemptLease, Hello, Renewal
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken
 from tests.raftd.executor.fakes import (
-    FakeAttempts,
     FakeClock,
     FakeLeader,
-    FakeLeaders,
+    FakeLeaderWatcher,
     FakeNetwork,
-    Incarnations,
+    FakeSlotCore,
+    IncarnationCounter,
     assignment,
     token,
 )
@@ -40,16 +40,16 @@ WAIT_S = 20.0
 LEASE_MS = 6_000
 
 
-class Stage:
+class AttachHarness:
     """An ``AttachLoop`` and two fake leaders. n1 is the first leader."""
 
     def __init__(self) -> None:
         self.clock = FakeClock()
         self.one, self.two = FakeLeader("n1", LEASE_MS, 50), FakeLeader("n2", LEASE_MS, 50)
-        self.leaders = FakeLeaders(("n1", "nowhere:1"))
+        self.leaders = FakeLeaderWatcher(("n1", "nowhere:1"))
         self.network = FakeNetwork(self.one, self.two)
-        self.attempts = FakeAttempts()
-        self.incarnations = Incarnations()
+        self.attempts = FakeSlotCore()
+        self.incarnations = IncarnationCounter()
         self.supervised: list[int] = []
         self.running: asyncio.Task[None] | None = None
         self.loop = AttachLoop(
@@ -80,8 +80,8 @@ class Stage:
 
 
 @asynccontextmanager
-async def stage() -> AsyncIterator[Stage]:
-    built = Stage()
+async def harness() -> AsyncIterator[AttachHarness]:
+    built = AttachHarness()
     built.running = running = asyncio.create_task(built.loop.run())
     try:
         yield built
@@ -90,12 +90,12 @@ async def stage() -> AsyncIterator[Stage]:
         await asyncio.gather(running, return_exceptions=True)
 
 
-def told(leader: FakeLeader) -> list[FencingToken]:
+def reported_tokens(leader: FakeLeader) -> list[FencingToken]:
     return [end.token for end in leader.ended]
 
 
 async def test_hello_contains_identity_and_running_attempts() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.attached()
         hello = s.one.hellos[0]
         assert (hello.store_id, hello.name, hello.incarnation) == (9, "n5", 1)
@@ -103,32 +103,32 @@ async def test_hello_contains_identity_and_running_attempts() -> None:
 
 
 async def test_lease_counts_from_the_sending_of_the_heartbeat() -> None:
-    async with stage() as s:
+    async with harness() as s:
         s.one.renewing = False
         await eventually(lambda: s.one.heartbeats, WAIT_S, "a heartbeat")
         sent_ms = s.clock.now_ms
         assert not s.loop.lease_valid
         s.clock.now_ms += 400
-        s.one.say(AttachDown(renewal=Renewal(s.one.heartbeats[0].sequence)))
+        s.one.push(AttachDown(renewal=Renewal(s.one.heartbeats[0].sequence)))
         await s.leased()
         assert s.supervised == [sent_ms + LEASE_MS]
         assert s.attempts.deadlines[-1] == sent_ms + LEASE_MS
 
 
 async def test_renewal_from_an_earlier_stream_has_no_effect() -> None:
-    async with stage() as s:
+    async with harness() as s:
         s.one.renewing = False
         await eventually(lambda: s.one.heartbeats, WAIT_S, "a heartbeat")
         s.leaders.set(("n2", "nowhere:2"))
         s.two.renewing = False
         await s.attached("n2")
-        s.two.say(AttachDown(renewal=Renewal(s.one.heartbeats[0].sequence), start=(assignment(1),)))
+        s.two.push(AttachDown(renewal=Renewal(s.one.heartbeats[0].sequence), start=(assignment(1),)))
         await eventually(lambda: s.attempts.present, WAIT_S, "the executor to handle the message")
         assert not s.loop.lease_valid
 
 
 async def test_executor_follows_a_new_leader_and_its_attempts_go_on() -> None:
-    async with stage() as s:
+    async with harness() as s:
         s.one.start(assignment(1))
         await eventually(lambda: s.attempts.present, WAIT_S, "the attempt")
         await s.leased()
@@ -136,66 +136,66 @@ async def test_executor_follows_a_new_leader_and_its_attempts_go_on() -> None:
         s.leaders.set(("n2", "nowhere:2"))
         await s.attached("n2")
         assert s.two.hellos[0].running == (token(1),)
-        assert s.attempts.asked == [("start", token(1))]
+        assert s.attempts.calls == [("start", token(1))]
         assert s.loop.incarnation == 1
         assert s.one.streams[0].closed
 
 
 async def test_welcome_kills_unlisted_attempts_and_starts_missing_ones() -> None:
-    async with stage() as s:
+    async with harness() as s:
         s.one.start(assignment(1), assignment(2))
         await eventually(lambda: len(s.attempts.present) == 2, WAIT_S, "both attempts")
         s.two.desired = {a.token: a for a in (assignment(2), assignment(3))}
         s.leaders.set(("n2", "nowhere:2"))
         await s.attached("n2")
-        assert s.attempts.asked[2:] == [("discard", token(1)), ("start", token(3))]
+        assert s.attempts.calls[2:] == [("discard", token(1)), ("start", token(3))]
 
 
 async def test_ends_are_sent_until_they_are_recorded() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.attached()
         s.one.recording = False
         s.loop.on_ended(s.end(1))
-        await eventually(lambda: told(s.one) == [token(1)], WAIT_S, "the end to be reported")
+        await eventually(lambda: reported_tokens(s.one) == [token(1)], WAIT_S, "the end to be reported")
         # The next leader still lists the attempt as running. The executor must report its end again, not start it.
         s.two.desired = {token(1): assignment(1)}
         s.leaders.set(("n2", "nowhere:2"))
-        await eventually(lambda: told(s.two) == [token(1)], WAIT_S, "the end to be reported again")
+        await eventually(lambda: reported_tokens(s.two) == [token(1)], WAIT_S, "the end to be reported again")
         await asyncio.wait_for(s.loop.leave(0), WAIT_S)
-        assert s.attempts.asked == []
+        assert s.attempts.calls == []
         s.leaders.set(("n1", "nowhere:1"))
         await s.attached("n1")
-        assert told(s.one) == [token(1)]
+        assert reported_tokens(s.one) == [token(1)]
 
 
 async def test_leaving_is_sent_before_the_ends_and_to_every_leader() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.attached()
         await s.leased()
         s.one.recording = False
         s.one.heartbeat_ms = 60_000
-        assert not any(message.leaving for message in s.one.heard)
+        assert not any(message.leaving for message in s.one.received)
         await s.loop.leave(0)
         s.loop.on_ended(s.end(1))
         await eventually(lambda: s.one.ended, WAIT_S, "the end to be reported")
-        [telling] = [message for message in s.one.heard if message.ended]
+        [telling] = [message for message in s.one.received if message.ended]
         assert telling.leaving
         s.leaders.set(("n2", "nowhere:2"))
         await eventually(lambda: s.two.ended, WAIT_S, "the end to be reported again")
-        assert all(message.leaving for message in s.two.heard if message.hello is None)
+        assert all(message.leaving for message in s.two.received if message.hello is None)
 
 
 async def test_leaving_is_sent_without_running_attempts() -> None:
-    async with stage() as s:
+    async with harness() as s:
         s.one.heartbeat_ms = 60_000
         await s.attached()
         await s.leased()
         await s.loop.leave(0)
-        await eventually(lambda: s.one.heard[-1].leaving, WAIT_S, "the report to the leader")
+        await eventually(lambda: s.one.received[-1].leaving, WAIT_S, "the report to the leader")
 
 
 async def test_all_of_many_ends_are_sent() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.attached()
         sent = len(s.one.ended)
         for counter in range(1, 601):
@@ -206,19 +206,19 @@ async def test_all_of_many_ends_are_sent() -> None:
 
 async def test_large_results_are_sent_in_several_messages() -> None:
     """A heartbeat must not wait until many megabytes are sent."""
-    async with stage() as s:
+    async with harness() as s:
         await s.attached()
         for counter in range(1, 21):
             s.loop.on_ended(replace(s.end(counter), result=bytes(256 * 1024)))
         await asyncio.wait_for(s.loop.leave(0), WAIT_S)
-        counts = [len(message.ended) for message in s.one.heard]
+        counts = [len(message.ended) for message in s.one.received]
         assert sum(counts) == 20
         assert max(counts) == 4
 
 
 async def test_ends_for_a_busy_leader_share_few_messages() -> None:
     """Otherwise a heartbeat would wait until the leader has read all of them, one at a time."""
-    async with stage() as s:
+    async with harness() as s:
         s.one.heartbeat_ms = 60_000
         await s.attached()
         await s.leased()
@@ -228,23 +228,23 @@ async def test_ends_for_a_busy_leader_share_few_messages() -> None:
             s.loop.on_ended(s.end(counter))
             await eventually(lambda: s.one.ended, WAIT_S, "the first end")
             await asyncio.sleep(0)
-        s.one.say(AttachDown(recorded=tuple(told(s.one))))
-        await eventually(lambda: len(told(s.one)) == 20, WAIT_S, "the other ends")
-        assert sum(bool(message.ended) for message in s.one.heard) <= MAX_INFLIGHT_REPORTS + 1
+        s.one.push(AttachDown(recorded=tuple(reported_tokens(s.one))))
+        await eventually(lambda: len(reported_tokens(s.one)) == 20, WAIT_S, "the other ends")
+        assert sum(bool(message.ended) for message in s.one.received) <= MAX_INFLIGHT_REPORTS + 1
 
 
 async def test_end_is_sent_again_without_an_answer() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.leased()
         s.one.recording = False
         s.loop.on_ended(s.end(1))
-        await eventually(lambda: len(told(s.one)) == 1, WAIT_S, "the end to be reported")
+        await eventually(lambda: len(reported_tokens(s.one)) == 1, WAIT_S, "the end to be reported")
         s.clock.now_ms += 5_500
-        await eventually(lambda: len(told(s.one)) >= 2, WAIT_S, "the end to be reported again")
+        await eventually(lambda: len(reported_tokens(s.one)) >= 2, WAIT_S, "the end to be reported again")
 
 
 async def test_attempts_and_incarnation_stay_when_the_lease_has_expired() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.leased()
         s.one.start(assignment(1))
         await eventually(lambda: s.attempts.present, WAIT_S, "the attempt")
@@ -252,31 +252,31 @@ async def test_attempts_and_incarnation_stay_when_the_lease_has_expired() -> Non
         assert not s.loop.lease_valid
         await s.leased()
         assert s.one.hellos[-1].incarnation == 1
-        assert s.attempts.asked == [("start", token(1))], "only the supervisor kills what has no lease"
+        assert s.attempts.calls == [("start", token(1))], "only the supervisor kills what has no lease"
 
 
 async def test_the_lease_of_an_attempt_counts_from_the_sending_of_the_heartbeat() -> None:
-    async with stage() as s:
+    async with harness() as s:
         s.one.renewing = False
         await eventually(lambda: s.one.heartbeats, WAIT_S, "a heartbeat")
         sent_ms = s.clock.now_ms
         s.clock.now_ms += 400
         own = AttemptLease(token(1), 50_000)
-        s.one.say(AttachDown(renewal=Renewal(s.one.heartbeats[0].sequence, (own,))))
+        s.one.push(AttachDown(renewal=Renewal(s.one.heartbeats[0].sequence, (own,))))
         await s.leased()
         assert s.attempts.leases == {token(1): sent_ms + 50_000}
 
 
 async def test_a_lost_incarnation_ends_all_attempts_before_the_next_one() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.leased()
         s.one.start(assignment(1))
         await eventually(lambda: s.attempts.present, WAIT_S, "the attempt")
         s.attempts.are_dying = True
         assert s.one.stream is not None
-        s.one.stream.say(IncarnationLost("given up"))
+        s.one.stream.push(IncarnationLost("given up"))
         await eventually(
-            lambda: ("discard", token(1)) in s.attempts.asked, WAIT_S, "all attempts to be killed"
+            lambda: ("discard", token(1)) in s.attempts.calls, WAIT_S, "all attempts to be killed"
         )
         assert s.incarnations.value == 1
         hellos = len(s.one.hellos)
@@ -290,56 +290,56 @@ async def test_a_lost_incarnation_ends_all_attempts_before_the_next_one() -> Non
 async def test_full_disk_delays_the_next_incarnation_and_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.leased()
-        s.incarnations.refusal = DiskFull("no room for the next incarnation")
+        s.incarnations.rejection = DiskFull("no room for the next incarnation")
         hellos = len(s.one.hellos)
         assert s.one.stream is not None
-        s.one.stream.say(IncarnationLost("given up"))
-        await eventually(lambda: s.incarnations.refused > 2, WAIT_S, "several tries")
+        s.one.stream.push(IncarnationLost("given up"))
+        await eventually(lambda: s.incarnations.rejected_count > 2, WAIT_S, "several tries")
         assert len(s.one.hellos) == hellos
         assert [record.message for record in caplog.records if "no room" in record.message] == [
             "disk full; node n5 cannot run tasks: no room for the next incarnation"
         ]
-        s.incarnations.refusal = None
+        s.incarnations.rejection = None
         await eventually(lambda: len(s.one.hellos) > hellos, WAIT_S, "another Hello")
         assert s.one.hellos[-1].incarnation == 2
 
 
 async def test_failing_disk_ends_the_executor() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.leased()
-        s.incarnations.refusal = StorageError("the disk is broken")
+        s.incarnations.rejection = StorageError("the disk is broken")
         assert s.running is not None
         assert s.one.stream is not None
-        s.one.stream.say(IncarnationLost("given up"))
+        s.one.stream.push(IncarnationLost("given up"))
         with pytest.raises(StorageError, match="broken"):
             await asyncio.wait_for(s.running, WAIT_S)
-        assert s.incarnations.refused == 1
+        assert s.incarnations.rejected_count == 1
 
 
 async def test_refused_incarnation_kills_all_attempts_and_is_replaced() -> None:
-    async with stage() as s:
+    async with harness() as s:
 
         def lost(hello: Hello) -> IncarnationLost | None:
             return IncarnationLost("given up") if hello.incarnation < 2 else None
 
-        s.two.refusal = lost
+        s.two.rejection = lost
         s.one.start(assignment(1))
         await eventually(lambda: s.attempts.present, WAIT_S, "the attempt")
         await s.leased()
         s.leaders.set(("n2", "nowhere:2"))
         await s.attached("n2")
         assert [hello.incarnation for hello in s.two.hellos] == [1, 2]
-        assert ("discard", token(1)) in s.attempts.asked
+        assert ("discard", token(1)) in s.attempts.calls
 
 
 @pytest.mark.parametrize("kind", [OldCopy, StoreTwice, VersionTooOld])
 async def test_a_node_that_can_never_attach_ends_and_does_not_raise_its_incarnation(
     kind: type[RaftdError],
 ) -> None:
-    async with stage() as s:
-        s.two.refusal = lambda _: kind("the cluster knows incarnation 9")
+    async with harness() as s:
+        s.two.rejection = lambda _: kind("the cluster knows incarnation 9")
         await s.leased()
         s.leaders.set(("n2", "nowhere:2"))
         assert s.running is not None
@@ -349,17 +349,17 @@ async def test_a_node_that_can_never_attach_ends_and_does_not_raise_its_incarnat
 
 
 async def test_incarnation_that_is_lost_during_a_session_is_replaced() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.attached()
-        s.one.say(AttachDown(start=(assignment(1),)))
+        s.one.push(AttachDown(start=(assignment(1),)))
         assert s.one.stream is not None
-        s.one.stream.say(IncarnationLost("given up"))
+        s.one.stream.push(IncarnationLost("given up"))
         await eventually(lambda: s.one.hellos[-1].incarnation == 2, WAIT_S, "another Hello")
-        assert s.attempts.asked == [("start", token(1)), ("discard", token(1))]
+        assert s.attempts.calls == [("start", token(1)), ("discard", token(1))]
 
 
 async def test_executor_reconnects_to_a_silent_leader_and_its_attempts_go_on() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.leased()
         s.one.renewing = False
         beats = len(s.one.heartbeats)
@@ -369,11 +369,11 @@ async def test_executor_reconnects_to_a_silent_leader_and_its_attempts_go_on() -
         s.one.renewing = True
         await s.attached()
         assert s.loop.incarnation == 1
-        assert s.attempts.asked == []
+        assert s.attempts.calls == []
 
 
 async def test_executor_reconnects_if_no_welcome_arrives() -> None:
-    async with stage() as s:
+    async with harness() as s:
         s.one.welcoming = False
         await eventually(lambda: len(s.one.streams) > 1, WAIT_S, "another stream")
         s.one.welcoming = True
@@ -381,28 +381,28 @@ async def test_executor_reconnects_if_no_welcome_arrives() -> None:
 
 
 async def test_refusal_is_kept_in_last_error_and_retried() -> None:
-    async with stage() as s:
-        s.one.refusal = lambda hello: WrongIdentity("another cluster")
+    async with harness() as s:
+        s.one.rejection = lambda hello: WrongIdentity("another cluster")
         await eventually(lambda: len(s.one.hellos) > 2, WAIT_S, "several tries")
         assert isinstance(s.loop.last_error, WrongIdentity)
-        s.one.refusal = lambda hello: NotLeader("not me")
+        s.one.rejection = lambda hello: NotLeader("not me")
         hellos = len(s.one.hellos)
         await eventually(lambda: len(s.one.hellos) > hellos, WAIT_S, "another try")
-        s.one.refusal = lambda hello: None
+        s.one.rejection = lambda hello: None
         await s.attached()
         assert s.incarnations.value == 1
 
 
 async def test_closed_stream_is_opened_again() -> None:
-    async with stage() as s:
+    async with harness() as s:
         await s.attached()
         assert s.one.stream is not None
-        s.one.stream.say(None)
+        s.one.stream.push(None)
         await eventually(lambda: len(s.one.hellos) == 2, WAIT_S, "another Hello")
 
 
 async def test_executor_waits_if_there_is_no_leader() -> None:
-    async with stage() as s:
+    async with harness() as s:
         s.leaders.set(None)
         await eventually(lambda: s.loop.attached_to == "", WAIT_S, "the stream to be dropped")
         dials = s.network.dials

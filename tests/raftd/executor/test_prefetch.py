@@ -21,7 +21,7 @@ def wait_for(pipe: Path) -> None:
     pipe.read_bytes()
 
 
-def calm_rig(directory: Path, **settings: Any) -> Rig:
+def rig_without_renewals(directory: Path, **settings: Any) -> Rig:
     """Return a rig without lease renewals, each of which would make raftd retract the queued attempts."""
     one = rig(directory, lease_ms=600_000, **settings)
     one.leader.heartbeat_ms = 2**40  # heartbeats are sent when the clock reaches a multiple of this
@@ -43,7 +43,7 @@ async def busy_slot(one: Rig, directory: Path, *behind: Assignment) -> Path:
 
 
 async def test_slot_runs_its_queue_without_raftd_and_reports_all_ends_together(tmp_path: Path) -> None:
-    async with calm_rig(tmp_path) as one:
+    async with rig_without_renewals(tmp_path) as one:
         last = tmp_path / "last"
         behind = [assignment(counter) for counter in range(3, 50)]
         go_on = await busy_slot(one, tmp_path, *behind, call(50, last.touch))
@@ -59,53 +59,53 @@ async def test_slot_runs_its_queue_without_raftd_and_reports_all_ends_together(t
         go_on.write_bytes(b"x")
         # This blocks the event loop, so that reports accumulate.
         wait_until(last.exists, WAIT_S, "the last attempt")
-        ended = [(await one.leader.end_of(token(counter))).outcome for counter in range(1, 51)]
+        ended = [(await one.leader.wait_for_end(token(counter))).outcome for counter in range(1, 51)]
         assert ended == [AttemptOutcome.SUCCEEDED] * 50
         assert [end.token.counter for end in one.leader.ended] == list(range(1, 51))
         assert len(batches) <= 2
 
 
 async def test_queued_attempt_can_be_stopped_while_the_slot_is_suspended(tmp_path: Path) -> None:
-    async with calm_rig(tmp_path) as one:
+    async with rig_without_renewals(tmp_path) as one:
         go_on = await busy_slot(one, tmp_path, *(assignment(counter) for counter in range(3, 7)))
         os.kill(slot_pid(one), signal.SIGSTOP)
         one.leader.stop(token(4), StopReason.WITHDRAWN)
         one.leader.stop(token(5))
         for counter, outcome in ((4, AttemptOutcome.WITHDRAWN), (5, AttemptOutcome.CANCELLED)):
-            end = await one.leader.end_of(token(counter))
+            end = await one.leader.wait_for_end(token(counter))
             assert (end.outcome, end.started_at_ms) == (outcome, 0)
         os.kill(slot_pid(one), signal.SIGCONT)
         go_on.write_bytes(b"x")
         for counter in (2, 3, 6):
-            assert (await one.leader.end_of(token(counter))).outcome is AttemptOutcome.SUCCEEDED
+            assert (await one.leader.wait_for_end(token(counter))).outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_queued_attempts_run_on_the_next_process_of_a_dead_slot(tmp_path: Path) -> None:
-    async with calm_rig(tmp_path) as one:
+    async with rig_without_renewals(tmp_path) as one:
         await busy_slot(one, tmp_path, assignment(3), assignment(4))
         before = slot_pid(one)
         os.kill(before, signal.SIGKILL)
-        outcomes = [(await one.leader.end_of(token(counter))).outcome for counter in (2, 3, 4)]
+        outcomes = [(await one.leader.wait_for_end(token(counter))).outcome for counter in (2, 3, 4)]
         assert outcomes == [AttemptOutcome.CRASHED, AttemptOutcome.SUCCEEDED, AttemptOutcome.SUCCEEDED]
         assert slot_pid(one) != before
 
 
 async def test_queued_attempts_survive_the_kill_of_the_one_before(tmp_path: Path) -> None:
-    async with calm_rig(tmp_path, stop_grace_ms=0) as one:
+    async with rig_without_renewals(tmp_path, stop_grace_ms=0) as one:
         await busy_slot(one, tmp_path, assignment(3), assignment(4))
         os.kill(slot_pid(one), signal.SIGSTOP)
         one.leader.stop(token(2))  # the suspended process cannot end attempt 2, so raftd kills the process
-        outcomes = [(await one.leader.end_of(token(counter))).outcome for counter in (2, 3, 4)]
+        outcomes = [(await one.leader.wait_for_end(token(counter))).outcome for counter in (2, 3, 4)]
         assert outcomes == [AttemptOutcome.CANCELLED, AttemptOutcome.SUCCEEDED, AttemptOutcome.SUCCEEDED]
 
 
 async def test_output_belongs_to_the_attempt_that_has_written_it(tmp_path: Path) -> None:
-    async with calm_rig(tmp_path) as one:
+    async with rig_without_renewals(tmp_path) as one:
         behind = [
             call(counter, print, counter) if counter % 3 else assignment(counter) for counter in range(3, 60)
         ]
         (await busy_slot(one, tmp_path, *behind)).write_bytes(b"x")
-        await one.leader.end_of(token(59))
+        await one.leader.wait_for_end(token(59))
         for counter in range(3, 60):
             assert one.output(counter) == (b"%d\n" % counter if counter % 3 else b"")
 

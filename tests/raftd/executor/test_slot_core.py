@@ -56,7 +56,7 @@ def test_the_report_of_an_end_can_wait_while_more_than_half_of_the_attempts_are_
     world = SlotWorld()
     world.assign(1, 2, 3, 4)
     world.run()
-    assert world.could_wait == [1]
+    assert world.deferrable == [1]
 
 
 def test_repeated_and_lower_tokens_are_ignored() -> None:
@@ -123,7 +123,7 @@ def test_discarded_attempts_are_killed_and_not_reported() -> None:
     world.run_one()
     world.begin()
     world.discard(2, 3)
-    assert world.asked == ["kill slot 0"]
+    assert world.calls == ["kill slot 0"]
     assert world.core.tokens() == frozenset()
     may_run = [world.core.has_discarded]
     world.exit()
@@ -142,7 +142,7 @@ def test_a_stopped_attempt_that_has_not_begun_never_begins() -> None:
     world.begin()
     world.stop(3)
     assert (world.ended[3].outcome, world.ended[3].started_at_ms) == (CANCELLED, 0)
-    assert world.asked == [], "attempt 2 is not disturbed"
+    assert world.calls == [], "attempt 2 is not disturbed"
 
 
 def test_an_assignment_that_is_already_stopping_never_begins() -> None:
@@ -158,9 +158,9 @@ def test_only_an_attempt_that_has_not_begun_can_be_withdrawn() -> None:
     world.stop(1, StopReason.WITHDRAWN)
     world.stop(2, StopReason.WITHDRAWN)
     assert world.outcomes() == {2: WITHDRAWN}
-    assert world.asked == []
+    assert world.calls == []
     world.stop(1)
-    assert world.asked == ["stop 1"], "an attempt that was withdrawn too late can still be cancelled"
+    assert world.calls == ["stop 1"], "an attempt that was withdrawn too late can still be cancelled"
 
 
 def with_long_grace() -> SlotWorld:
@@ -181,9 +181,9 @@ def test_an_attempt_can_have_its_own_grace_period(reason: StopReason | None) -> 
     world.wait(10_000)
     world.stop(1, StopReason.TIMED_OUT)  # the leader asks for this, too, if the attempt still runs
     world.wait(110_000)
-    assert world.asked == ["stop 1"]
+    assert world.calls == ["stop 1"]
     world.wait(TERM_MARGIN_MS)
-    assert world.asked == ["stop 1", "kill slot 0"]
+    assert world.calls == ["stop 1", "kill slot 0"]
     world.exit()
     assert world.ended[1].reason.endswith("within the grace period of 120 s")
     assert ("timeout" in world.ended[1].reason) == (reason is None)
@@ -196,17 +196,17 @@ def test_a_node_that_shuts_down_gives_the_grace_until_it_gets_a_limit(is_stoppin
         world.stop(1)
     world.shut_down("n1 is shutting down")
     world.wait(KILL_AFTER_MS)
-    assert (world.asked, world.core.remaining_grace_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
+    assert (world.calls, world.core.remaining_grace_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
     world.shut_down("n1 is shutting down", GRACE_MS)
     world.wait(KILL_AFTER_MS)
-    assert world.asked == ["stop 1", "kill slot 0"]
+    assert world.calls == ["stop 1", "kill slot 0"]
 
 
 def test_a_grace_period_does_not_delay_the_end_of_a_lease() -> None:
     world = with_long_grace()
     world.stop(1)
     world.discard(1)
-    assert world.asked == ["stop 1", "kill slot 0"]
+    assert world.calls == ["stop 1", "kill slot 0"]
 
 
 def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> None:
@@ -215,9 +215,9 @@ def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> Non
     world.begin()
     world.stop(1)
     world.wait(KILL_AFTER_MS - 1)
-    assert world.asked == ["stop 1"]
+    assert world.calls == ["stop 1"]
     world.wait(1)
-    assert world.asked == ["stop 1", "kill slot 0"]
+    assert world.calls == ["stop 1", "kill slot 0"]
     world.exit()
     assert world.ended[1].reason == "killed because it had not ended within the grace period of 1 s"
     assert world.ended[1].measured.killed_after_grace
@@ -231,11 +231,11 @@ def test_a_run_timeout_does_not_replace_the_grace_period_of_an_earlier_stop() ->
     world.assign(1, 2, 3, run_timeout_ms=60_000)
     world.run_one()
     world.begin()
-    world.go_on()
+    world.advance()
     world.stop(3)  # it runs, but raftd has not read the report of 2
     world.read()
     world.wait(KILL_AFTER_MS)
-    assert world.asked == ["stop 3", "kill slot 0"]
+    assert world.calls == ["stop 3", "kill slot 0"]
 
 
 def test_only_the_program_that_runs_gets_a_signal() -> None:
@@ -244,10 +244,10 @@ def test_only_the_program_that_runs_gets_a_signal() -> None:
     world.begin()
     world.signal(2, 10)
     world.signal(1, 2)
-    assert world.asked == ["signal 2 for 1"]
+    assert world.calls == ["signal 2 for 1"]
     world.run()
     world.signal(1, 2)
-    assert world.asked == ["signal 2 for 1"]
+    assert world.calls == ["signal 2 for 1"]
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 3: SUCCEEDED}
 
 
@@ -266,10 +266,10 @@ def test_the_next_attempt_is_not_killed_instead_of_one_that_has_ended() -> None:
     world.assign(1, 2, 3, 4)
     world.run_one()
     world.begin()
-    world.meanwhile = world.go_on
+    world.on_retract = world.advance
     world.stop(2)  # while raftd takes back 3, attempt 2 ends and 4 begins
     world.wait(KILL_AFTER_MS)  # meanwhile, raftd does not read the report of 2
-    assert world.asked == [], "a SIGTERM would reach the handler of attempt 4"
+    assert world.calls == [], "a SIGTERM would reach the handler of attempt 4"
     world.read()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: SUCCEEDED, 3: SUCCEEDED}
@@ -281,7 +281,7 @@ def test_an_attempt_is_stopped_at_its_run_timeout() -> None:
     world.wait(40)
     world.begin()
     world.wait(60)
-    assert world.asked == ["stop 1"]
+    assert world.calls == ["stop 1"]
     world.end(outcome="stopped")
     world.read()
     end = world.ended[1]
@@ -293,7 +293,7 @@ def test_an_attempt_that_has_not_begun_does_not_time_out() -> None:
     world = SlotWorld()
     world.assign(1, run_timeout_ms=100)
     world.wait(100)
-    assert world.asked == []
+    assert world.calls == []
     world.run()
     assert world.outcomes() == {1: SUCCEEDED}
 
@@ -304,14 +304,14 @@ def test_a_timeout_begins_again_if_the_attempt_was_taken_back() -> None:
     world.assign(1, run_timeout_ms=500)
     world.assign(2, 3, 4)
     world.start_process()  # raftd assumes that 1 begins now
-    world.meanwhile = world.go_on
+    world.on_retract = world.advance
     world.renew()  # raftd takes back 1, the slot begins 2, raftd takes back 3, the slot begins 4
     world.read()
     assert world.queue() == [1, 3]
     world.wait(499)
-    world.go_on()
+    world.advance()
     world.wait(1)
-    assert world.asked == [], "attempt 1 has just begun"
+    assert world.calls == [], "attempt 1 has just begun"
 
 
 def test_an_attempt_that_breaks_a_rule_of_the_node_fails_however_it_ends() -> None:
@@ -347,12 +347,12 @@ def test_a_slot_has_the_lease_of_its_attempt_only_until_it_gets_another_one() ->
     world.run_one()
     world.begin()
     world.renew(t2=20_000)
-    assert world.asked == [], "the slot had two attempts until now"
+    assert world.calls == [], "the slot had two attempts until now"
     world.renew(t2=20_000)
-    assert world.asked == ["lease slot 0 until 20000"]
+    assert world.calls == ["lease slot 0 until 20000"]
     world.end()
     world.read()
-    assert world.asked[1:] == ["lease slot 0 until 0"]
+    assert world.calls[1:] == ["lease slot 0 until 0"]
     assert world.queue() == [3]
 
 
@@ -439,7 +439,7 @@ def test_attempts_that_begin_while_others_are_taken_back_are_told_apart() -> Non
     world.assign(*range(1, 8))
     world.run_one()
 
-    world.meanwhile = world.go_on
+    world.on_retract = world.advance
     world.stop(4, StopReason.WITHDRAWN)
     # raftd took 2, the slot 3, raftd 4, the slot 5, raftd 6, the slot 7.
     assert world.outcomes() == {1: SUCCEEDED, 4: WITHDRAWN}
@@ -511,7 +511,7 @@ def test_results_that_nobody_needs_are_removed() -> None:
     for slot in (0, 1):
         world.end(slot, result="file", path=b"result-%d" % slot)
         world.read(slot)
-    assert world.asked == ["stop 1", "kill slot 1", "remove result-0", "remove result-1"]
+    assert world.calls == ["stop 1", "kill slot 1", "remove result-0", "remove result-1"]
 
 
 def test_a_program_that_others_have_ended_is_returned_if_the_node_shuts_down() -> None:
@@ -543,9 +543,9 @@ def test_nothing_stays_behind_an_attempt_that_waits() -> None:
     world.assign(4)
     assert 4 not in world.ended
     world.wait(RESUME_DEBOUNCE_MS - 1)
-    assert world.asked == ["report waiting"]
+    assert world.calls == ["report waiting"]
     world.wait(1)
-    assert world.asked == ["report waiting", "report waiting"]
+    assert world.calls == ["report waiting", "report waiting"]
 
 
 def test_nothing_stays_behind_a_waiting_attempt_although_raftd_has_not_read_the_end_of_the_one_before() -> (
@@ -594,7 +594,7 @@ def test_an_added_slot_has_a_process_while_it_is_used() -> None:
     world = SlotWorld()
     world.renew(lease_ms=10 * IDLE_TIMEOUT_MS)
     world.assign(1, slot=1)
-    assert world.asked == ["add slot 1"]
+    assert world.calls == ["add slot 1"]
     world.start_process(1)
     assert world.core.slots_ready == 1, "added slots do not count"
     world.run(1)
@@ -602,7 +602,7 @@ def test_an_added_slot_has_a_process_while_it_is_used() -> None:
     world.assign(2, slot=1)
     world.run(1)
     world.wait(IDLE_TIMEOUT_MS)
-    assert world.asked == ["add slot 1", "add slot 1", "remove slot 1"]
+    assert world.calls == ["add slot 1", "add slot 1", "remove slot 1"]
     world.assign(3, slot=1)
     assert world.queue(1) == [], "the old process is ending"
     world.exit(1)

@@ -44,7 +44,7 @@ class RandomSlots(SlotWorld):
         self._wanted = set(range(OWN_SLOTS))  # slots that must have a process
         self._dying: set[int] = set()  # slots whose process raftd wants to end
         super().__init__(OWN_SLOTS, queue_size=4)
-        self.meanwhile = self.race
+        self.on_retract = self.race
         self._events: tuple[Callable[[], object], ...] = (
             *3 * [self.assign_some],
             *8 * [lambda: self.proceed(random.randrange(SLOTS))],
@@ -57,11 +57,11 @@ class RandomSlots(SlotWorld):
             self.discard_some,
             self.end_storing,
             self.renew,
-            self.lapse,
+            self.expire_lease,
             lambda: self.wait(random.choice((1, 100, 1_500))),
         )
 
-    def happen(self) -> None:
+    def random_event(self) -> None:
         """Trigger a random event."""
         self.random.choice(self._events)()
 
@@ -99,7 +99,7 @@ class RandomSlots(SlotWorld):
             self.discarded.add(counter)
             self.discard(counter)
 
-    def lapse(self) -> None:
+    def expire_lease(self) -> None:
         """Expire the lease: the supervisor kills all slots, and raftd discards all attempts."""
         self.wait(LEASE_MS)
         for slot in range(SLOTS):
@@ -202,7 +202,7 @@ class RandomSlots(SlotWorld):
         if counter not in self._ended:
             self.possible[counter].add(outcome)
 
-    def ask(self, what: str, number: int) -> None:
+    def record_call(self, what: str, number: int) -> None:
         match what:
             case "stop":
                 self._stopped.add(number)
@@ -223,7 +223,7 @@ class RandomSlots(SlotWorld):
 def test_every_attempt_ends_once_as_it_really_has(seed: int, length: int, shuts_down: bool) -> None:
     slots = RandomSlots(Random(seed))
     for _ in range(length):
-        slots.happen()
+        slots.random_event()
     if shuts_down:
         for token in slots.core.tokens():
             slots._add_reason(token.counter, AttemptOutcome.CANCELLED)

@@ -19,9 +19,9 @@ from tests.raftd.executor.slot_processes import (
     TIDY,
     interpreters,
     keeps_first_interpreter,
-    running_on_slot,
     shell,
     slot_pid,
+    wait_until_started,
     with_test_kinds,
 )
 from tests.support.waiting import eventually
@@ -76,7 +76,7 @@ async def test_slots_run_in_parallel_and_each_runs_one_attempt_at_a_time(tmp_pat
             assignment(3, slot=0),
         )
         for counter in (1, 2, 3):
-            assert (await rig.leader.end_of(token(counter))).outcome is AttemptOutcome.SUCCEEDED
+            assert (await rig.leader.wait_for_end(token(counter))).outcome is AttemptOutcome.SUCCEEDED
         ends = [end.token.counter for end in rig.leader.ended]
         assert ends.index(1) < ends.index(3)
 
@@ -165,7 +165,7 @@ async def test_cancel_sends_term_and_then_kill_to_all_processes(tmp_path: Path, 
         rig.leader.start(assignment(1, "shell", PYTHON, TREE, str(family.file), "stay"))
         await asyncio.to_thread(family.read)
         rig.leader.stop(token(1))
-        end = await rig.leader.end_of(token(1))
+        end = await rig.leader.wait_for_end(token(1))
         assert end.outcome is AttemptOutcome.CANCELLED
         assert family.alive() == set()
 
@@ -174,10 +174,10 @@ async def test_program_can_clean_up_in_the_grace_period(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         before = slot_pid(rig)
         rig.leader.start(shell(1, TIDY))
-        await running_on_slot(rig, 1)
+        await wait_until_started(rig, 1)
         await eventually(lambda: rig.output(1) == b"up\n", WAIT_S, "the program to be up")
         rig.leader.stop(token(1))
-        end = await rig.leader.end_of(token(1))
+        end = await rig.leader.wait_for_end(token(1))
         assert end.outcome is AttemptOutcome.CANCELLED
         assert rig.output(1) == b"up\ntidied\n"
         assert slot_pid(rig) == before
@@ -189,10 +189,10 @@ async def test_program_that_ignores_term_is_killed_and_its_slot_replaced(
     async with Rig(tmp_path, stop_grace_ms=100) as rig:
         before = slot_pid(rig)
         rig.leader.start(shell(1, STUBBORN))
-        await running_on_slot(rig, 1)
+        await wait_until_started(rig, 1)
         await eventually(lambda: rig.output(1) == b"up\n", WAIT_S, "the program to be up")
         rig.leader.stop(token(1))
-        end = await rig.leader.end_of(token(1))
+        end = await rig.leader.wait_for_end(token(1))
         assert end.outcome is AttemptOutcome.CANCELLED
         assert end.reason.endswith("within the grace period of 0.1 s")
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
@@ -202,9 +202,9 @@ async def test_program_that_ignores_term_is_killed_and_its_slot_replaced(
 async def test_cancelled_sleep_ends_at_once_with_its_interpreter(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "1000"))
-        await running_on_slot(rig, 1)
+        await wait_until_started(rig, 1)
         rig.leader.stop(token(1))
-        end = await rig.leader.end_of(token(1))
+        end = await rig.leader.wait_for_end(token(1))
         assert end.outcome is AttemptOutcome.CANCELLED
         assert not keeps_first_interpreter(rig)
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
@@ -214,11 +214,11 @@ async def test_late_stop_does_not_stop_the_next_attempt(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         await rig.run(assignment(1))
         rig.leader.start(assignment(2, "sleep", "3"))
-        await running_on_slot(rig, 2)
+        await wait_until_started(rig, 2)
         link = rig.executor._pool._links[0]
         link.send(StopRequest("1.1"))
         os.kill(link.pid, signal.SIGTERM)
-        assert (await rig.leader.end_of(token(2))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await rig.leader.wait_for_end(token(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
 @pytest.mark.parametrize("what", [("sleep", "1000"), ("shell", "sleep", "1000")])
@@ -235,9 +235,9 @@ async def test_run_timeout_stops_an_attempt(tmp_path: Path, what: tuple[str, ...
 async def test_attempt_crashes_with_its_slot_and_the_slot_is_replaced(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "1000"))
-        await running_on_slot(rig, 1)
+        await wait_until_started(rig, 1)
         os.kill(slot_pid(rig), signal.SIGSEGV)
-        end = await rig.leader.end_of(token(1))
+        end = await rig.leader.wait_for_end(token(1))
         assert end.outcome is AttemptOutcome.CRASHED
         assert "signal 11" in end.reason
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
@@ -248,7 +248,7 @@ async def test_crash_is_reported_when_the_process_tree_is_gone(tmp_path: Path, f
         rig.leader.start(assignment(1, "shell", PYTHON, TREE, str(family.file), "stay"))
         await asyncio.to_thread(family.read)
         os.kill(slot_pid(rig), signal.SIGKILL)
-        assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CRASHED
+        assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CRASHED
         assert family.alive() == set()
 
 
@@ -279,7 +279,7 @@ async def test_output_can_be_followed(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         go_on = tmp_path / "go-on"
         rig.leader.start(shell(1, TWO_LINES, str(go_on)))
-        await running_on_slot(rig, 1)
+        await wait_until_started(rig, 1)
         logs = rig.executor.logs.open(1, 1)
         seen = b""
         async with asyncio.timeout(WAIT_S):
@@ -311,11 +311,11 @@ async def test_working_directory_is_private_and_removed(tmp_path: Path) -> None:
 
 async def test_storing_a_large_result_is_retried(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-bytes",), task_env=with_test_kinds()) as rig:
-        rig.store.refusals = [Unavailable("no majority"), QueueFull("not now")]
+        rig.store.pending_errors = [Unavailable("no majority"), QueueFull("not now")]
         end = await rig.run(assignment(1, "test-bytes", "100000"))
         assert end.outcome is AttemptOutcome.SUCCEEDED
         assert isinstance(end.result, BlobRef)
-        assert rig.store.kept[end.result.digest] == b"x" * 100_000
+        assert rig.store.blobs[end.result.digest] == b"x" * 100_000
         assert rig.store.puts == 3
         assert not list((tmp_path / "work").rglob("*.result"))
 
@@ -328,7 +328,7 @@ async def test_small_result_is_sent_with_the_end(tmp_path: Path) -> None:
 
 async def test_result_that_cannot_be_stored_fails_the_attempt(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-bytes",), task_env=with_test_kinds()) as rig:
-        rig.store.refusals = [StorageError("disk is damaged")]
+        rig.store.pending_errors = [StorageError("disk is damaged")]
         end = await rig.run(assignment(1, "test-bytes", "100000"))
         assert (end.outcome, end.reason) == (
             AttemptOutcome.FAILED,
@@ -365,7 +365,7 @@ async def test_progress_reaches_the_leader(tmp_path: Path) -> None:
 
         await eventually(told, WAIT_S, "progress of the sleep")
         rig.leader.stop(token(1))
-        await rig.leader.end_of(token(1))
+        await rig.leader.wait_for_end(token(1))
 
 
 async def test_isolated_kind_runs_in_its_own_interpreter(tmp_path: Path) -> None:
@@ -380,10 +380,10 @@ async def test_isolated_kind_runs_in_its_own_interpreter(tmp_path: Path) -> None
         end = await rig.run(assignment(3, "test-isolated", "die"))
         assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "exit status 7")
         rig.leader.start(assignment(4, "test-isolated", "wait"))
-        await running_on_slot(rig, 4)
+        await wait_until_started(rig, 4)
         await eventually(lambda: rig.output(4) == b"up\n", WAIT_S, "the task to be up")
         rig.leader.stop(token(4))
-        end = await rig.leader.end_of(token(4))
+        end = await rig.leader.wait_for_end(token(4))
         assert (end.outcome, rig.output(4)) == (AttemptOutcome.CANCELLED, b"up\ntidied\n")
 
 
@@ -397,11 +397,11 @@ async def test_failure_can_have_a_result(tmp_path: Path) -> None:
         end = await rig.run(assignment(2, "test-fails", "100000"))
         assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "as asked")
         assert isinstance(end.result, BlobRef)
-        assert rig.store.kept[end.result.digest] == b"e" * 100_000
+        assert rig.store.blobs[end.result.digest] == b"e" * 100_000
         for counter, amount in ((3, "0"), (4, "200001")):
             end = await rig.run(assignment(counter, "test-fails", amount))
             assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", None)
-        rig.store.refusals = [StorageError("disk is damaged")]
+        rig.store.pending_errors = [StorageError("disk is damaged")]
         end = await rig.run(assignment(5, "test-fails", "100000"))
         assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", None)
 
@@ -410,11 +410,11 @@ async def test_failure_can_have_a_result(tmp_path: Path) -> None:
 async def test_task_can_store_blobs(tmp_path: Path, source: str) -> None:
     kinds = ("test-puts", "test-puts-isolated")
     async with Rig(tmp_path, kinds=kinds, task_env=with_test_kinds()) as rig:
-        rig.store.refusals = [Unavailable("no majority"), QueueFull("not now")]
+        rig.store.pending_errors = [Unavailable("no majority"), QueueFull("not now")]
         end = await rig.run(assignment(1, "test-puts", source))
         assert isinstance(end.result, bytes)
         wanted = b"eight" if source == "bytes" else b"nine"
-        assert rig.store.kept[end.result.decode()] == wanted
+        assert rig.store.blobs[end.result.decode()] == wanted
         assert rig.store.puts == 3
         end = await rig.run(assignment(2, "test-puts-isolated", source))
         assert end.result == wanted + b" " + digest_of(wanted).encode()
@@ -423,7 +423,7 @@ async def test_task_can_store_blobs(tmp_path: Path, source: str) -> None:
 
 async def test_error_of_a_blob_store_is_raised_in_the_task(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-puts",), task_env=with_test_kinds()) as rig:
-        rig.store.refusals = [StorageError("disk is damaged")]
+        rig.store.pending_errors = [StorageError("disk is damaged")]
         end = await rig.run(assignment(1, "test-puts", "file"))
         assert end.reason.startswith("OSError: blob ")
         assert end.reason.endswith("/made: disk is damaged")
@@ -433,7 +433,7 @@ async def test_error_of_a_blob_store_is_raised_in_the_task(tmp_path: Path) -> No
 
 async def test_task_can_be_stopped_while_a_blob_is_stored(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-puts",), task_env=with_test_kinds()) as rig:
-        rig.store.refusals = [Unavailable("no majority")] * 1000
+        rig.store.pending_errors = [Unavailable("no majority")] * 1000
         # The store refuses the file, so the executor tries to store it again and again. If the file was in the
         # attempt's directory, it would be deleted with the directory, and this would end the retries, too. So use a
         # file elsewhere: then only the stop below can end them.
@@ -442,11 +442,11 @@ async def test_task_can_be_stopped_while_a_blob_is_stored(tmp_path: Path) -> Non
         rig.leader.start(assignment(1, "test-puts", str(outlives)))
         await eventually(lambda: rig.store.puts, WAIT_S, "the store to be asked")
         rig.leader.stop(token(1))
-        assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
         transfers = rig.executor._pool._blobs._transfers
         await eventually(lambda: not transfers, WAIT_S, "the retries for the stopped attempt to end")
-        assert rig.store.refusals, "the store still refuses"
-        rig.store.refusals = []
+        assert rig.store.pending_errors, "the store still refuses"
+        rig.store.pending_errors = []
         end = await rig.run(assignment(2, "test-puts", "bytes"))
         assert end.outcome is AttemptOutcome.SUCCEEDED
 

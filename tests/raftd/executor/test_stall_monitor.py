@@ -52,7 +52,7 @@ async def test_stalled_attempt_fails_with_that_reason(tmp_path: Path) -> None:
 async def test_task_that_waits_for_a_blob_is_not_stalled(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"stall_timeouts_ms": {"test-puts": 800}, "task_env": with_test_kinds()}
     async with Rig(tmp_path, kinds=("test-puts",), **settings) as rig:
-        rig.store.refusals = [Unavailable("no majority")] * 5  # the retries take 2.5 s
+        rig.store.pending_errors = [Unavailable("no majority")] * 5  # the retries take 2.5 s
         assert (await rig.run(assignment(1, "test-puts", "bytes"))).outcome is AttemptOutcome.SUCCEEDED
 
 

@@ -27,7 +27,7 @@ from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.syscalls import boottime_ms, children, descendants, process_table, send_signal
 from tests.raftd.executor.fakes import Rig, assignment, token
 from tests.raftd.executor.process_fixtures import Family
-from tests.raftd.executor.slot_processes import running_on_slot
+from tests.raftd.executor.slot_processes import wait_until_started
 from tests.support.waiting import eventually, wait_until
 
 TREE = str(Path(__file__).parent / "tree.py")
@@ -65,7 +65,7 @@ class Driver:
             for line in lines:
                 self._said.put(json.loads(line))
 
-    def hears(self, what: str) -> dict[str, Any]:
+    def wait_for_event(self, what: str) -> dict[str, Any]:
         """Wait for this event, skipping earlier ones."""
         while (said := self._said.get(timeout=WAIT_S))["what"] != what:
             continue
@@ -74,7 +74,7 @@ class Driver:
     def signal(self, number: signal.Signals) -> None:
         os.kill(self.process.pid, number)
 
-    def below(self) -> set[int]:
+    def descendants(self) -> set[int]:
         """Return the pids of the driver's descendants: guard, supervisor, slots and tasks."""
         return descendants((self.process.pid,), process_table())
 
@@ -102,7 +102,7 @@ def drivers() -> Iterator[list[Driver]]:
 def started(drivers: list[Driver], directory: Path, lease_ms: int, *argv: str) -> Driver:
     driver = Driver(directory, lease_ms, *argv)
     drivers.append(driver)
-    driver.supervisor = driver.hears("ready")["supervisor"]
+    driver.supervisor = driver.wait_for_event("ready")["supervisor"]
     return driver
 
 
@@ -115,17 +115,17 @@ def is_locked(directory: Path) -> bool:
         return False
 
 
-def gone(pids: set[int]) -> bool:
+def have_exited(pids: set[int]) -> bool:
     return not pids & process_table().keys()
 
 
 def test_all_processes_end_if_raftd_is_killed(tmp_path: Path, family: Family, drivers: list[Driver]) -> None:
     driver = started(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
     assert len(family.read()) == 5
-    everything = driver.below()
+    everything = driver.descendants()
     assert set(family.pids) < everything
     driver.signal(signal.SIGKILL)
-    wait_until(lambda: gone(everything), WAIT_S, "supervisor, slots and tasks to end")
+    wait_until(lambda: have_exited(everything), WAIT_S, "supervisor, slots and tasks to end")
     wait_until(lambda: not is_locked(tmp_path), WAIT_S, "the lock to be free")
 
 
@@ -138,7 +138,7 @@ def test_lease_ends_the_attempts_of_a_suspended_raftd(
     wait_until(lambda: not family.alive(), WAIT_S, "the supervisor to kill what runs, without raftd")
     assert driver.supervisor in process_table()
     driver.signal(signal.SIGCONT)
-    assert driver.hears("ended")["outcome"] == "LOST"
+    assert driver.wait_for_event("ended")["outcome"] == "LOST"
     driver.end()
 
 
@@ -147,10 +147,10 @@ def test_slots_end_with_a_killed_supervisor_which_is_replaced(
 ) -> None:
     driver = started(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
     family.read()
-    before = driver.below()
+    before = driver.descendants()
     os.kill(driver.supervisor, signal.SIGKILL)
-    wait_until(lambda: gone(before), WAIT_S, "everything under the supervisor to end")
-    wait_until(lambda: len(driver.below()) == 3, WAIT_S, "another guard, supervisor and slot")
+    wait_until(lambda: have_exited(before), WAIT_S, "everything under the supervisor to end")
+    wait_until(lambda: len(driver.descendants()) == 3, WAIT_S, "another guard, supervisor and slot")
     driver.end()
 
 
@@ -160,11 +160,11 @@ def test_daemons_end_if_raftd_and_supervisor_are_killed_together(
     """When a slot notices that the supervisor is dead, it kills the processes of its task, and then exits."""
     driver = started(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
     family.read()
-    everything = driver.below()
+    everything = driver.descendants()
     driver.signal(signal.SIGSTOP)  # a suspended raftd cannot start another supervisor
     os.kill(driver.supervisor, signal.SIGKILL)
     driver.signal(signal.SIGKILL)
-    wait_until(lambda: gone(everything), WAIT_S, "everything to end")
+    wait_until(lambda: have_exited(everything), WAIT_S, "everything to end")
     wait_until(lambda: not is_locked(tmp_path), WAIT_S, "the lock to be free")
 
 
@@ -192,11 +192,11 @@ def test_guard_kills_all_processes_of_tasks(tmp_path: Path, family: Family, driv
     """
     driver = started(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
     family.read()
-    everything = driver.below()
+    everything = driver.descendants()
     (guard,) = children(driver.process.pid, process_table())
     assert b"raftd" not in Path(f"/proc/{guard}/cmdline").read_bytes()
     kill_together(driver.process.pid, driver.supervisor, *children(driver.supervisor, process_table()))
-    wait_until(lambda: gone(everything), WAIT_S, "the tasks' processes and the guard to end")
+    wait_until(lambda: have_exited(everything), WAIT_S, "the tasks' processes and the guard to end")
 
 
 def test_next_start_kills_the_rest_if_the_guard_was_killed(
@@ -211,13 +211,13 @@ def test_next_start_kills_the_rest_if_the_guard_was_killed(
     other = started(drivers, copy, 60_000)
     driver = started(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
     program, own_session, in_group, ignorer, daemon = family.read()
-    kill_together(driver.process.pid, *driver.below() - set(family.pids))
+    kill_together(driver.process.pid, *driver.descendants() - set(family.pids))
     driver.reap()
-    wait_until(lambda: gone({program, in_group}), WAIT_S, "the program and its process group to end")
+    wait_until(lambda: have_exited({program, in_group}), WAIT_S, "the program and its process group to end")
     assert family.alive() == {own_session, ignorer, daemon}, (
         "without these processes, the test checks nothing"
     )
-    others = other.below()
+    others = other.descendants()
     again = started(drivers, tmp_path, 60_000)
     assert not family.alive()
     assert others <= process_table().keys(), "processes of another node are not killed"
@@ -230,7 +230,7 @@ def test_suspended_supervisor_does_not_block_the_next_one(tmp_path: Path, driver
     os.kill(driver.supervisor, signal.SIGSTOP)
     driver.signal(signal.SIGKILL)
     again = started(drivers, tmp_path, 60_000)
-    assert gone({driver.supervisor})
+    assert have_exited({driver.supervisor})
     again.end()
 
 
@@ -251,32 +251,32 @@ async def test_expired_lease_kills_idle_slots(tmp_path: Path) -> None:
 async def test_disk_failure_while_raising_the_incarnation_stops_the_node(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         await eventually(lambda: rig.executor.attach.attached_to, WAIT_S, "the welcome")
-        rig.incarnations.refusal = failure = StorageError("the disk is broken")
+        rig.incarnations.rejection = failure = StorageError("the disk is broken")
         assert rig.leader.stream is not None
-        rig.leader.stream.say(IncarnationLost("given up"))
+        rig.leader.stream.push(IncarnationLost("given up"))
         await eventually(lambda: rig.fatal == [failure], WAIT_S, "the end of the node")
 
 
 async def test_an_attempt_with_a_longer_lease_is_killed_later(tmp_path: Path) -> None:
     async with Rig(tmp_path, lease_ms=4_000, slots=2) as rig:
-        rig.leader.own_leases = (AttemptLease(token(1), 8_000),)
+        rig.leader.attempt_leases = (AttemptLease(token(1), 8_000),)
         rig.leader.start(assignment(1, "sleep", "1000"), assignment(2, "sleep", "1000", slot=1))
         await eventually(lambda: len(rig.executor.slots.running()) == 2, WAIT_S, "both attempts")
         beats = len(rig.leader.heartbeats)
         await eventually(lambda: len(rig.leader.heartbeats) > beats + 1, WAIT_S, "a renewal for both")
         rig.leader.renewing = False
-        assert (await rig.leader.end_of(token(2))).outcome is AttemptOutcome.LOST
+        assert (await rig.leader.wait_for_end(token(2))).outcome is AttemptOutcome.LOST
         assert [attempt.token for attempt in rig.executor.slots.running()] == [token(1)]
-        assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.LOST
+        assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.LOST
         assert rig.executor.attach.incarnation == 1
 
 
 async def test_running_attempts_crash_with_the_supervisor(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "1000"))
-        await running_on_slot(rig, 1)  # an attempt that is still in the queue would begin on the new slot
+        await wait_until_started(rig, 1)  # an attempt that is still in the queue would begin on the new slot
         os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
-        assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CRASHED
+        assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CRASHED
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
@@ -294,7 +294,7 @@ async def test_shutdown_returns_running_attempts(tmp_path: Path, family: Family)
         token(2): AttemptOutcome.CANCELLED,
     }
     assert "shutting down" in rig.leader.ended[0].reason
-    assert all(message.leaving for message in rig.leader.heard if message.ended), (
+    assert all(message.leaving for message in rig.leader.received if message.ended), (
         "the executor says that it leaves before it reports the ends"
     )
     assert not family.alive()
@@ -342,7 +342,7 @@ async def test_slot_without_descriptors_is_replaced(tmp_path: Path, monkeypatch:
         assert (await rig.run(assignment(1))).outcome is AttemptOutcome.SUCCEEDED
 
 
-class Processes:
+class FakeProcessTable:
     """A fake process table, because a test cannot create a process that survives SIGKILL."""
 
     def __init__(self, table: dict[int, int], immortal: int) -> None:
@@ -364,7 +364,7 @@ def test_process_that_does_not_die_blocks_only_its_own_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     me = os.getpid()
-    processes = Processes({10: me, 11: 10, 12: 11, 20: me, 21: 20}, immortal=12)
+    processes = FakeProcessTable({10: me, 11: 10, 12: 11, 20: me, 21: 20}, immortal=12)
     monkeypatch.setattr(supervisor, "process_table", processes.look)
     monkeypatch.setattr(supervisor, "send_signal", processes.send)
     ours, theirs = socket.socketpair()
@@ -469,5 +469,7 @@ async def test_a_supervisor_that_reads_no_records_is_replaced(
         os.kill(client.pid, signal.SIGSTOP)
         while "supervisor is unresponsive" not in caplog.text:
             client.set_lease(boottime_ms() + 600_000)
-        await eventually(lambda: gone(old) and client.pid not in {0, *old}, WAIT_S, "another supervisor")
+        await eventually(
+            lambda: have_exited(old) and client.pid not in {0, *old}, WAIT_S, "another supervisor"
+        )
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED

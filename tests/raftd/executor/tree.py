@@ -13,7 +13,7 @@ from pathlib import Path
 IGNORER = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); signal.pause()"
 
 
-def daemon() -> int:
+def spawn_daemon() -> int:
     """Start a daemon with its own session, an empty environment and no open files; return its process id."""
     reader, writer = os.pipe()
     if os.fork() == 0:
@@ -40,7 +40,7 @@ def main() -> None:
     )
     assert ignorer.stdout is not None
     ignorer.stdout.readline()
-    pids = [os.getpid(), own_session.pid, stopped.pid, ignorer.pid, daemon()]
+    pids = [os.getpid(), own_session.pid, stopped.pid, ignorer.pid, spawn_daemon()]
     unfinished = Path(file + ".new")
     unfinished.write_text("".join(f"{pid}\n" for pid in pids))
     unfinished.rename(file)

@@ -14,14 +14,14 @@ from raftd.leader.blob_repair import BlobRepairer
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import BlobRef, TaskSpec
-from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
+from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, store_replica
 from tests.raftd.scheduler.world import submission
 from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 
 
-class Scene:
+class RepairCluster:
     """Five nodes; n1 is the leader while ``member.is_leader`` is true.
 
     Attributes:
@@ -34,7 +34,7 @@ class Scene:
         self.network = FakeNetwork(path, NAMES)
         self.directory = FakeDirectory(NAMES)
         self.member = FakeMember("n1", self.network, self.directory, is_leader=True)
-        self.upkeep = BlobRepairer(
+        self.repair = BlobRepairer(
             self.member.as_member(),
             interval_s=1e-9,
             max_backoff_s=1e6,
@@ -44,9 +44,9 @@ class Scene:
     async def put(self, data: bytes, *holders: str) -> BlobRef:
         data += bytes(self.padding_bytes)
         for name in holders:
-            await hold(self.network.nodes[name], data)
+            await store_replica(self.network.nodes[name], data)
         ref = compute_ref(data)
-        self.directory.note(ref, *holders)
+        self.directory.set_holders(ref, *holders)
         return ref
 
     def holders(self, ref: BlobRef) -> set[str]:
@@ -65,15 +65,15 @@ class Scene:
 @pytest.fixture(params=[0, SMALL_BLOB_BYTES], ids=["small", "file"], autouse=True)
 def _size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each test with small blobs, stored in packs, and with large ones, stored as files."""
-    monkeypatch.setattr(Scene, "padding_bytes", request.param)
+    monkeypatch.setattr(RepairCluster, "padding_bytes", request.param)
 
 
 @asynccontextmanager
-async def running_upkeep(path: Path, *, lost_after_ms: int = 3_600_000) -> AsyncIterator[Scene]:
-    scene = Scene(path, lost_after_ms)
-    running = asyncio.create_task(scene.upkeep.run())
+async def running_repair(path: Path, *, lost_after_ms: int = 3_600_000) -> AsyncIterator[RepairCluster]:
+    cluster = RepairCluster(path, lost_after_ms)
+    running = asyncio.create_task(cluster.repair.run())
     try:
-        yield scene
+        yield cluster
     finally:
         running.cancel()
         with suppress(asyncio.CancelledError):
@@ -81,68 +81,72 @@ async def running_upkeep(path: Path, *, lost_after_ms: int = 3_600_000) -> Async
 
 
 async def test_a_larger_cluster_gets_more_replicas(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.directory.elect("n1")
-        refs = [await scene.put(b"tile %d" % number, "n1") for number in range(10)]
-        scene.directory.elect(*NAMES)
-        await eventually(lambda: all(len(scene.holders(ref)) == 3 for ref in refs), 20, "three of each")
+    async with running_repair(tmp_path) as cluster:
+        cluster.directory.elect("n1")
+        refs = [await cluster.put(b"tile %d" % number, "n1") for number in range(10)]
+        cluster.directory.elect(*NAMES)
+        await eventually(lambda: all(len(cluster.holders(ref)) == 3 for ref in refs), 20, "three of each")
 
 
 async def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path, lost_after_ms=0) as scene:
-        ref = await scene.put(b"tile", "n3", "n4", "n5")
-        scene.directory.down = {"n4", "n5"}
-        await scene.directory.propose([NodeLost(name, 1) for name in ("n4", "n5")])
-        await eventually(lambda: len(scene.holders(ref) - {"n4", "n5"}) == 3, 60, "a majority of all five")
-        assert scene.holders(ref) == set(NAMES), "the copies of n4 and n5 stay recorded"
+    async with running_repair(tmp_path, lost_after_ms=0) as cluster:
+        ref = await cluster.put(b"tile", "n3", "n4", "n5")
+        cluster.directory.down = {"n4", "n5"}
+        await cluster.directory.propose([NodeLost(name, 1) for name in ("n4", "n5")])
+        await eventually(lambda: len(cluster.holders(ref) - {"n4", "n5"}) == 3, 60, "a majority of all five")
+        assert cluster.holders(ref) == set(NAMES), "the copies of n4 and n5 stay recorded"
 
 
 async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.member.is_leader = False
-        ref = await scene.put(b"tile", "n2")
+    async with running_repair(tmp_path) as cluster:
+        cluster.member.is_leader = False
+        ref = await cluster.put(b"tile", "n2")
         for _ in range(100):
             await asyncio.sleep(0)
-        assert scene.holders(ref) == {"n2"}
-        scene.member.is_leader = True
-        await eventually(lambda: len(scene.holders(ref)) == 3, 20, "three of it")
+        assert cluster.holders(ref) == {"n2"}
+        cluster.member.is_leader = True
+        await eventually(lambda: len(cluster.holders(ref)) == 3, 20, "three of it")
 
 
 async def test_many_small_blobs_share_the_calls_and_the_entries(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.member.is_leader, scene.padding_bytes = False, 0
-        refs = [await scene.put(b"%d" % number, "n2", "n3") for number in range(20)]
-        scene.member.is_leader = True
-        await eventually(lambda: all(len(scene.holders(ref)) == 3 for ref in refs), 60, "three of each")
-        assert (len(scene.network.pulls), len(scene.network.pushes), scene.directory.entry_count) == (1, 0, 1)
+    async with running_repair(tmp_path) as cluster:
+        cluster.member.is_leader, cluster.padding_bytes = False, 0
+        refs = [await cluster.put(b"%d" % number, "n2", "n3") for number in range(20)]
+        cluster.member.is_leader = True
+        await eventually(lambda: all(len(cluster.holders(ref)) == 3 for ref in refs), 60, "three of each")
+        assert (len(cluster.network.pulls), len(cluster.network.pushes), cluster.directory.entry_count) == (
+            1,
+            0,
+            1,
+        )
 
 
 async def test_too_few_copies_are_recorded_and_reported_and_delay_no_other_repair(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.network.cut = {"n3", "n4", "n5"}
-        ref = await scene.put(b"tile", "n2")
-        await eventually(lambda: scene.holders(ref) == {"n1", "n2"}, 60, "a second copy")
-        other = await scene.put(b"other", "n2", "n3")
-        await eventually(lambda: len(scene.holders(other)) == 3, 60, "a third copy")
-        assert blob_health(scene.member.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
+    async with running_repair(tmp_path) as cluster:
+        cluster.network.cut = {"n3", "n4", "n5"}
+        ref = await cluster.put(b"tile", "n2")
+        await eventually(lambda: cluster.holders(ref) == {"n1", "n2"}, 60, "a second copy")
+        other = await cluster.put(b"other", "n2", "n3")
+        await eventually(lambda: len(cluster.holders(other)) == 3, 60, "a third copy")
+        assert blob_health(cluster.member.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
 
 
 async def test_a_lost_blob_is_found_in_the_cache_of_another_member(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        ref = scene.network.nodes["n4"].disk.put(b"tile" + bytes(scene.padding_bytes), pinned=False)
-        scene.directory.note(ref)
-        await eventually(lambda: len(scene.holders(ref)) == 3, 60, "three copies")
+    async with running_repair(tmp_path) as cluster:
+        ref = cluster.network.nodes["n4"].disk.put(b"tile" + bytes(cluster.padding_bytes), pinned=False)
+        cluster.directory.set_holders(ref)
+        await eventually(lambda: len(cluster.holders(ref)) == 3, 60, "three copies")
 
 
 async def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
+    async with running_repair(tmp_path) as cluster:
         result, large = (
-            await scene.put(b"result", *NAMES[:3]),
-            await scene.put(bytes(SMALL_BLOB_BYTES + 1), *NAMES[:3]),
+            await cluster.put(b"result", *NAMES[:3]),
+            await cluster.put(bytes(SMALL_BLOB_BYTES + 1), *NAMES[:3]),
         )
-        scene.padding_bytes = 0
-        environment = await scene.put(b"environment", *NAMES[2:])
+        cluster.padding_bytes = 0
+        environment = await cluster.put(b"environment", *NAMES[2:])
         spec = TaskSpec("noop", files=(("a", environment.digest), ("b", large.digest)))
-        scene.directory.world.accept(submission("request", spec))
-        await eventually(lambda: scene.holders(environment) == set(NAMES), 10, "a copy on each voter")
-        assert scene.holders(result) == scene.holders(large) == set(NAMES[:3])
+        cluster.directory.world.accept(submission("request", spec))
+        await eventually(lambda: cluster.holders(environment) == set(NAMES), 10, "a copy on each voter")
+        assert cluster.holders(result) == cluster.holders(large) == set(NAMES[:3])

@@ -49,7 +49,7 @@ def new_schedule(cron: str, date_ms: int = NOON, invitation: str = "", **fields:
     return replace(submission("schedule", spec), schedule=first, payload_holders=("n1",))
 
 
-class Scheduled(SchedulerWorld):
+class CronWorld(SchedulerWorld):
     """A world with the schedule t1.
 
     Attributes:
@@ -71,7 +71,7 @@ class Scheduled(SchedulerWorld):
         if not commands:
             return
         self.apply(*commands)
-        for change in self.caused(TaskChanged):
+        for change in self.last_effects(TaskChanged):
             if change.task.id == 1:
                 self.events.append((change.change, change.message))
             else:
@@ -91,7 +91,7 @@ class Scheduled(SchedulerWorld):
 
 
 def test_a_schedule_does_not_start_or_expire_and_its_run_is_a_copy_with_the_date() -> None:
-    world = Scheduled(new_schedule("30 * * * *", name="backup", queue_timeout_ms=5))
+    world = CronWorld(new_schedule("30 * * * *", name="backup", queue_timeout_ms=5))
     world.later(HOUR)
     assert not world.plan()
     assert queries.count_tasks(world.state).pending == 0
@@ -103,12 +103,12 @@ def test_a_schedule_does_not_start_or_expire_and_its_run_is_a_copy_with_the_date
 
 
 def test_an_array_cannot_reuse_a_schedule() -> None:
-    world = Scheduled(new_schedule("* * * * *"))
-    world.refused(submission("array", TaskSpec("noop"), ArraySpec(1, 2, reused=(ReusedTask(1, 0),))))
+    world = CronWorld(new_schedule("* * * * *"))
+    world.expect_rejection(submission("array", TaskSpec("noop"), ArraySpec(1, 2, reused=(ReusedTask(1, 0),))))
 
 
 def test_a_paused_schedule_skips_its_times() -> None:
-    world = Scheduled(new_schedule("* * * * *"))
+    world = CronWorld(new_schedule("* * * * *"))
     world.do(SetPaused(True, 1))
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
     assert "paused" in explain(world.state, world.task(1), world.now_ms).summary
@@ -118,9 +118,9 @@ def test_a_paused_schedule_skips_its_times() -> None:
 
 
 def test_times_that_pass_during_a_run_become_one_run_after_it() -> None:
-    world = Scheduled(new_schedule("* * * * *"))
+    world = CronWorld(new_schedule("* * * * *"))
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE, NOON + 3 * MINUTE, ends=False)
-    world.refused(Fire(1, NOON + MINUTE, NOON + 2 * MINUTE))
+    world.expect_rejection(Fire(1, NOON + MINUTE, NOON + 2 * MINUTE))
     assert "t2" in explain(world.state, world.task(1), world.now_ms).summary
     world.run(2)
     world.tick(NOON + 4 * MINUTE + 5, NOON + 4 * MINUTE + 6)
@@ -129,25 +129,25 @@ def test_times_that_pass_during_a_run_become_one_run_after_it() -> None:
 
 @pytest.mark.parametrize("missed", [MAX_COALESCED, MAX_COALESCED + 1, MAX_COALESCED + 2, 10**8])
 def test_after_a_long_downtime_the_run_has_the_latest_date(missed: int) -> None:
-    world = Scheduled(new_schedule("*/2 * * * * *"))
+    world = CronWorld(new_schedule("*/2 * * * * *"))
     assert world.due(NOON + 2_000 * missed + 1_999) == [
         Fire(1, NOON, NOON + 2_000 * missed, NOON + 2_000 * missed + 2_000, min(missed - 1, MAX_COALESCED))
     ]
 
 
 def test_a_command_with_another_last_date_or_without_a_later_date_is_refused() -> None:
-    world = Scheduled(new_schedule("* * * * *"))
-    world.refused(Fire(1, NOON - 1, NOON + MINUTE))
-    world.refused(Fire(1, NOON, NOON))
-    world.refused(Fire(1, NOON, NOON - 4 * HOUR))
-    world.refused(Fire(1, NOON, NOON - 3 * HOUR, is_reset=True))
+    world = CronWorld(new_schedule("* * * * *"))
+    world.expect_rejection(Fire(1, NOON - 1, NOON + MINUTE))
+    world.expect_rejection(Fire(1, NOON, NOON))
+    world.expect_rejection(Fire(1, NOON, NOON - 4 * HOUR))
+    world.expect_rejection(Fire(1, NOON, NOON - 3 * HOUR, is_reset=True))
     world.cancel(1)
-    world.refused(Fire(1, NOON, NOON + MINUTE))
+    world.expect_rejection(Fire(1, NOON, NOON + MINUTE))
 
 
 @pytest.mark.parametrize("seed", range(3 * EFFORT))
 def test_leaders_whose_clocks_differ_and_late_commands_give_each_time_one_run_or_count_it(seed: int) -> None:
-    random, world = Random(seed), Scheduled(new_schedule("* * * * *"))
+    random, world = Random(seed), CronWorld(new_schedule("* * * * *"))
     proposed: list[Command] = []
     for now_ms in range(NOON, NOON + 10 * HOUR, 5 * MINUTE):
         proposed += world.due(now_ms + random.choice((0, 0, 900, -7 * MINUTE, 4 * MINUTE, -2 * HOUR)))
@@ -160,13 +160,13 @@ def test_leaders_whose_clocks_differ_and_late_commands_give_each_time_one_run_or
 @pytest.mark.parametrize(("night", "date"), [(SPRING, "01:00"), (AUTUMN, "00:30")])
 def test_a_time_that_is_skipped_or_repeated_when_clocks_change_gets_one_run(night: str, date: str) -> None:
     start_ms = ms(f"{night}T00:00Z") - 2 * HOUR
-    world = Scheduled(new_schedule("30 2 * * *", start_ms, zone=BERLIN))
+    world = CronWorld(new_schedule("30 2 * * *", start_ms, zone=BERLIN))
     world.tick(*range(start_ms, start_ms + 8 * HOUR, MINUTE))
     assert world.dates == [ms(f"{night}T{date}Z")]
 
 
 def test_after_a_clock_that_was_far_ahead_the_schedule_goes_on_without_the_date_of_that_run() -> None:
-    world = Scheduled(new_schedule("0 * * * *"))
+    world = CronWorld(new_schedule("0 * * * *"))
     world.tick(NOON + 4 * HOUR)
     assert not world.due(NOON + HOUR), "three hours ahead are not too many"
     world.tick(NOON + 5)
@@ -176,14 +176,14 @@ def test_after_a_clock_that_was_far_ahead_the_schedule_goes_on_without_the_date_
 
 
 def test_a_leader_whose_clock_was_never_set_does_not_cause_a_second_run() -> None:
-    world = Scheduled(new_schedule("0 13 * * *"))
+    world = CronWorld(new_schedule("0 13 * * *"))
     world.tick(NOON + HOUR, 5_000, NOON + 2 * HOUR, NOON + 25 * HOUR)
     assert world.dates == [NOON + HOUR, NOON + 25 * HOUR]
 
 
 def test_a_schedule_that_the_leader_cannot_read_fails_with_the_reason() -> None:
     command = new_schedule("* * * * *")
-    world = Scheduled(replace(command, spec=replace(command.spec, zone="Mars/Olympus")))
+    world = CronWorld(replace(command, spec=replace(command.spec, zone="Mars/Olympus")))
     world.tick(NOON + MINUTE)
     assert world.task(1).state is TaskState.FAILED
     assert "Mars/Olympus" in world.task(1).reason
@@ -191,7 +191,7 @@ def test_a_schedule_that_the_leader_cannot_read_fails_with_the_reason() -> None:
 
 def test_a_run_is_created_although_the_queue_is_full_and_finds_the_payload_of_its_schedule() -> None:
     payload = BlobRef("a1" * 32, 5_000)
-    world = Scheduled(new_schedule("* * * * *", payload_ref=payload))
+    world = CronWorld(new_schedule("* * * * *", payload_ref=payload))
     world.do(SetSettings((("max_queue", 1),)))
     world.submit()
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
@@ -211,14 +211,14 @@ def test_many_schedules_that_are_due_together_are_fired_in_several_plans() -> No
     assert sorted([*first, *second]) == list(range(1, 61))
 
 
-def invited(duration_ms: int) -> Scheduled:
-    world = Scheduled(new_schedule("* * * * *", invitation="07" * 16, owner="anna"))
+def world_with_invitation(duration_ms: int) -> CronWorld:
+    world = CronWorld(new_schedule("* * * * *", invitation="07" * 16, owner="anna"))
     world.do(Invite("anna", "submitter", b"\7" * 32, duration_ms))
     return world
 
 
 def test_a_schedule_ends_with_its_invitation_even_if_the_name_is_invited_again() -> None:
-    world = invited(1_000)
+    world = world_with_invitation(1_000)
     late = world.due(NOON + MINUTE)
     world.later(1_000)
     world.do(Invite("anna", "submitter", b"\1" * 32))
@@ -228,7 +228,7 @@ def test_a_schedule_ends_with_its_invitation_even_if_the_name_is_invited_again()
 
 
 def test_a_restored_schedule_waits_for_an_uncordoned_node_and_can_still_be_withdrawn() -> None:
-    world = invited(0)
+    world = world_with_invitation(0)
     world.machine.apply_restore(world.state.applied_index + 1, replace(GENESIS, epoch=2), ())
     world.register("n1")
     assert not world.due(NOON + HOUR)
@@ -240,7 +240,7 @@ def test_a_restored_schedule_waits_for_an_uncordoned_node_and_can_still_be_withd
 
 
 def test_a_schedule_has_no_dependencies_no_dependents_and_no_client() -> None:
-    world = Scheduled(new_schedule("* * * * *"))
+    world = CronWorld(new_schedule("* * * * *"))
     other = world.submit()
     new = replace(new_schedule("* * * * *"), request_id="new")
     changes: list[dict[str, Any]] = [{"delay_ms": 1}, {"client": "c"}, {"inputs": (f"t{other}:a",)}]
@@ -255,20 +255,20 @@ def test_a_schedule_has_no_dependencies_no_dependents_and_no_client() -> None:
         graph("new", GraphTask(new.spec)),
     ]
     for command in commands:
-        assert world.refused(command) == "invalid_request"
+        assert world.expect_rejection(command) == "invalid_request"
     world.cancel(1)
-    world.refused(resubmission("new", 1))
+    world.expect_rejection(resubmission("new", 1))
 
 
 def test_an_owner_has_a_quarter_of_the_schedules(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedules, "MAX_SCHEDULES", 4)
-    world = Scheduled(new_schedule("* * * * *", owner="sam"))
+    world = CronWorld(new_schedule("* * * * *", owner="sam"))
 
     def schedule_of(owner: str) -> Submit:
         return replace(new_schedule("* * * * *", owner=owner), request_id=world.new_request_id())
 
     world.do(*world.due(NOON + MINUTE))
-    assert world.refused(schedule_of("sam")) == "rejected"
+    assert world.expect_rejection(schedule_of("sam")) == "rejected"
     world.cancel(1)
     ids = {owner: world.accept(schedule_of(owner)).first_task_id for owner in ("sam", "bob", "ada", "eve")}
     refusal = world.do(schedule_of("anna"))
@@ -283,24 +283,24 @@ def replacement(cron: str, date_ms: int = NOON, **fields: Any) -> Submit:
 
 
 def test_an_owner_has_one_schedule_with_each_name() -> None:
-    world = Scheduled(new_schedule("* * * * *", name="backup"))
-    assert world.refused(replace(replacement("0 * * * *"), replaces=False)) == "rejected"
-    assert world.refused(replacement("0 * * * *", name="")) == "invalid_request"
-    assert world.refused(replacement("0 * * * *", delay_ms=1)) == "invalid_request"
+    world = CronWorld(new_schedule("* * * * *", name="backup"))
+    assert world.expect_rejection(replace(replacement("0 * * * *"), replaces=False)) == "rejected"
+    assert world.expect_rejection(replacement("0 * * * *", name="")) == "invalid_request"
+    assert world.expect_rejection(replacement("0 * * * *", delay_ms=1)) == "invalid_request"
     world.accept(replacement("0 * * * *", owner="sam"))
     assert [task.id for task, _ in world.state.schedules()] == [1, 2]
 
 
 @pytest.mark.parametrize(("cron", "next_ms"), [("* * * * *", NOON + MINUTE), ("0 * * * *", NOON + HOUR)])
 def test_a_replacement_takes_over_the_run_the_pause_and_a_due_time(cron: str, next_ms: int) -> None:
-    world = Scheduled(new_schedule("* * * * *", name="backup"))
+    world = CronWorld(new_schedule("* * * * *", name="backup"))
     world.do(SetPaused(True, 1))
     world.accept(resubmission("now", 1))
     assert not world.state.tasks[2].spec.paused
     for _ in range(2):
         assert world.accept(replacement(cron, NOON + MINUTE)).first_task_id == 3
     assert world.state.tasks[1].reason == "replaced by t3"
-    assert world.refused(resubmission("again", 3)) == "rejected"
+    assert world.expect_rejection(resubmission("again", 3)) == "rejected"
     world.cancel(2)
     world.do(Purge((2,)))
     [(task, schedule)] = world.state.schedules()
@@ -308,7 +308,7 @@ def test_a_replacement_takes_over_the_run_the_pause_and_a_due_time(cron: str, ne
 
 
 def test_a_retry_of_a_schedule_moves_no_date_and_needs_its_invitation() -> None:
-    world = Scheduled(new_schedule("* * * * *"))
+    world = CronWorld(new_schedule("* * * * *"))
     for _ in range(2):
         assert world.accept(resubmission("now", 1)).first_task_id == 2
     assert not world.due(NOON + MINUTE)
@@ -316,5 +316,6 @@ def test_a_retry_of_a_schedule_moves_no_date_and_needs_its_invitation() -> None:
     world.tick(NOON + MINUTE)
     assert world.dates == [NOON + MINUTE]
     assert (
-        Scheduled(new_schedule("* * * * *", invitation="gone")).refused(resubmission("now", 1)) == "rejected"
+        CronWorld(new_schedule("* * * * *", invitation="gone")).expect_rejection(resubmission("now", 1))
+        == "rejected"
     )

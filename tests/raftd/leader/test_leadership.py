@@ -23,7 +23,7 @@ from tests.raftd.scheduler.world import submission
 from tests.support.waiting import eventually
 
 
-async def submitted(member: Member, request_id: str) -> int:
+async def submit_task(member: Member, request_id: str) -> int:
     reply = await submit(member, request_id)
     assert isinstance(reply, Accepted)
     return reply.first_task_id
@@ -34,7 +34,7 @@ async def test_a_task_runs_on_an_attached_executor_and_its_end_is_recorded() -> 
         leader = await cluster.leader()
         executor = FakeExecutor("n2", 2).attach(leader)
         await eventually(lambda: "n2" in leader.state.nodes, 10, "registration")
-        task_id = await submitted(leader, "a")
+        task_id = await submit_task(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
         (assignment,) = executor.started.values()
         assert assignment.task_id == task_id
@@ -51,7 +51,7 @@ async def test_a_large_result_is_stored_before_its_task_ends() -> None:
         store = cluster.wire.small_blobs
         executor = FakeExecutor("n2", 2, slots=2).attach(leader)
         await eventually(lambda: "n2" in leader.state.nodes, 10, "registration")
-        large, small = await submitted(leader, "a"), await submitted(leader, "b")
+        large, small = await submit_task(leader, "a"), await submit_task(leader, "b")
         await eventually(lambda: len(executor.started) == 2, 10, "assignments")
         attempts = {one.task_id: one for one in executor.started.values()}
         store.refusal = NotEnoughReplicas("0" * 64, 2, (), {})
@@ -81,7 +81,7 @@ async def test_nothing_is_placed_on_a_node_that_has_not_answered_the_welcome() -
         await ready.detach()
         silent = FakeExecutor("n1", 1).attach(leader, silent=True)
         await eventually(lambda: silent.welcomed, 10, "the welcome")
-        task_id = await submitted(leader, "a")
+        task_id = await submit_task(leader, "a")
         await leader.node.read_barrier(timeout=30)
         assert leader.state.tasks[task_id].state is TaskState.PENDING
         silent.beat(1)
@@ -108,13 +108,13 @@ async def test_the_task_of_a_silent_node_runs_elsewhere_after_its_lease() -> Non
         leader = await cluster.leader()
         first = FakeExecutor("w1", 101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
-        task_id = await submitted(leader, "a")
+        task_id = await submit_task(leader, "a")
         await eventually(lambda: first.started, 10, "assignment")
         await first.detach()
         second = FakeExecutor("w2", 102)
         second.keeps_beating = True
         second.attach(leader)
-        leader.end_lease("w1")
+        leader.expire_lease("w1")
         await eventually(lambda: leader.state.nodes["w1"].health is Health.LOST, 20, "the loss")
         await eventually(lambda: second.started, 10, "the task elsewhere")
         task = leader.state.tasks[task_id]
@@ -143,7 +143,7 @@ async def test_the_task_of_a_silent_node_runs_elsewhere_after_its_lease() -> Non
         await returned.detach()
 
 
-def a_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
+def make_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
     """Return an executor named w1 that keeps renewing its lease."""
     worker = FakeExecutor("w1", store_id, incarnation=incarnation)
     worker.hello = replace(worker.hello, role="worker")
@@ -154,27 +154,27 @@ def a_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
 async def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        old = a_worker(101).attach(leader)
+        old = make_worker(101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
-        task_id = await submitted(leader, "a")
+        task_id = await submit_task(leader, "a")
         await eventually(lambda: old.started, 10, "assignment")
         (assignment,) = old.started.values()
         old.leave()
         old.end(assignment, AttemptOutcome.SUCCEEDED)
         await eventually(lambda: leader.state.tasks[task_id].state is TaskState.SUCCEEDED, 10, "its end")
-        old.say(AttachUp(leaving=True, stopped=True))
+        old.send(AttachUp(leaving=True, stopped=True))
         await eventually(lambda: old.error, 10, "the answer, before its lease would run out")
         assert (type(old.error), leader.state.nodes["w1"].health_status) == (IncarnationLost, "stopped")
 
-        new = a_worker(102).attach(leader)
+        new = make_worker(102).attach(leader)
         await eventually(lambda: new.renewals, 10, "a renewal for the new worker")
         assert leader.state.nodes["w1"].store_id == 102
 
-        back = a_worker(101, incarnation=2).attach(leader)
+        back = make_worker(101, incarnation=2).attach(leader)
         await eventually(lambda: back.error, 10, "the refusal")
         assert type(back.error) is NameTaken
         assert "store 0000000000000066, and this one has store 0000000000000065" in back.error.message
-        await submitted(leader, "b")
+        await submit_task(leader, "b")
         await eventually(lambda: new.started, 10, "assignment to the new worker")
         assert (new.error, back.started) == (None, {})
         await new.detach()
@@ -183,14 +183,14 @@ async def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
 async def test_a_temporary_worker_takes_no_name_and_leaves_nothing_behind() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        lasting = a_worker(101).attach(leader)
-        lasting.say(AttachUp(leaving=True, stopped=True))
+        lasting = make_worker(101).attach(leader)
+        lasting.send(AttachUp(leaving=True, stopped=True))
         await eventually(lambda: lasting.error, 10, "its end")
         errors = []
         for name in ("n1", "w1", "w2"):
-            worker = a_worker(102)
+            worker = make_worker(102)
             worker.hello = replace(worker.hello, name=name, temporary=True)
-            worker.attach(leader).say(AttachUp(leaving=True, stopped=True))
+            worker.attach(leader).send(AttachUp(leaving=True, stopped=True))
             errors.append(type(await eventually(partial(getattr, worker, "error"), 10, "the answer")))
         assert errors == [NameTaken, NameTaken, IncarnationLost]
         assert {name: node.store_id for name, node in leader.state.nodes.items()} == {"w1": 101}
@@ -200,7 +200,7 @@ async def test_a_temporary_worker_takes_no_name_and_leaves_nothing_behind() -> N
 async def test_the_time_limit_of_a_worker_is_corrected_when_it_connects_again() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        worker = a_worker(101)
+        worker = make_worker(101)
         for left_ms in (7_200_000, 3_600_000):
             worker.hello = replace(worker.hello, left_ms=left_ms)
             worker.keeps_beating, worker.renewals = False, []
@@ -215,9 +215,9 @@ async def test_a_worker_that_leaves_while_it_has_a_task_keeps_its_lease() -> Non
     """It may not have killed the task yet."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        old = a_worker(101).attach(leader)
+        old = make_worker(101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
-        await submitted(leader, "a")
+        await submit_task(leader, "a")
         await eventually(lambda: old.started, 10, "assignment")
         old.leave()
         await old.detach()
@@ -229,21 +229,21 @@ async def test_a_worker_that_leaves_while_it_has_a_task_keeps_its_lease() -> Non
 async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        old = a_worker(101).attach(leader)
+        old = make_worker(101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
-        task_id = await submitted(leader, "a")
+        task_id = await submit_task(leader, "a")
         await eventually(lambda: old.started, 10, "assignment")
         (assignment,) = old.started.values()
         await old.detach()
         gone_ms = leader.cluster_clock.now_ms()
 
-        early = a_worker(102).attach(leader)
+        early = make_worker(102).attach(leader)
         await eventually(lambda: early.error, 10, "the refusal")
         assert type(early.error) is Unavailable, "the new worker tries again until the lease has ended"
         leader.clock.shift_ms += 2_000
-        leader.end_lease("w1")
+        leader.expire_lease("w1")
         await eventually(lambda: leader.state.nodes["w1"].health is Health.LOST, 20, "the loss")
-        new = a_worker(102).attach(leader)
+        new = make_worker(102).attach(leader)
         await eventually(lambda: new.started, 10, "the task on the new worker")
         lost, _ = leader.state.tasks[task_id].attempts
         rounding_ms = 5
@@ -263,12 +263,12 @@ async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once(
 async def test_of_two_workers_that_register_with_one_name_only_one_gets_tasks() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        second = a_worker(102).attach(leader, silent=True)
+        second = make_worker(102).attach(leader, silent=True)
         await eventually(lambda: second.welcomed, 10, "the welcome")
         # The first worker has sent its registration before, but it is applied only now.
-        first = a_worker(101)
+        first = make_worker(101)
         await leader.node.propose([register_command(first.hello)], timeout=30)
-        await submitted(leader, "a")
+        await submit_task(leader, "a")
         second.beat(1)
         await eventually(lambda: second.error or second.renewals, 10, "an answer")
         assert isinstance(second.error, Unavailable)
@@ -284,11 +284,11 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
         leader.set_lease(50_000)  # less than the lease of the long attempt
         executor = FakeExecutor("w1", 101, slots=2).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
-        long_id = await submitted(leader, "long")
+        long_id = await submit_task(leader, "long")
         await eventually(lambda: executor.started, 10, "assignment")
         (long,) = executor.started.values()
         leader.state.advance_clock(leader.state.cluster_time_ms + 10 * 60_000)
-        short_id = await submitted(leader, "short")
+        short_id = await submit_task(leader, "short")
         await eventually(lambda: len(executor.started) == 2, 10, "another assignment")
         executor.beat(2)
         await eventually(lambda: 2 in executor.renewals, 10, "a renewal")
@@ -297,7 +297,7 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
         def is_unreachable() -> bool:
             return leader.state.nodes["w1"].health is Health.UNREACHABLE
 
-        leader.end_lease("w1")
+        leader.expire_lease("w1")
         await eventually(is_unreachable, 20, "the end of the node's lease")
         assert leader.state.tasks[long_id].state is TaskState.RUNNING
         assert leader.state.tasks[short_id].state is TaskState.PENDING
@@ -332,7 +332,7 @@ async def test_a_new_leader_sends_a_reattached_executor_its_attempts() -> None:
         leader = await cluster.leader()
         executor = FakeExecutor("w1", 101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
-        await submitted(leader, "a")
+        await submit_task(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
         (token,) = executor.started
         await leader.stop()
@@ -351,7 +351,7 @@ async def test_cancelling_a_running_task_asks_its_executor_to_stop() -> None:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
-        task_id = await submitted(leader, "a")
+        task_id = await submit_task(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
         await leader.node.propose([Cancel(task_id=task_id)], timeout=30)
         await eventually(lambda: executor.stopped, 10, "the stop")
@@ -391,6 +391,6 @@ async def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_
             await leader.node.propose([submission(f"more{number}", specs[0])], timeout=30)
         rest_s = leadership.LEASE_CHECK_MS / 1000  # the longest rest
         assert last.plan_count - before <= 2 + (loop.time() - began_s) / rest_s
-        await submitted(leader, "a")
+        await submit_task(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
         await executor.detach()

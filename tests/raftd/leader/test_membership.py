@@ -21,7 +21,7 @@ from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.replicated import State
-from tests.raftd.node.cluster import NothingToCopy
+from tests.raftd.node.cluster import FakeDecommissioner
 from tests.support.waiting import eventually
 
 LEARNER = ProgressStatus(4, "replicate", 50, 51, 0, 0, True, True)
@@ -47,7 +47,7 @@ def status(commit: int, learner: ProgressStatus) -> Status:
     )
 
 
-class ToldNode:
+class ScriptedLeader:
     """A fake leader whose `status` returns scripted values."""
 
     is_leader = True
@@ -64,13 +64,15 @@ class ToldNode:
         return 99
 
 
-async def promoted_after(*answers: Status) -> int:
+async def checks_until_promotion(*answers: Status) -> int:
     """Return the number of checks until the learner was promoted."""
     state = State()
     state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
-    node = ToldNode(*answers)
+    node = ScriptedLeader(*answers)
     member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
-    membership = MembershipManager(cast("MemberContext", member), cast("Decommissioner", NothingToCopy()))
+    membership = MembershipManager(
+        cast("MemberContext", member), cast("Decommissioner", FakeDecommissioner())
+    )
     assert await membership.promote("n4", timeout=30) == 99
     (change,) = node.changes
     assert (change.kind, change.store_id) == (MembershipChangeKind.ADD_VOTER, 4)
@@ -80,7 +82,7 @@ async def promoted_after(*answers: Status) -> int:
 async def test_a_learner_is_promoted_when_it_has_what_was_committed_before() -> None:
     behind = [status(100 + 20 * look, replace(LEARNER, match_index=50 + 10 * look)) for look in range(3)]
     level = status(160, replace(LEARNER, match_index=140))
-    assert await promoted_after(*behind, level) == 4
+    assert await checks_until_promotion(*behind, level) == 4
 
 
 @pytest.mark.parametrize(
@@ -95,7 +97,7 @@ async def test_a_learner_is_promoted_when_it_has_what_was_committed_before() -> 
 )
 async def test_a_learner_that_does_not_get_the_log_is_not_promoted(learner: ProgressStatus) -> None:
     level = replace(LEARNER, match_index=100)
-    assert await promoted_after(status(100, learner), status(100, learner), status(100, level)) == 3
+    assert await checks_until_promotion(status(100, learner), status(100, learner), status(100, level)) == 3
 
 
 async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
@@ -109,15 +111,15 @@ async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
         MemberRecord("n2", 2, "h:2", Standing.VOTER),
         MemberRecord("n4", 4, "h:4", Standing.LEARNER, promote=True, replaces=2),
     )
-    node, upkeep = ToldNode(), NothingToCopy()
+    node, upkeep = ScriptedLeader(), FakeDecommissioner()
     monkeypatch.setattr(node, "status", lambda: status(50, LEARNER))
-    upkeep.with_only_copy.add("n2")
+    upkeep.sole_holders.add("n2")
     member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
     promoting = asyncio.create_task(
         MembershipManager(cast("MemberContext", member), cast("Decommissioner", upkeep)).run()
     )
-    await eventually(lambda: node.changes or upkeep.refused_count > 1, 10, "two tries")
+    await eventually(lambda: node.changes or upkeep.rejected_count > 1, 10, "two tries")
     assert not node.changes
-    upkeep.with_only_copy.clear()
+    upkeep.sole_holders.clear()
     await eventually(lambda: node.changes, 10, "the promotion")
     promoting.cancel()

@@ -44,7 +44,7 @@ class Leader:
         self.now_s = at_s
         self.observe((AppendEntries(1, 2, term, 0, 0, (), 0, heartbeat=heartbeat),))
 
-    def answer(self, at_s: float, term: int = 1, *, heartbeat: bool = True) -> None:
+    def reply(self, at_s: float, term: int = 1, *, heartbeat: bool = True) -> None:
         self.now_s = at_s
         self.observe((AppendEntriesReply(2, 1, term, True, heartbeat=heartbeat),))
 
@@ -57,10 +57,10 @@ class Leader:
 def test_only_heartbeats_are_measured() -> None:
     leader = Leader()
     leader.append(1, heartbeat=False)
-    leader.answer(2, heartbeat=False)
+    leader.reply(2, heartbeat=False)
     assert leader.round_trips() == (0, 0)
     leader.append(3)
-    leader.answer(3.25)
+    leader.reply(3.25)
     assert leader.round_trips() == (1, 0.25)
 
 
@@ -68,8 +68,8 @@ def test_a_lost_heartbeat_counts_until_the_follower_answers_the_next_one() -> No
     leader = Leader()
     leader.append(1)
     leader.append(2)
-    leader.answer(2.5)
-    leader.answer(2.6)  # the late answer to the first one
+    leader.reply(2.5)
+    leader.reply(2.6)  # the late answer to the first one
     assert leader.round_trips() == (1, 1.5)
 
 
@@ -77,7 +77,7 @@ def test_a_heartbeat_of_an_earlier_leadership_does_not_count() -> None:
     leader = Leader()
     leader.append(1, term=1)
     leader.append(100, term=5)
-    leader.answer(100.5, term=5)
+    leader.reply(100.5, term=5)
     assert leader.round_trips() == (1, 0.5)
 
 

@@ -53,23 +53,23 @@ class Member:
         """Step the core with these messages and return the resulting event descriptions."""
         for message in messages:
             self.raw.step(message)
-            self._carry_out()
-        return self.said()
+            self._process_ready()
+        return self.new_events()
 
     def wait(self, done: Callable[[], bool]) -> list[str]:
         """Tick until the condition holds."""
         while not done():
             self.raw.tick()
-            self._carry_out()
-        return self.said()
+            self._process_ready()
+        return self.new_events()
 
-    def said(self) -> list[str]:
+    def new_events(self) -> list[str]:
         """Return the descriptions of new events."""
         found = self.events.after(self._said)
         self._said += len(found)
         return [event.describe("n1") for event in found]
 
-    def _carry_out(self) -> None:
+    def _process_ready(self) -> None:
         while self.raw.has_ready():
             ready = self.raw.ready()
             self.log.write(ready.entries)
@@ -84,7 +84,7 @@ def test_every_kind_of_event_has_a_sentence() -> None:
 
 def test_a_voter_says_for_whom_it_votes() -> None:
     member = Member()
-    assert member.said() == ["n1 starts in term 4"]
+    assert member.new_events() == ["n1 starts in term 4"]
     assert member.step(RequestVote(3, 1, 5, 0, 0, pre_vote=True)) == ["n1 would vote for n3 in term 5"]
     assert member.step(RequestVote(3, 1, 5, 0, 0)) == ["n1 votes for n3 in term 5"]
     assert member.step(RequestVote(2, 1, 5, 0, 0)) == ["n1 does not vote for n2 in term 5"]
@@ -125,7 +125,7 @@ def test_a_node_that_catches_up_reports_only_its_latest_term() -> None:
     member = Member(term=4)
     for term in (1, 2, 4, 5):
         member.events.on_new_term(term, 10 * term)
-    assert member.said() == [
+    assert member.new_events() == [
         "n1 starts in term 4",
         "n1 has committed entry 40, the first of term 4",
         "n1 has committed entry 50, the first of term 5",

@@ -47,7 +47,7 @@ from raftd.storage.identity import Identity
 from raftd.storage.writer_thread import LogStore, StorageThread
 from raftd.transport.channels import RemoteNode
 from tests.raftd.blobs.fakes import FakeSmallBlobs
-from tests.raftd.node.snapshot_files import MemoryFiles, Streams
+from tests.raftd.node.snapshot_files import MemorySnapshotStore, MemorySnapshotTransport
 from tests.raftd.storage.memory import MemoryDirectory
 from tests.support.certificates import simulated_node
 from tests.support.waiting import eventually
@@ -82,13 +82,13 @@ class Wire:
     """Clients of the nodes that request read indexes over gRPC, by store id. Others call the leader directly."""
     servers: dict[int, RemoteNode] = field(default_factory=dict)
     """Nodes with a gRPC server, by store id."""
-    comparisons: dict[int, ConsistencyChecker] = field(default_factory=dict)
+    checkers: dict[int, ConsistencyChecker] = field(default_factory=dict)
     """Consistency checkers by store id."""
-    streams: Streams = field(init=False)
+    streams: MemorySnapshotTransport = field(init=False)
     small_blobs: FakeSmallBlobs = field(default_factory=FakeSmallBlobs)
 
     def __post_init__(self) -> None:
-        self.streams = Streams(self._intake)
+        self.streams = MemorySnapshotTransport(self._intake)
 
     def _intake(self, sender: int, receiver: int) -> Callable[[InstallSnapshot], IncomingSnapshot] | None:
         member = self.members.get(receiver)
@@ -119,7 +119,7 @@ class Wire:
         self.cut.clear()
 
 
-class WireMembers(MemberDirectory):
+class WireDirectory(MemberDirectory):
     """A member directory that returns the test servers' addresses instead of the recorded ones."""
 
     def __init__(self, wire: Wire, machine: StateMachine, own: int) -> None:
@@ -130,25 +130,25 @@ class WireMembers(MemberDirectory):
         return None if store_id == self._local_id else self._wire.servers.get(store_id)
 
 
-class WireCalls:
+class WireClient:
     """A ``raftd.node.protocols.MemberClient`` that calls members directly, unless they are partitioned."""
 
-    def __init__(self, wire: Wire, asker: int) -> None:
+    def __init__(self, wire: Wire, caller: int) -> None:
         self._wire = wire
-        self._asker = asker
+        self._caller = caller
 
     async def read_index(self, leader: int, timeout_s: float) -> int:
-        if self._asker in self._wire.reads:
-            return await self._wire.reads[self._asker].read_index(leader, timeout_s)
+        if self._caller in self._wire.reads:
+            return await self._wire.reads[self._caller].read_index(leader, timeout_s)
         member = self._wire.members.get(leader)
-        if member is None or {(self._asker, leader), (leader, self._asker)} & self._wire.cut:
+        if member is None or {(self._caller, leader), (leader, self._caller)} & self._wire.cut:
             raise PeerUnreachable(f"store {leader} is out of reach")
-        return await member.node.read_index(timeout=timeout_s, reader=self._asker)
+        return await member.node.read_index(timeout=timeout_s, reader=self._caller)
 
     async def exchange_digest(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
-        if member not in self._wire.comparisons:
+        if member not in self._wire.checkers:
             raise PeerUnreachable(f"store {member} is out of reach")
-        return self._wire.comparisons[member].receive(self._asker, own)
+        return self._wire.checkers[member].receive(self._caller, own)
 
     async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
         """Accept every node."""
@@ -157,31 +157,31 @@ class WireCalls:
         return 0
 
 
-class NothingToCopy:
+class FakeDecommissioner:
     """A ``Decommissioner`` for which every node is ready to leave, except those in ``sole_holders``."""
 
     def __init__(self) -> None:
-        self.with_only_copy: set[str] = set()
-        self.refused_count = 0
+        self.sole_holders: set[str] = set()
+        self.rejected_count = 0
 
     async def check(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
         """Succeed or raise immediately."""
-        if name in self.with_only_copy:
-            self.refused_count += 1
+        if name in self.sole_holders:
+            self.rejected_count += 1
             raise InvalidChange(f"only {name} has a blob")
         return DecommissionProgress(True, 0)
 
 
-class PatientFailover(DiskFailover):
+class StallTolerantFailover(DiskFailover):
     """Ignores write latency unless ``detects_stalls`` is set.
 
     Otherwise a process stall or clock shift during a write would trigger a leadership transfer.
     """
 
-    notices_stalls = False
+    detects_stalls = False
 
     def check(self, *, disk_full: bool, stalled_ms: int) -> None:
-        super().check(disk_full=disk_full, stalled_ms=stalled_ms if self.notices_stalls else 0)
+        super().check(disk_full=disk_full, stalled_ms=stalled_ms if self.detects_stalls else 0)
 
 
 def _core_config(store_id: int) -> Config:
@@ -200,7 +200,7 @@ class Member:
         self,
         wire: Wire,
         directory: MemoryDirectory,
-        files: MemoryFiles,
+        files: MemorySnapshotStore,
         voters: Sequence[int],
         tick_ms: int,
         snapshot_config: Settings,
@@ -243,15 +243,15 @@ class Member:
             tick_ms=tick_ms,
             on_fatal=self.fatal.append,
         )
-        self.node = RaftNode(loop, WireCalls(wire, self.store_id))
-        self.disk_failover = self.node.loop.disk_failover = PatientFailover(self.raw)
+        self.node = RaftNode(loop, WireClient(wire, self.store_id))
+        self.disk_failover = self.node.loop.disk_failover = StallTolerantFailover(self.raw)
         self.parts = RealMember(
             config=Settings(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer seems unreachable
             local=simulated_node(CLUSTER_ID, self.store_id, self.name),
             node=self.node,
             applier=self.applier,
-            members=WireMembers(wire, self.machine, self.store_id),
-            client=WireCalls(wire, self.store_id),
+            members=WireDirectory(wire, self.machine, self.store_id),
+            client=WireClient(wire, self.store_id),
             blobs=wire.small_blobs,
             clock=clock,
             cluster_clock=cluster_clock,
@@ -265,8 +265,8 @@ class Member:
         self.snapshots = SnapshotManager(
             cast("SnapshotFiles", files), wire.streams, self.applier, self.node.loop, snapshot_config
         )
-        self.upkeep = NothingToCopy()
-        self.membership = MembershipManager(self.parts, cast("Decommissioner", self.upkeep))
+        self.decommissioner = FakeDecommissioner()
+        self.membership = MembershipManager(self.parts, cast("Decommissioner", self.decommissioner))
         self._promoting: asyncio.Task[None] | None = None
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
@@ -302,7 +302,7 @@ class Member:
         self.raw.tick()
         self.node.loop.wake()
 
-    def give_up_transfer(self) -> None:
+    def time_out_transfer(self) -> None:
         """Time out this leader's pending leadership transfer."""
         self.raw.state.transfer_elapsed = ELECTION_TICKS
 
@@ -311,11 +311,11 @@ class Member:
         self.state.change_settings(replace(self.state.settings, lease_ms=lease_ms))
         self.leadership.begin(self.node.status().term)
 
-    def end_lease(self, name: str) -> None:
+    def expire_lease(self, name: str) -> None:
         """Expire a node's lease on this leader. Longer per-attempt leases stay valid."""
-        book = self.leadership.leases._table
-        assert book is not None, f"{self.name} does not lead"
-        book._deadlines[name, self.state.nodes[name].incarnation] = book._earliest_ms = -LEASE_MS
+        table = self.leadership.leases._table
+        assert table is not None, f"{self.name} does not lead"
+        table._deadlines[name, self.state.nodes[name].incarnation] = table._earliest_ms = -LEASE_MS
 
     async def stop(self) -> None:
         """Stop the member, keeping its durable data for the next run."""
@@ -345,14 +345,14 @@ class MemberCluster:
             i: MemoryDirectory(Identity(CLUSTER_ID, i, f"n{i}"), HardState(1, 0, 1), [entry])
             for i in self.voters
         }
-        self.files = {i: MemoryFiles() for i in self.voters}
+        self.files = {i: MemorySnapshotStore() for i in self.voters}
 
     def join(self, store_id: int) -> Member:
         """Start a member with an empty log, which waits to be added."""
         self.directories[store_id] = MemoryDirectory(
             Identity(CLUSTER_ID, store_id, f"n{store_id}"), HardState(0, 0, 0), ()
         )
-        self.files[store_id] = MemoryFiles()
+        self.files[store_id] = MemorySnapshotStore()
         return self.start(store_id)
 
     async def __aenter__(self) -> Self:
@@ -383,19 +383,21 @@ class MemberCluster:
         """Return the running members."""
         return tuple(self.wire.members.values())
 
-    async def leader(self, *, but: int = 0) -> Member:
+    async def leader(self, *, exclude: int = 0) -> Member:
         """Return a serving leader other than store ``exclude``, electing one if needed."""
 
         def leading() -> Member | None:
-            self._elect(but)
-            found = [member for member in self.members if member.node.is_leader and member.store_id != but]
+            self._elect(exclude)
+            found = [
+                member for member in self.members if member.node.is_leader and member.store_id != exclude
+            ]
             return max(found, key=lambda member: member.node.status().term, default=None)
 
         found = await eventually(leading, 20, "a leader", poll_s=0.001)
         assert found is not None
         return found
 
-    def _elect(self, but: int) -> None:
+    def _elect(self, exclude: int) -> None:
         """Make the voter with the most up-to-date log campaign, unless there is a leader or candidate.
 
         A partitioned leader steps down first. Calling this again only repeats the pre-vote.
@@ -409,14 +411,15 @@ class MemberCluster:
         for member in connected:
             # A member that recently heard from a leader would not vote.
             member.raw.state.election_elapsed = ELECTION_TICKS
-        voters = [one for one in connected if one.node.loop.configuration.is_voter(one.store_id)]
-        candidates = [one for one in voters if one.store_id != but]
+        voters = [member for member in connected if member.node.loop.configuration.is_voter(member.store_id)]
+        candidates = [member for member in voters if member.store_id != exclude]
         if candidates:
             max(
-                candidates, key=lambda one: (one.raw.state.log.last_term, one.raw.state.log.last_index)
+                candidates,
+                key=lambda member: (member.raw.state.log.last_term, member.raw.state.log.last_index),
             ).time_out()
 
-    async def agree(self) -> None:
+    async def converge(self) -> None:
         """Wait until every running member has applied the whole log."""
 
         def equal() -> bool:

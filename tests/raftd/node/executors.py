@@ -44,16 +44,16 @@ class FakeExecutor:
         self.keeps_beating = False
         self.welcomed = False
         self.error: RaftdError | None = None
-        self.on_told: Callable[[AttachDown], None] = lambda _: None
-        self._said: asyncio.Queue[AttachUp | None] = asyncio.Queue()
+        self.on_message: Callable[[AttachDown], None] = lambda _: None
+        self._outbox: asyncio.Queue[AttachUp | None] = asyncio.Queue()
         self._task: asyncio.Task[None] | None = None
 
     def attach(self, member: Member, *, silent: bool = False) -> FakeExecutor:
         """Open a stream to a member. If ``silent``, send nothing after the Hello."""
-        self._said = asyncio.Queue()
+        self._outbox = asyncio.Queue()
         self.error = None
         self.welcomed = False
-        self._said.put_nowait(AttachUp(hello=self.hello))
+        self._outbox.put_nowait(AttachUp(hello=self.hello))
         if not silent:
             self.beat(1)
         self._task = asyncio.create_task(self._run(member))
@@ -61,35 +61,35 @@ class FakeExecutor:
 
     async def detach(self) -> None:
         """Close the stream and wait for the session to end."""
-        self._said.put_nowait(None)
+        self._outbox.put_nowait(None)
         if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
 
-    def say(self, message: AttachUp) -> None:
+    def send(self, message: AttachUp) -> None:
         """Send an arbitrary message."""
-        self._said.put_nowait(message)
+        self._outbox.put_nowait(message)
 
     def beat(self, sequence: int) -> None:
         """Send a heartbeat to request a lease renewal."""
-        self._said.put_nowait(AttachUp(heartbeat=Heartbeat(sequence)))
+        self._outbox.put_nowait(AttachUp(heartbeat=Heartbeat(sequence)))
 
     def leave(self) -> None:
         """Report that the executor is shutting down."""
-        self._said.put_nowait(AttachUp(leaving=True))
+        self._outbox.put_nowait(AttachUp(leaving=True))
 
     def end(self, assignment: Assignment, outcome: AttemptOutcome, result: bytes | None = None) -> None:
         """Report a finished attempt."""
         ended = AttemptEnded(
             assignment.task_id, assignment.attempt, assignment.token, outcome, "", result, (), 1, 2
         )
-        self._said.put_nowait(AttachUp(ended=(ended,)))
+        self._outbox.put_nowait(AttachUp(ended=(ended,)))
 
     async def _incoming(self) -> AsyncIterator[AttachUp]:
-        while (message := await self._said.get()) is not None:
+        while (message := await self._outbox.get()) is not None:
             yield message
 
-    async def _told(self, message: AttachDown) -> None:
-        self.on_told(message)
+    async def _on_message(self, message: AttachDown) -> None:
+        self.on_message(message)
         if message.welcome is not None:
             self.welcomed = True
             self.desired = message.welcome.desired
@@ -105,6 +105,6 @@ class FakeExecutor:
 
     async def _run(self, member: Member) -> None:
         try:
-            await member.sessions.serve(self._incoming(), self._told)
+            await member.sessions.serve(self._incoming(), self._on_message)
         except RaftdError as error:
             self.error = error

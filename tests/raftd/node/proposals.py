@@ -26,7 +26,7 @@ async def submit(member: Member, request_id: str) -> Reply:
     return reply
 
 
-async def propose_somewhere(cluster: MemberCluster, request_id: str) -> Reply:
+async def propose_with_retry(cluster: MemberCluster, request_id: str) -> Reply:
     """Retry with the same request id until a leader replies, as the SDK does."""
     while True:
         leader = await cluster.leader()

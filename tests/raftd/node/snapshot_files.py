@@ -30,7 +30,7 @@ class BytesReader:
 class MemoryFile:
     """An in-memory snapshot file."""
 
-    def __init__(self, files: MemoryFiles, place: tuple[int, int, Configuration]) -> None:
+    def __init__(self, files: MemorySnapshotStore, place: tuple[int, int, Configuration]) -> None:
         self._files = files
         self.place = place
         self.data = b""
@@ -56,7 +56,7 @@ class MemoryFile:
 
 
 @dataclass
-class MemoryFiles:
+class MemorySnapshotStore:
     """An in-memory ``SnapshotStore`` that survives node restarts.
 
     Attributes:
@@ -66,12 +66,12 @@ class MemoryFiles:
 
     newest: Snapshot | None = None
     full: bool = False
-    made: list[MemoryFile] = field(default_factory=list)
+    created: list[MemoryFile] = field(default_factory=list)
     published: dict[Snapshot, bytes] = field(default_factory=dict)
 
     def begin(self, index: int, term: int, configuration: Configuration, *, received: bool) -> MemoryFile:
         file = MemoryFile(self, (index, term, configuration))
-        self.made.append(file)
+        self.created.append(file)
         return file
 
     def publish(self, file: MemoryFile, /) -> Snapshot:
@@ -90,7 +90,7 @@ class MemoryFiles:
         return BytesReader(self.published[snapshot])
 
 
-class Streams:
+class MemorySnapshotTransport:
     """A ``raftd.node.snapshots.SnapshotTransport`` that delivers to the members that ``find`` returns.
 
     Attributes:

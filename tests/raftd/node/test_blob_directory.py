@@ -19,7 +19,7 @@ REF = BlobRef("ab" * 32, 200_000)
 async def test_a_follower_finds_a_blob_whose_entry_it_has_not_applied_yet() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        await cluster.agree()
+        await cluster.converge()
         follower = next(member for member in cluster.members if member is not leader)
         directory = AppliedDirectory(follower.machine, follower.parts.members, follower.node)
         cluster.wire.isolate(follower.store_id)

@@ -13,7 +13,7 @@ from raftd.node.blob_gc import IDLE_MS, INTERVAL_S, BlobGarbageCollector, Worker
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.model import FencingToken
 from raftd.scheduler.state.replicated import State
-from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, local_blobs
+from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, local_blobs, store_replica
 
 NAMES = ("n1", "n2")
 LARGE = b"some bytes" + bytes(SMALL_BLOB_BYTES)
@@ -22,7 +22,7 @@ INTERVAL_MS = round(INTERVAL_S * 1000)
 any_size = pytest.mark.parametrize("data", [b"some bytes", LARGE], ids=["small", "large"])
 
 
-class Scene:
+class GcCluster:
     """Two nodes led by n1. A small replica is deleted by the second pass that finds it unneeded."""
 
     def __init__(self, path: Path, idle_ms: int = 0, grace_s: float = 0) -> None:
@@ -52,8 +52,8 @@ class Scene:
     async def put(self, data: bytes) -> None:
         """Store a blob on both nodes and record its holders."""
         for name in NAMES:
-            await hold(self.network.nodes[name], data)
-        self.directory.note(compute_ref(data), *NAMES)
+            await store_replica(self.network.nodes[name], data)
+        self.directory.set_holders(compute_ref(data), *NAMES)
 
     def end_retention(self) -> None:
         """Advance cluster time until all blobs count as unused."""
@@ -72,73 +72,73 @@ class Scene:
 async def test_an_unused_blob_is_deleted_everywhere_also_on_a_node_that_was_down(
     tmp_path: Path, data: bytes
 ) -> None:
-    scene = Scene(tmp_path)
-    await scene.put(data)
-    await scene.clean("n1")
-    scene.end_retention()
-    await scene.clean("n2")
-    assert scene.network.holders(data) == {"n1", "n2"}, "only the leader decides"
-    await scene.clean("n1")
-    assert scene.directory.record(compute_ref(data).digest) is None
-    assert scene.network.holders(data) == {"n2"}
-    await scene.clean("n2")
-    assert not scene.network.holders(data)
+    cluster = GcCluster(tmp_path)
+    await cluster.put(data)
+    await cluster.clean("n1")
+    cluster.end_retention()
+    await cluster.clean("n2")
+    assert cluster.network.holders(data) == {"n1", "n2"}, "only the leader decides"
+    await cluster.clean("n1")
+    assert cluster.directory.record(compute_ref(data).digest) is None
+    assert cluster.network.holders(data) == {"n2"}
+    await cluster.clean("n2")
+    assert not cluster.network.holders(data)
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
 @any_size
 async def test_a_replica_that_the_directory_does_not_count_is_deleted(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path)
-    await scene.put(data)
-    scene.directory.note(compute_ref(data), "n2", "n3")
-    scene.directory.elect("n1", "n2", "n3")
-    await scene.clean("n1")
-    assert scene.network.holders(data) == {"n2"}
+    cluster = GcCluster(tmp_path)
+    await cluster.put(data)
+    cluster.directory.set_holders(compute_ref(data), "n2", "n3")
+    cluster.directory.elect("n1", "n2", "n3")
+    await cluster.clean("n1")
+    assert cluster.network.holders(data) == {"n2"}
 
 
 @any_size
 async def test_a_new_copy_is_kept_until_the_directory_can_list_it(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path, idle_ms=IDLE_MS, grace_s=3600)
-    await hold(scene.network.nodes["n2"], data)
-    await scene.clean("n2", 3)
-    assert scene.network.holders(data) == {"n2"}
+    cluster = GcCluster(tmp_path, idle_ms=IDLE_MS, grace_s=3600)
+    await store_replica(cluster.network.nodes["n2"], data)
+    await cluster.clean("n2", 3)
+    assert cluster.network.holders(data) == {"n2"}
 
 
 @any_size
 async def test_the_grace_begins_again_when_a_blob_is_stored_again_or_renewed(
     tmp_path: Path, data: bytes
 ) -> None:
-    scene = Scene(tmp_path, idle_ms=2)
+    cluster = GcCluster(tmp_path, idle_ms=2)
     for number in range(4):
-        local = scene.network.nodes["n2"]
-        await (hold(local, data) if number < 2 else local.renew([compute_ref(data)]))
-        await scene.clean("n2", 1)
-        assert scene.network.holders(data) == {"n2"}
-        scene.now_ms += 1
-    await scene.clean("n2")
-    assert not scene.network.holders(data)
+        local = cluster.network.nodes["n2"]
+        await (store_replica(local, data) if number < 2 else local.renew([compute_ref(data)]))
+        await cluster.clean("n2", 1)
+        assert cluster.network.holders(data) == {"n2"}
+        cluster.now_ms += 1
+    await cluster.clean("n2")
+    assert not cluster.network.holders(data)
 
 
 async def test_a_recorded_file_is_kept_longer_but_a_check_for_damage_is_no_use(tmp_path: Path) -> None:
     """A node with little data checks each copy more often than once in the time for which it keeps unused ones."""
-    scene = Scene(tmp_path, idle_ms=IDLE_MS)
-    await hold(scene.network.nodes["n2"], LARGE)
-    scene.directory.note(compute_ref(LARGE), "n1", "n3")
-    scene.directory.elect("n1", "n2", "n3")
+    cluster = GcCluster(tmp_path, idle_ms=IDLE_MS)
+    await store_replica(cluster.network.nodes["n2"], LARGE)
+    cluster.directory.set_holders(compute_ref(LARGE), "n1", "n3")
+    cluster.directory.elect("n1", "n2", "n3")
     for _ in range(IDLE_MS // INTERVAL_MS + 1):
-        assert scene.network.holders(LARGE) == {"n2"}
-        await scene.clean("n2", 1)
-        scene.now_ms += INTERVAL_MS
-    assert not scene.network.holders(LARGE)
+        assert cluster.network.holders(LARGE) == {"n2"}
+        await cluster.clean("n2", 1)
+        cluster.now_ms += INTERVAL_MS
+    assert not cluster.network.holders(LARGE)
 
 
 @any_size
 async def test_a_copy_that_the_leader_has_just_recorded_is_not_deleted(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path)
-    await scene.put(data)
-    scene.members["n2"].state = State()  # n2 has not applied the entry yet
-    await scene.clean("n2")
-    assert scene.network.holders(data) == {"n1", "n2"}
+    cluster = GcCluster(tmp_path)
+    await cluster.put(data)
+    cluster.members["n2"].state = State()  # n2 has not applied the entry yet
+    await cluster.clean("n2")
+    assert cluster.network.holders(data) == {"n1", "n2"}
 
 
 @any_size
@@ -146,55 +146,57 @@ async def test_a_copy_that_is_stored_again_during_a_cleanup_is_not_deleted(
     tmp_path: Path, data: bytes
 ) -> None:
     """The node is paused for a long time after it has decided to delete the old copy."""
-    scene = Scene(tmp_path, idle_ms=IDLE_MS)
-    await hold(scene.network.nodes["n2"], data)
-    scene.now_ms += IDLE_MS
+    cluster = GcCluster(tmp_path, idle_ms=IDLE_MS)
+    await store_replica(cluster.network.nodes["n2"], data)
+    cluster.now_ms += IDLE_MS
 
     async def store_again() -> None:
-        await hold(scene.network.nodes["n2"], data)
-        scene.now_ms += 2 * IDLE_MS
+        await store_replica(cluster.network.nodes["n2"], data)
+        cluster.now_ms += 2 * IDLE_MS
 
-    scene.during_barrier = store_again
-    await scene.clean("n2")
-    assert scene.network.holders(data) == {"n2"}
+    cluster.during_barrier = store_again
+    await cluster.clean("n2")
+    assert cluster.network.holders(data) == {"n2"}
 
 
 async def test_damaged_and_missing_files_are_replaced(tmp_path: Path) -> None:
-    scene, digest = Scene(tmp_path), compute_ref(LARGE).digest
-    await scene.put(LARGE)
+    cluster, digest = GcCluster(tmp_path), compute_ref(LARGE).digest
+    await cluster.put(LARGE)
     (tmp_path / "n2" / "pinned" / digest).write_bytes(b"same" + LARGE[4:])
-    await scene.clean("n2", 1)
-    scene.network.nodes["n1"].disk.delete(digest)
-    await scene.clean("n1", 1)
+    await cluster.clean("n2", 1)
+    cluster.network.nodes["n1"].disk.delete(digest)
+    await cluster.clean("n1", 1)
     for name in NAMES:
         assert (tmp_path / name / "pinned" / digest).read_bytes() == LARGE
 
 
 async def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) -> None:
-    scene, blobs = Scene(tmp_path), [b"%d" % number for number in range(20)]
+    cluster, blobs = GcCluster(tmp_path), [b"%d" % number for number in range(20)]
     for data in blobs:
-        await scene.put(data)
+        await cluster.put(data)
     pack = tmp_path / "n1" / "packs" / "0000000001.pack"
     pack.write_bytes(bytes(pack.stat().st_size))
-    await scene.clean("n1", 1)
-    assert len(scene.network.nodes["n1"].packs.read(compute_ref(data).digest for data in blobs)) == len(blobs)
-    assert scene.network.pulls == ["n2"]
+    await cluster.clean("n1", 1)
+    assert len(cluster.network.nodes["n1"].packs.read(compute_ref(data).digest for data in blobs)) == len(
+        blobs
+    )
+    assert cluster.network.pulls == ["n2"]
 
 
 @any_size
 async def test_members_that_cannot_get_a_copy_back_leave_the_record_and_go_on(
     tmp_path: Path, data: bytes
 ) -> None:
-    scene, other = Scene(tmp_path), b"other" + bytes(SMALL_BLOB_BYTES)
+    cluster, other = GcCluster(tmp_path), b"other" + bytes(SMALL_BLOB_BYTES)
     for one in (data, other):
-        await scene.put(one)
-        scene.network.damage("n1", one)
-    scene.network.damage("n2", data)
-    await scene.clean("n1", 1)
-    assert scene.network.holders(other) == {"n1", "n2"}
-    assert blob_health(scene.directory.world.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
-    await scene.clean("n2", 1)
-    assert blob_health(scene.directory.world.state, 0) == BlobHealth(degraded_count=0, lost_count=1)
+        await cluster.put(one)
+        cluster.network.corrupt("n1", one)
+    cluster.network.corrupt("n2", data)
+    await cluster.clean("n1", 1)
+    assert cluster.network.holders(other) == {"n1", "n2"}
+    assert blob_health(cluster.directory.world.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
+    await cluster.clean("n2", 1)
+    assert blob_health(cluster.directory.world.state, 0) == BlobHealth(degraded_count=0, lost_count=1)
 
 
 async def test_a_worker_deletes_idle_copies_when_no_task_can_have_their_paths(tmp_path: Path) -> None:

@@ -64,7 +64,7 @@ async def test_a_new_leader_loses_no_time_over_an_entry_of_the_old_one() -> None
     async with MemberCluster(3) as cluster:
         old = await cluster.leader()
         await old.node.propose([register()], timeout=10)
-        await cluster.agree()
+        await cluster.converge()
         followers = [member for member in cluster.members if member is not old]
         cluster.wire.cut |= {(member.store_id, old.store_id) for member in followers}
         left_over = asyncio.create_task(old.node.propose([make_submit("left over")], timeout=10))
@@ -76,7 +76,7 @@ async def test_a_new_leader_loses_no_time_over_an_entry_of_the_old_one() -> None
         began_ms = old.cluster_clock.now_ms()
         for member in cluster.members:
             member.clock.shift_ms += 3_000
-        leader = await cluster.leader(but=old.store_id)
+        leader = await cluster.leader(exclude=old.store_id)
         assert leader.state.tasks.get(1) is not None, "the new leader has committed the entry"
         assert leader.cluster_clock.now_ms() >= began_ms + 3_000 - LATENCY_MS
         with pytest.raises(OutcomeUnknown):

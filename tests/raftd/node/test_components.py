@@ -125,13 +125,13 @@ def test_the_time_without_a_cluster_does_not_count() -> None:
 # --- proposals ----------------------------------------------------------------------------------------------------
 
 
-def a_proposal(*, commands: int = 1, size_bytes: int = 10, expires_at: float = 100) -> Proposal:
+def make_proposal(*, commands: int = 1, size_bytes: int = 10, expires_at: float = 100) -> Proposal:
     done: asyncio.Future[tuple[Reply, ...]] = asyncio.get_running_loop().create_future()
     return Proposal(tuple(Cancel(task_id=1) for _ in range(commands)), size_bytes, expires_at, done)
 
 
-def an_end(*, commands: int = 1) -> Proposal:
-    proposal = a_proposal()
+def vacate_proposal(*, commands: int = 1) -> Proposal:
+    proposal = make_proposal()
     vacate = Vacate(1, 1, FencingToken(1, 1), AttemptOutcome.SUCCEEDED)
     return replace(proposal, commands=(vacate,) * commands)
 
@@ -139,20 +139,20 @@ def an_end(*, commands: int = 1) -> Proposal:
 async def test_batches_are_limited_in_bytes_and_commands_but_never_empty() -> None:
     book = ProposalTracker()
     for size in (MAX_BATCH_BYTES * 2, MAX_BATCH_BYTES - 10, 10, 1):
-        book.add(a_proposal(size_bytes=size))
+        book.add(make_proposal(size_bytes=size))
     assert [len(book.dequeue(0)) for _ in range(4)] == [1, 2, 1, 0]
     for commands in (MAX_CLIENT_COMMANDS - 1, 1, 1, MAX_CLIENT_COMMANDS + 1, 1):
-        book.add(a_proposal(commands=commands))
+        book.add(make_proposal(commands=commands))
     assert [len(book.dequeue(0)) for _ in range(5)] == [2, 1, 1, 1, 0]
     for commands in (MAX_INTERNAL_COMMANDS - 1, 1, 1):
-        book.add(an_end(commands=commands))
+        book.add(vacate_proposal(commands=commands))
     assert [len(book.dequeue(0)) for _ in range(3)] == [2, 1, 0]
 
 
 async def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> None:
     book = ProposalTracker()
     for _ in range(3):
-        proposal = a_proposal()
+        proposal = make_proposal()
         proposal.commands = tuple(merge_submits(numbered_submissions(MAX_CLIENT_COMMANDS // 2)))
         book.add(proposal)
     assert [len(book.dequeue(0)) for _ in range(3)] == [2, 1, 0]
@@ -160,8 +160,8 @@ async def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> 
 
 async def test_each_entry_takes_some_ends_and_some_commands_of_clients() -> None:
     book = ProposalTracker()
-    flood = [a_proposal(commands=MAX_CLIENT_COMMANDS) for _ in range(100)]
-    ends = [an_end(commands=MAX_INTERNAL_COMMANDS) for _ in range(100)]
+    flood = [make_proposal(commands=MAX_CLIENT_COMMANDS) for _ in range(100)]
+    ends = [vacate_proposal(commands=MAX_INTERNAL_COMMANDS) for _ in range(100)]
     for proposal in flood + ends:
         book.add(proposal)
     assert [book.dequeue(0) for _ in flood] == [list(pair) for pair in zip(ends, flood, strict=True)]
@@ -172,7 +172,7 @@ async def test_a_backlog_stays_in_its_queue_so_that_the_other_queue_can_overtake
     clients_flood: bool,
 ) -> None:
     book = ProposalTracker()
-    many, other = (a_proposal, an_end()) if clients_flood else (an_end, a_proposal())
+    many, other = (make_proposal, vacate_proposal()) if clients_flood else (vacate_proposal, make_proposal())
     flood = [many(commands=100) for _ in range(100)]
     for proposal in flood:
         book.add(proposal)
@@ -193,7 +193,11 @@ async def test_a_backlog_stays_in_its_queue_so_that_the_other_queue_can_overtake
 
 async def test_a_plan_never_overtakes_an_end_whatever_commands_it_has() -> None:
     book = ProposalTracker()
-    queued = [an_end(commands=MAX_INTERNAL_COMMANDS), an_end(), replace(a_proposal(), internal=True)]
+    queued = [
+        vacate_proposal(commands=MAX_INTERNAL_COMMANDS),
+        vacate_proposal(),
+        replace(make_proposal(), internal=True),
+    ]
     for proposal in queued:
         book.add(proposal)
     assert book.dequeue(0) + book.dequeue(0) == queued
@@ -202,26 +206,26 @@ async def test_a_plan_never_overtakes_an_end_whatever_commands_it_has() -> None:
 async def test_the_queue_for_client_proposals_is_limited_and_the_error_names_the_limit() -> None:
     book = ProposalTracker()
     part = MAX_QUEUED_BYTES // 4
-    queued = [a_proposal(size_bytes=part) for _ in range(4)]
+    queued = [make_proposal(size_bytes=part) for _ in range(4)]
     for proposal in queued:
         book.add(proposal)
     with pytest.raises(TooManyUncommitted, match=str(MAX_QUEUED_BYTES)) as refused:
-        book.add(a_proposal(size_bytes=part))
+        book.add(make_proposal(size_bytes=part))
     assert refused.value.retryable
-    end = an_end()
+    end = vacate_proposal()
     book.add(end)
     assert book.dequeue(0) == [end]
     assert book.dequeue(0) == queued[:1]
-    book.add(a_proposal(size_bytes=part))
+    book.add(make_proposal(size_bytes=part))
     book.reject_clients(TooManyUncommitted("full"))
     assert isinstance(queued[1].done.exception(), TooManyUncommitted)
-    for proposal in [a_proposal(size_bytes=part) for _ in range(4)]:
+    for proposal in [make_proposal(size_bytes=part) for _ in range(4)]:
         book.add(proposal)
 
 
 async def test_expired_and_cancelled_proposals_are_skipped() -> None:
     book = ProposalTracker()
-    late, gone, kept = a_proposal(expires_at=1), a_proposal(), a_proposal()
+    late, gone, kept = make_proposal(expires_at=1), make_proposal(), make_proposal()
     for proposal in (late, gone, kept):
         book.add(proposal)
     gone.done.cancel()
@@ -232,7 +236,7 @@ async def test_expired_and_cancelled_proposals_are_skipped() -> None:
 
 async def test_each_caller_gets_its_own_replies_from_a_shared_entry() -> None:
     book = ProposalTracker()
-    first, gone, last = a_proposal(commands=2), a_proposal(), a_proposal()
+    first, gone, last = make_proposal(commands=2), make_proposal(), make_proposal()
     book.appended(7, 3, [first, gone, last])
     gone.done.cancel()
     replies = tuple(Affected(number, None) for number in range(4))
@@ -244,7 +248,7 @@ async def test_each_caller_gets_its_own_replies_from_a_shared_entry() -> None:
 
 async def test_a_proposal_fails_if_another_leaders_entry_replaced_it() -> None:
     book = ProposalTracker()
-    proposal = a_proposal()
+    proposal = make_proposal()
     book.appended(7, 3, [proposal])
     book.applied(6, 3, ())
     assert not proposal.done.done()
@@ -254,7 +258,7 @@ async def test_a_proposal_fails_if_another_leaders_entry_replaced_it() -> None:
 
 async def test_appended_and_queued_proposals_fail_with_different_errors() -> None:
     book = ProposalTracker()
-    queued, appended = a_proposal(), a_proposal()
+    queued, appended = make_proposal(), make_proposal()
     book.add(queued)
     book.appended(7, 3, [appended])
     book.fail_appended(OutcomeUnknown("lost"))
@@ -269,13 +273,13 @@ async def test_appended_and_queued_proposals_fail_with_different_errors() -> Non
 # --- reads --------------------------------------------------------------------------------------------------------
 
 
-def a_waiter() -> Waiter:
+def make_waiter() -> Waiter:
     return asyncio.get_running_loop().create_future()
 
 
 async def test_queued_reads_share_a_round_and_wait_for_their_index() -> None:
     book = ReadTracker()
-    first, second, later = a_waiter(), a_waiter(), a_waiter()
+    first, second, later = make_waiter(), make_waiter(), make_waiter()
     book.add(first)
     book.add(second)
     one = book.start_round()
@@ -296,7 +300,7 @@ async def test_queued_reads_share_a_round_and_wait_for_their_index() -> None:
 
 async def test_a_read_that_the_leader_confirmed_waits_only_for_its_index() -> None:
     book = ReadTracker()
-    waiter = a_waiter()
+    waiter = make_waiter()
     book.add_confirmed(7, waiter)
     assert not book.queued
     book.applied(6)
@@ -307,7 +311,7 @@ async def test_a_read_that_the_leader_confirmed_waits_only_for_its_index() -> No
 
 async def test_reads_of_a_dropped_round_fail_and_unknown_rounds_are_ignored() -> None:
     book = ReadTracker()
-    dropped, gone = a_waiter(), a_waiter()
+    dropped, gone = make_waiter(), make_waiter()
     book.add(dropped)
     book.add(gone)
     gone.cancel()
@@ -320,7 +324,7 @@ async def test_reads_of_a_dropped_round_fail_and_unknown_rounds_are_ignored() ->
 
 async def test_all_reads_fail_at_shutdown() -> None:
     book = ReadTracker()
-    waiters = [a_waiter() for _ in range(3)]
+    waiters = [make_waiter() for _ in range(3)]
     book.add(waiters[0])
     book.confirmed([ReadState(book.start_round(), 100)])
     book.add(waiters[1])
@@ -333,13 +337,13 @@ async def test_all_reads_fail_at_shutdown() -> None:
 # --- members and leaders ------------------------------------------------------------------------------------------
 
 
-def a_node(name: str, store_id: int, address: str) -> Node:
+def make_node(name: str, store_id: int, address: str) -> Node:
     return Node(
         name, store_id, 1, NodeRole.VOTER, (), ("noop",), address, Health.UP, Eligibility.READY, (None,), 5
     )
 
 
-class CountedReigns:
+class RecordingPlanner:
     """A fake planner that records the term of each leadership and counts those that ended."""
 
     def __init__(self) -> None:
@@ -368,7 +372,7 @@ class CountedReigns:
 
 
 def test_a_leader_serves_after_the_first_entry_of_its_term_is_applied() -> None:
-    reigns = CountedReigns()
+    reigns = RecordingPlanner()
     leadership = LeadershipState(1)
     leadership.hooks = reigns
     assert not leadership.update(SoftState(Role.LEADER, 1))
@@ -396,12 +400,12 @@ def test_a_member_has_the_address_with_which_it_last_registered() -> None:
         ("n1", "h:1", True),
         ("n2", "h:2", False),
     ]
-    state.put_node(a_node("n1", 1, "h:9"))
-    state.put_node(a_node("n2", 77, "h:evil"))
+    state.put_node(make_node("n1", 1, "h:9"))
+    state.put_node(make_node("n2", 77, "h:evil"))
     assert [m.address for m in members.all()] == ["h:9", "h:2"], (
         "a registration with the name but another store does not change the address"
     )
-    state.put_node(a_node("n1", 1, ""))
+    state.put_node(make_node("n1", 1, ""))
     found = members.by_name("n1")
     assert found is not None
     assert found.address == "h:1"
@@ -420,7 +424,7 @@ async def test_the_leader_watch_reports_the_next_leader() -> None:
         assert await leaders.changed(None) == expected
         waiting = asyncio.create_task(leaders.changed(expected))
         cluster.wire.isolate(leader.store_id)
-        new = await cluster.leader(but=leader.store_id)
+        new = await cluster.leader(exclude=leader.store_id)
         assert await asyncio.wait_for(waiting, 20) != expected
         await eventually(lambda: leaders.leader() not in (None, expected), 10, "the new leader is known")
         found = leaders.leader()
@@ -431,11 +435,11 @@ async def test_the_leader_watch_reports_the_next_leader() -> None:
 # --- history ------------------------------------------------------------------------------------------------------
 
 
-def a_change(index: int, name: str = "n1") -> NodeChanged:
-    return NodeChanged(index, 1, NodeChange.UP, a_node(name, 1, "h:1"))
+def node_change(index: int, name: str = "n1") -> NodeChanged:
+    return NodeChanged(index, 1, NodeChange.UP, make_node(name, 1, "h:1"))
 
 
-def a_task_change(index: int, task_id: int) -> TaskChanged:
+def task_change(index: int, task_id: int) -> TaskChanged:
     task = Task(
         task_id, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 1, 0, (), 0, 0, 0, None, "", 0, 1
     )
@@ -449,7 +453,7 @@ def indices(history: ChangeFeed, from_index: int, limit: int = 100) -> list[int]
 def test_a_page_begins_at_its_index_and_has_only_whole_entries() -> None:
     history = ChangeFeed()
     for index in (3, 5, 9):
-        history.on_effects(index, [a_change(index), a_change(index, "n2")])
+        history.on_effects(index, [node_change(index), node_change(index, "n2")])
     history.on_effects(11, [SlotFreed(11, "n1", 1, 0, 1, FencingToken(1, 1))])
     assert history.next_index == 10, "entries without watched changes do not count"
     assert indices(history, 1) == [3, 3, 5, 5, 9, 9]
@@ -464,11 +468,11 @@ def test_a_page_begins_at_its_index_and_has_only_whole_entries() -> None:
 def test_a_page_reports_a_gap_if_older_changes_were_dropped() -> None:
     history = ChangeFeed(max_changes=3)
     for index in range(1, 7):
-        history.on_effects(index, [a_change(index)])
+        history.on_effects(index, [node_change(index)])
     page = history.page(2, 100)
     assert ([change.index for change in page.changes], page.gap) == ([4, 5, 6], True)
     assert not history.page(4, 100).gap
-    history.on_effects(7, [a_change(7) for _ in range(10)])
+    history.on_effects(7, [node_change(7) for _ in range(10)])
     assert indices(history, 1) == [7] * 10, "all changes of the last entry are kept, whatever their size"
 
 
@@ -476,7 +480,7 @@ def test_the_changes_do_not_keep_large_tasks_in_memory(monkeypatch: pytest.Monke
     monkeypatch.setattr("raftd.node.change_feed.MAX_BYTES", 100_000)
     history = ChangeFeed()
     for index in range(1, 7):
-        task = a_task_change(index, index).task
+        task = task_change(index, index).task
         ended = structs.replace(task, finished_at_ms=1, result=bytes(40_000))
         history.on_effects(index, [TaskChanged(index, 1, TaskChange.SUCCEEDED, ended)])
     assert indices(history, 1) == [5, 6]
@@ -487,12 +491,12 @@ async def test_a_follower_wakes_only_for_its_subjects() -> None:
     with history.subscribe((task_topic(1), task_topic(2))) as follower:
         waiting = asyncio.create_task(follower.changed())
         await asyncio.sleep(0)
-        history.on_effects(3, [a_change(3)])
-        history.on_effects(4, [a_task_change(4, 7)])
+        history.on_effects(3, [node_change(3)])
+        history.on_effects(4, [task_change(4, 7)])
         await asyncio.sleep(0)
         assert not waiting.done()
-        history.on_effects(6, [a_task_change(6, 2)])
-        history.on_effects(7, [a_task_change(7, 1)])
+        history.on_effects(6, [task_change(6, 2)])
+        history.on_effects(7, [task_change(7, 1)])
         assert await asyncio.wait_for(waiting, 30) == 6, "the changes are read from the first one on"
         waiting = asyncio.create_task(follower.changed())
         await asyncio.sleep(0)

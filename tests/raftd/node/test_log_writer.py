@@ -14,7 +14,7 @@ from raftd.storage.writer_thread import LogStore
 REPLY = RequestVoteReply(sender=1, receiver=2, term=1, granted=True, pre_vote=False)
 
 
-class Fakes:
+class CallRecorder:
     """Fake storage, log and peers that record all calls in one list."""
 
     def __init__(self) -> None:
@@ -60,7 +60,9 @@ class Fakes:
         return told
 
 
-def a_ready(number: int, *, commit: int = 0, entry: int = 0, held: bool = False, sync: bool = False) -> Ready:
+def make_ready(
+    number: int, *, commit: int = 0, entry: int = 0, held: bool = False, sync: bool = False
+) -> Ready:
     return Ready(
         number=number,
         soft_state=None,
@@ -75,79 +77,79 @@ def a_ready(number: int, *, commit: int = 0, entry: int = 0, held: bool = False,
     )
 
 
-def made() -> tuple[LogWriter, Fakes]:
-    around = Fakes()
-    return LogWriter(around, cast("LogStore", around), around.send, lambda: 0), around
+def make_writer() -> tuple[LogWriter, CallRecorder]:
+    recorder = CallRecorder()
+    return LogWriter(recorder, cast("LogStore", recorder), recorder.send, lambda: 0), recorder
 
 
 def test_a_commit_index_alone_waits_for_the_next_write() -> None:
-    writes, around = made()
-    writes.write(a_ready(1, commit=5))
-    assert around.taken() == []
-    writes.write(a_ready(2, entry=6))
-    assert around.taken() == [("submit", 2, 5, 1, True)]
+    writes, recorder = make_writer()
+    writes.write(make_ready(1, commit=5))
+    assert recorder.taken() == []
+    writes.write(make_ready(2, entry=6))
+    assert recorder.taken() == [("submit", 2, 5, 1, True)]
     writes.flush_commit()
-    assert around.taken() == [], "once"
+    assert recorder.taken() == [], "once"
 
 
 def test_a_newer_commit_index_replaces_the_waiting_one() -> None:
-    writes, around = made()
-    writes.write(a_ready(1, commit=5))
-    writes.write(a_ready(2, commit=6))
+    writes, recorder = make_writer()
+    writes.write(make_ready(1, commit=5))
+    writes.write(make_ready(2, commit=6))
     writes.flush_commit()
-    assert around.taken() == [("submit", 2, 6, 0, False)]
-    writes.write(a_ready(3, commit=7))
-    writes.write(a_ready(4, commit=8, entry=9))
-    assert around.taken() == [("submit", 4, 8, 1, True)]
+    assert recorder.taken() == [("submit", 2, 6, 0, False)]
+    writes.write(make_ready(3, commit=7))
+    writes.write(make_ready(4, commit=8, entry=9))
+    assert recorder.taken() == [("submit", 4, 8, 1, True)]
 
 
 def test_nothing_is_visible_or_sent_before_its_write_is_durable() -> None:
-    writes, around = made()
-    writes.write(a_ready(1, entry=1, held=True))
-    writes.write(a_ready(2, entry=2, held=True))
+    writes, recorder = make_writer()
+    writes.write(make_ready(1, entry=1, held=True))
+    writes.write(make_ready(2, entry=2, held=True))
     assert writes.drain_durable() == (0, [])
-    assert [told[0] for told in around.taken()] == ["submit", "submit"]
+    assert [told[0] for told in recorder.taken()] == ["submit", "submit"]
     writes.durable(1)
     assert writes.drain_durable() == (1, [])
-    assert around.taken() == [("visible", 1), ("send", 1)]
+    assert recorder.taken() == [("visible", 1), ("send", 1)]
     writes.durable(2)
     writes.durable(1)  # late completions change nothing
     assert writes.drain_durable() == (2, [])
-    assert around.taken() == [("visible", 2), ("send", 1)]
+    assert recorder.taken() == [("visible", 2), ("send", 1)]
 
 
 def test_messages_that_need_no_write_are_sent_at_once_unless_a_write_is_in_progress() -> None:
-    writes, around = made()
-    writes.write(a_ready(1, commit=4))
-    writes.write(a_ready(2, held=True))
+    writes, recorder = make_writer()
+    writes.write(make_ready(1, commit=4))
+    writes.write(make_ready(2, held=True))
     assert writes.drain_durable() == (2, [])
-    assert around.taken() == [("send", 1)], "the commit index is still not written"
-    writes.write(a_ready(3, entry=5))
-    writes.write(a_ready(4, held=True))
+    assert recorder.taken() == [("send", 1)], "the commit index is still not written"
+    writes.write(make_ready(3, entry=5))
+    writes.write(make_ready(4, held=True))
     assert writes.drain_durable() == (0, [])
-    assert around.taken() == [("submit", 3, 4, 1, True), ("submit", 4, None, 0, False)]
+    assert recorder.taken() == [("submit", 3, 4, 1, True), ("submit", 4, None, 0, False)]
     writes.durable(4)
     assert writes.drain_durable() == (4, [])
-    assert around.taken() == [("visible", 5), ("send", 1)]
+    assert recorder.taken() == [("visible", 5), ("send", 1)]
 
 
 def test_a_vote_waits_for_its_write() -> None:
-    writes, around = made()
-    writes.write(a_ready(1, commit=1, held=True, sync=True))
+    writes, recorder = make_writer()
+    writes.write(make_ready(1, commit=1, held=True, sync=True))
     assert writes.drain_durable() == (0, [])
-    assert around.taken() == [("submit", 1, 1, 0, True)]
+    assert recorder.taken() == [("submit", 1, 1, 0, True)]
     writes.durable(1)
     assert writes.drain_durable() == (1, [])
-    assert around.taken() == [("send", 1)]
+    assert recorder.taken() == [("send", 1)]
 
 
 def test_the_storage_learns_which_writes_are_acknowledged() -> None:
-    writes, around = made()
+    writes, recorder = make_writer()
     for ready, told in (
-        (a_ready(1, entry=1, held=True), True),
-        (a_ready(2, sync=True, held=True), True),
-        (a_ready(3, entry=2), False),  # no reply waits for this write
-        (a_ready(4, held=True), False),  # there is a reply, but nothing to write
+        (make_ready(1, entry=1, held=True), True),
+        (make_ready(2, sync=True, held=True), True),
+        (make_ready(3, entry=2), False),  # no reply waits for this write
+        (make_ready(4, held=True), False),  # there is a reply, but nothing to write
     ):
         writes.write(ready)
-        assert around.acknowledges is told, ready
+        assert recorder.acknowledges is told, ready

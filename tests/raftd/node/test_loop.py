@@ -98,14 +98,14 @@ async def test_a_leader_that_was_paused_for_longer_than_a_lease_follows_the_new_
         await eventually(lambda: executor.renewals, 10, "a renewal")
         # Simulate a paused process: it is cut off, and its clock jumps.
         cluster.wire.isolate(old.store_id)
-        new = await cluster.leader(but=old.store_id)
+        new = await cluster.leader(exclude=old.store_id)
         proposed = old.node.status().last_index
         old.clock.shift_ms += 60_000
         cluster.wire.heal()
         await eventually(lambda: not old.node.is_leader, 10, "it steps down")
         await eventually(lambda: old.node.leader == new.store_id, 10, "it follows")
         assert old.node.status().last_index >= proposed
-        await cluster.agree()
+        await cluster.converge()
         assert new.state.nodes["w1"].health is Health.UP
         await executor.detach()
 
@@ -175,7 +175,7 @@ async def test_reads_of_an_earlier_term_of_leadership_fail() -> None:
         assert isinstance(answer, RaftdError)
         cluster.wire.heal()
         await cluster.leader()
-        await cluster.agree()
+        await cluster.converge()
 
 
 async def test_a_restarted_leader_reads_only_what_it_has_applied() -> None:
@@ -262,7 +262,7 @@ async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.Monk
     """The disk has finished the write, but the event loop was busy and has not processed the notification yet."""
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        leader.disk_failover.notices_stalls = True
+        leader.disk_failover.detects_stalls = True
         note_durable, submit_write = leader.node.loop.durable, leader.storage.submit
         written = threading.Event()
 

@@ -30,7 +30,7 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftd.node.membership_monitor.REJECTION_GRACE_S", 0.05)
 
 
-class Watched:
+class MonitorHarness:
     """The `MembershipMonitor` of node n1 with store id 1 and incarnation 3."""
 
     def __init__(self, state: State | None = None) -> None:
@@ -65,7 +65,7 @@ class Watched:
         self.state.removed_stores |= removed
         self.own_membership.on_effects(1, (MembersChanged(1, self.state.members),))
 
-    def refuse(self, *stores: int) -> None:
+    def reject(self, *stores: int) -> None:
         """Have these nodes report that store 1 was removed."""
         for store in stores:
             self.own_membership.on_rejected(store, StoreRemoved("n1, store 0000000000000001, was removed"))
@@ -81,107 +81,107 @@ class Watched:
 
 async def test_only_a_node_that_was_removed_before_its_start_ends_with_an_error() -> None:
     for known, refused in ((0, False), (1, True)):
-        watched = Watched()
-        watched.apply("n2", removed=frozenset({1}))
-        watched.refuse(2)
+        harness = MonitorHarness()
+        harness.apply("n2", removed=frozenset({1}))
+        harness.reject(2)
         if refused:
             with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-                await watched.own_membership.wait_for_exit(known)
+                await harness.own_membership.wait_for_exit(known)
         else:
-            await watched.own_membership.wait_for_exit(known)
+            await harness.own_membership.wait_for_exit(known)
 
 
 async def test_a_node_removed_while_it_was_down_learns_it_only_from_that_refusal() -> None:
-    watched = Watched()
-    watched.own_membership.on_rejected(2, WrongIdentity("n1 is of cluster 00000000000000c1, n2 of another"))
-    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit(99))
+    harness = MonitorHarness()
+    harness.own_membership.on_rejected(2, WrongIdentity("n1 is of cluster 00000000000000c1, n2 of another"))
+    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit(99))
     await asyncio.sleep(0)
     assert not removed.done()
-    watched.refuse(2)
+    harness.reject(2)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
         await asyncio.wait_for(removed, 10)
 
 
 async def test_a_node_that_is_refused_during_its_removal_ends_without_an_error() -> None:
-    watched = Watched()
-    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
-    watched.refuse(2)
+    harness = MonitorHarness()
+    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
+    harness.reject(2)
     await asyncio.sleep(0)
     assert not removed.done()
-    watched.apply("n2", removed=frozenset({1}))
+    harness.apply("n2", removed=frozenset({1}))
     await asyncio.wait_for(removed, 10)
 
 
 def test_a_node_ends_if_its_store_is_used_twice() -> None:
-    watched = Watched()
+    harness = MonitorHarness()
     fatal = [StoreTwice("two"), OldCopy("a later one")]
     for error in (NoLeader("no leader"), *fatal):
-        watched.own_membership.on_rejected(2, error)
-    assert watched.fatal == fatal
-    assert not watched.own_membership.is_removed
+        harness.own_membership.on_rejected(2, error)
+    assert harness.fatal == fatal
+    assert not harness.own_membership.is_removed
 
 
 async def test_the_node_connects_to_the_current_members() -> None:
-    watched = Watched()
-    running = asyncio.create_task(watched.own_membership.run())
+    harness = MonitorHarness()
+    running = asyncio.create_task(harness.own_membership.run())
     expected = [["n1", "n2"], ["n1", "n2", "n3"], ["n1", "n3"]]
     for count, names in enumerate(expected, 1):
-        watched.apply(*names)
-        await eventually(partial(watched.has_connected, count), 10, "the node connects to them")
-    assert watched.connected_to == expected
+        harness.apply(*names)
+        await eventually(partial(harness.has_connected, count), 10, "the node connects to them")
+    assert harness.connected_to == expected
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
 
 
 async def test_a_removed_node_learns_of_its_removal() -> None:
-    watched = Watched()
+    harness = MonitorHarness()
     known = []
     for names, removed in ((("n1", "n2"), 9), (("n2",), 1)):
-        watched.apply(*names, removed=frozenset({removed}))
-        known.append(watched.own_membership.is_removed)
+        harness.apply(*names, removed=frozenset({removed}))
+        known.append(harness.own_membership.is_removed)
     assert known == [False, True]
-    watched.refuse(2)
-    await asyncio.wait_for(watched.own_membership.wait_for_exit(), 10)
+    harness.reject(2)
+    await asyncio.wait_for(harness.own_membership.wait_for_exit(), 10)
 
 
 async def test_a_node_removed_according_to_its_snapshot_ends_when_others_confirm_it() -> None:
-    before = Watched()
+    before = MonitorHarness()
     before.apply("n2", removed=frozenset({1}))
-    watched = Watched(state=before.state)
-    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
+    harness = MonitorHarness(state=before.state)
+    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
     await asyncio.sleep(0)
     assert not removed.done()
-    watched.refuse(2)
+    harness.reject(2)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
         await asyncio.wait_for(removed, 10)
 
 
 async def test_a_removed_node_runs_until_a_majority_of_the_others_knows_it() -> None:
     """Until then, the removed node may be the only one that can tell the others about the removal."""
-    watched = Watched()
-    watched.apply("n2", "n3", "n4", removed=frozenset({1}))
-    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
+    harness = MonitorHarness()
+    harness.apply("n2", "n3", "n4", removed=frozenset({1}))
+    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
     for store in (2, 2, 9):
-        watched.refuse(store)
+        harness.reject(store)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         assert not removed.done(), (
             "only one of three has refused it; repeated refusals and unknown nodes do not count"
         )
-    watched.refuse(3)
+    harness.reject(3)
     await asyncio.wait_for(removed, 10)
 
 
 async def test_a_node_removed_according_to_a_refusal_runs_until_a_majority_refuses_it() -> None:
     """Other members may not know about the removal yet, and may need the vote of this node. So it continues to run."""
-    watched = Watched()
-    watched.apply("n1", "n2", "n3", "n4")
-    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
-    watched.refuse(2)
-    await asyncio.wait_for(watched.own_membership.wait_for_removal(), 10)
+    harness = MonitorHarness()
+    harness.apply("n1", "n2", "n3", "n4")
+    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
+    harness.reject(2)
+    await asyncio.wait_for(harness.own_membership.wait_for_removal(), 10)
     await asyncio.sleep(0)
     assert not removed.done()
-    watched.refuse(4)
+    harness.reject(4)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
         await asyncio.wait_for(removed, 10)
 
@@ -195,20 +195,20 @@ async def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(
     refusal is enough.
     """
     monkeypatch.setattr("raftd.node.membership_monitor.REMOVAL_WAIT_S", 0.05)
-    watched = Watched()
-    watched.apply("n2", "n3", removed=frozenset({1}))
-    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
+    harness = MonitorHarness()
+    harness.apply("n2", "n3", removed=frozenset({1}))
+    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
     await eventually(lambda: "waiting for one of n2, n3" in caplog.text, 10, "the log names the other voters")
     assert not removed.done()
-    watched.refuse(3)
+    harness.reject(3)
     await asyncio.wait_for(removed, 10)
 
 
 def test_an_old_copy_of_a_directory_is_detected_by_its_incarnation() -> None:
-    watched = Watched()
-    watched.register(1, 3)
-    watched.register(7, 4)  # the incarnation of another store, which has the same name, does not matter
-    assert not watched.fatal
-    watched.register(1, 4)
-    (error,) = watched.fatal
+    harness = MonitorHarness()
+    harness.register(1, 3)
+    harness.register(7, 4)  # the incarnation of another store, which has the same name, does not matter
+    assert not harness.fatal
+    harness.register(1, 4)
+    (error,) = harness.fatal
     assert "old copy" in str(error)

@@ -10,7 +10,7 @@ from raftd.errors import InvalidRequest, RaftdError, Unavailable
 from raftd.scheduler.state.commands import Expire
 from raftd.scheduler.state.replies import Accepted
 from tests.raftd.node.cluster import MemberCluster
-from tests.raftd.node.proposals import make_submit, propose_somewhere, register, submit
+from tests.raftd.node.proposals import make_submit, propose_with_retry, register, submit
 from tests.support.waiting import eventually
 
 
@@ -32,7 +32,7 @@ async def test_simultaneous_proposals_share_entries_and_each_caller_gets_its_rep
         ids = [reply.first_task_id for reply in replies if isinstance(reply, Accepted)]
         assert len(set(ids)) == 500
         assert leader.node.status().last_index - before < 50
-        await cluster.agree()
+        await cluster.converge()
 
 
 async def test_a_follower_refuses_proposals_and_answers_reads() -> None:
@@ -71,12 +71,12 @@ async def test_a_leader_knows_on_which_nodes_clients_wait_for_changes() -> None:
 
 async def test_acknowledged_tasks_survive_the_loss_of_the_leader() -> None:
     async with MemberCluster(3) as cluster:
-        replies = [await propose_somewhere(cluster, f"r{i}") for i in range(5)]
+        replies = [await propose_with_retry(cluster, f"r{i}") for i in range(5)]
         leader = await cluster.leader()
         await leader.stop()
-        replies += [await propose_somewhere(cluster, f"s{i}") for i in range(5)]
+        replies += [await propose_with_retry(cluster, f"s{i}") for i in range(5)]
         cluster.start(leader.store_id)
-        await cluster.agree()
+        await cluster.converge()
         ids = [reply.first_task_id for reply in replies if isinstance(reply, Accepted)]
         assert len(set(ids)) == 10
         for member in cluster.members:
@@ -85,10 +85,10 @@ async def test_acknowledged_tasks_survive_the_loss_of_the_leader() -> None:
 
 async def test_a_request_repeated_after_a_failover_creates_one_task() -> None:
     async with MemberCluster(3) as cluster:
-        first = await propose_somewhere(cluster, "same")
+        first = await propose_with_retry(cluster, "same")
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
-        other = await cluster.leader(but=leader.store_id)
+        other = await cluster.leader(exclude=leader.store_id)
         (again,) = await other.node.propose([make_submit("same")], timeout=10)
         assert isinstance(first, Accepted)
         assert isinstance(again, Accepted)
@@ -98,26 +98,26 @@ async def test_a_request_repeated_after_a_failover_creates_one_task() -> None:
 
 async def test_an_isolated_leader_steps_down_and_confirms_nothing() -> None:
     async with MemberCluster(3) as cluster:
-        await propose_somewhere(cluster, "before")
+        await propose_with_retry(cluster, "before")
         old = await cluster.leader()
         cluster.wire.isolate(old.store_id)
         lost = asyncio.gather(submit(old, "lost"), old.node.read_barrier(timeout=10), return_exceptions=True)
         await eventually(lambda: old.node.status().pending_reads, 10, "both calls are waiting")
-        new = await cluster.leader(but=old.store_id)
+        new = await cluster.leader(exclude=old.store_id)
         await new.node.propose([make_submit("kept")], timeout=10)
         write, read = await lost
         assert isinstance(write, RaftdError)
         assert isinstance(read, RaftdError)
         await eventually(lambda: not old.node.is_leader, 20, "the old leader steps down")
         cluster.wire.heal()
-        await cluster.agree()
+        await cluster.converge()
         assert old.state.requests.get("kept") is not None
         assert old.state.requests.get("lost") is None
 
 
 async def test_everything_restarts_from_its_log() -> None:
     async with MemberCluster(3) as cluster:
-        replies = [await propose_somewhere(cluster, f"r{i}") for i in range(20)]
+        replies = [await propose_with_retry(cluster, f"r{i}") for i in range(20)]
         for member in cluster.members:
             await member.stop()
         for store_id in cluster.voters:
@@ -148,4 +148,4 @@ async def test_without_a_quorum_requests_fail_in_time_and_work_again_later() -> 
         with pytest.raises(Unavailable):
             await leader.node.propose([make_submit("alone")], timeout=0.2)
         cluster.start(others[0].store_id)
-        assert isinstance(await propose_somewhere(cluster, "together"), Accepted)
+        assert isinstance(await propose_with_retry(cluster, "together"), Accepted)

@@ -39,7 +39,7 @@ from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Accepted
 from raftd.storage.errors import CorruptStore, StorageFull
 from tests.raftd.node.cluster import Member, MemberCluster
-from tests.raftd.node.proposals import propose_somewhere, register
+from tests.raftd.node.proposals import propose_with_retry, register
 from tests.raftd.node.snapshot_files import BytesReader
 from tests.raftd.scheduler import invariants
 from tests.support.waiting import eventually
@@ -51,13 +51,13 @@ async def submit_many(cluster: MemberCluster, prefix: str, count: int) -> list[i
     """Submit this many tasks, each in its own log entry; return their ids."""
     ids = []
     for number in range(count):
-        reply = await propose_somewhere(cluster, f"{prefix}{number}")
+        reply = await propose_with_retry(cluster, f"{prefix}{number}")
         assert isinstance(reply, Accepted)
         ids.append(reply.first_task_id)
     return ids
 
 
-def holds(member: Member, task_ids: list[int]) -> bool:
+def has_tasks(member: Member, task_ids: list[int]) -> bool:
     """Return whether the member has every acknowledged task."""
     return all(task_id in member.state.tasks for task_id in task_ids)
 
@@ -72,7 +72,7 @@ def hashes(cluster: MemberCluster) -> set[str]:
 async def test_a_snapshot_compacts_the_log_except_for_its_last_entries() -> None:
     async with MemberCluster(3, snapshot_config=EAGER) as cluster:
         await submit_many(cluster, "r", 25)
-        await cluster.agree()
+        await cluster.converge()
 
         def compacted() -> bool:
             return all(
@@ -94,8 +94,8 @@ async def test_a_node_restarts_from_its_snapshot_and_the_rest_of_its_log() -> No
         ids += await submit_many(cluster, "s", 2)
         again = cluster.start(follower.store_id)
         assert again.applier.last_applied > 5, "its log begins after its snapshot"
-        await cluster.agree()
-        assert holds(again, ids)
+        await cluster.converge()
+        assert has_tasks(again, ids)
         assert len(hashes(cluster)) == 1
         assert again.history.page(1, 10).gap, "a watch from before the snapshot gets a gap"
 
@@ -115,14 +115,14 @@ async def test_a_follower_that_lacks_compacted_entries_gets_a_snapshot(break_aft
             await eventually(lambda: len(cluster.wire.streams.sent) >= 2, 20, "it is tried again")
             cluster.wire.streams.break_after = None
         more = await submit_many(cluster, "t", 3)
-        await cluster.agree()
+        await cluster.converge()
         assert cluster.wire.streams.sent
-        assert holds(again, ids + more)
+        assert has_tasks(again, ids + more)
         assert len(hashes(cluster)) == 1
         assert again.files.newest is not None
         # The restarted member may still be writing a snapshot.
         await eventually(
-            lambda: all(file.finished or file.aborted for file in again.files.made),
+            lambda: all(file.finished or file.aborted for file in again.files.created),
             10,
             "all snapshots are closed",
         )
@@ -172,7 +172,7 @@ async def test_a_snapshot_that_cannot_be_written_is_tried_again() -> None:
         await asyncio.gather(leader.snapshots.take_snapshot(), return_exceptions=True)
         taken = await leader.snapshots.take_snapshot()
         assert taken.index >= 12
-        assert all(file.aborted for file in leader.files.made if file.place[0] != taken.index)
+        assert all(file.aborted for file in leader.files.created if file.place[0] != taken.index)
 
 
 async def test_a_snapshot_that_is_due_while_a_node_stops_is_taken_after_its_restart() -> None:
@@ -193,8 +193,8 @@ async def test_a_snapshot_that_is_due_while_a_node_stops_is_taken_after_its_rest
             await member.snapshots.take_snapshot()
         await member.stop()
         again = cluster.start(member.store_id)
-        await cluster.agree()
-        assert holds(again, ids)
+        await cluster.converge()
+        assert has_tasks(again, ids)
         await eventually(lambda: again.files.newest is not None, 20, "it takes the snapshot")
 
 
@@ -219,7 +219,7 @@ def standing(member: Member) -> dict[str, Standing]:
     return {record.name: record.standing for record in member.state.members}
 
 
-async def votes(cluster: MemberCluster, *names: str) -> None:
+async def wait_for_voters(cluster: MemberCluster, *names: str) -> None:
     """Wait until the voters are exactly these members, and each of them knows it."""
 
     def agreed() -> bool:
@@ -237,21 +237,21 @@ async def test_a_cluster_grows_from_one_to_three_and_shrinks_again(compacted: bo
     async with MemberCluster(1, snapshot_config=EAGER if compacted else None) as cluster:
         ids = await submit_many(cluster, "r", 30 if compacted else 3)
         await add(cluster, 2)
-        await votes(cluster, "n1", "n2")
+        await wait_for_voters(cluster, "n1", "n2")
         ids += await submit_many(cluster, "s", 3)
         await add(cluster, 3)
-        await votes(cluster, "n1", "n2", "n3")
-        await cluster.agree()
+        await wait_for_voters(cluster, "n1", "n2", "n3")
+        await cluster.converge()
         assert len(hashes(cluster)) == 1
         for name in ("n1", "n2"):
             ids += await submit_many(cluster, name, 3)
             leader = await cluster.leader()
             await leader.membership.remove(name, timeout=10)
-        await votes(cluster, "n3")
+        await wait_for_voters(cluster, "n3")
         last = await cluster.leader()
         assert last.name == "n3"
         ids += await submit_many(cluster, "t", 3)
-        assert holds(last, ids)
+        assert has_tasks(last, ids)
         assert last.state.removed_stores == {1, 2}
 
 
@@ -265,7 +265,7 @@ async def test_a_learner_stays_one_until_it_is_promoted() -> None:
         with pytest.raises(InvalidChange, match="n2 is a learner: it cannot lead"):
             await leader.membership.transfer("n2", timeout=10)
         await leader.membership.promote("n2", timeout=10)
-        await votes(cluster, "n1", "n2")
+        await wait_for_voters(cluster, "n1", "n2")
         with pytest.raises(InvalidChange):
             await leader.membership.promote("n2", timeout=10)
         with pytest.raises(NodeNotFound):
@@ -278,26 +278,26 @@ async def test_a_voter_or_the_leader_is_replaced_in_one_step() -> None:
         old = await cluster.leader()
         others = {f"n{store}" for store in cluster.voters} - {old.name}
         await add(cluster, 7, replaces=old.name)
-        await votes(cluster, "n7", *others)
-        new = await cluster.leader(but=old.store_id)
+        await wait_for_voters(cluster, "n7", *others)
+        new = await cluster.leader(exclude=old.store_id)
         assert old.store_id in new.state.removed_stores
         ids += await submit_many(cluster, "s", 3)
-        assert holds(new, ids)
+        assert has_tasks(new, ids)
 
 
 async def test_a_member_is_not_replaced_while_it_has_the_only_copy_of_a_blob() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         old, other = {f"n{store}" for store in cluster.voters} - {leader.name}
-        upkeep = leader.upkeep
-        upkeep.with_only_copy.add(old)
+        upkeep = leader.decommissioner
+        upkeep.sole_holders.add(old)
         await add(cluster, 7, replaces=old)
-        await eventually(lambda: upkeep.refused_count > 1, 20, "the leader tries to promote n7")
+        await eventually(lambda: upkeep.rejected_count > 1, 20, "the leader tries to promote n7")
         with pytest.raises(InvalidChange):
             await leader.membership.promote("n7", timeout=10)
         assert standing(leader)[old] is Standing.VOTER
-        upkeep.with_only_copy.clear()
-        await votes(cluster, leader.name, other, "n7")
+        upkeep.sole_holders.clear()
+        await wait_for_voters(cluster, leader.name, other, "n7")
 
 
 async def test_removed_stores_and_invalid_changes_are_refused() -> None:
@@ -383,7 +383,7 @@ async def test_a_transfer_to_an_isolated_node_fails_and_the_leader_continues() -
         cluster.wire.isolate(target.store_id)
         transfer = asyncio.create_task(leader.membership.transfer(target.name, timeout=10))
         await eventually(lambda: leader.node.status().transfer_target, 10, "the transfer begins")
-        leader.give_up_transfer()
+        leader.time_out_transfer()
         with pytest.raises(TransferFailed):
             await transfer
         cluster.wire.heal()
@@ -404,7 +404,7 @@ async def test_a_single_voter_cannot_transfer_the_leadership() -> None:
 # --- a full disk --------------------------------------------------------------------------------------------------
 
 
-def a_submit(request_id: str) -> Submit:
+def make_submit(request_id: str) -> Submit:
     spec = TaskSpec(kind="noop")
     return Submit(request_id, request_digest(spec, None), 0, spec)
 
@@ -417,13 +417,13 @@ async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_su
         await submit_many(cluster, "r", 2)
         full = await cluster.leader()
         full.node.loop.storage_full(True)
-        other = await cluster.leader(but=full.store_id)
+        other = await cluster.leader(exclude=full.store_id)
         await submit_many(cluster, "s", 2)
         await other.membership.transfer(full.name, timeout=10)
         await eventually(lambda: full.node.is_leader, 10, "it leads again")
         graph = (GraphTask(TaskSpec(kind="noop")),)
         for work in (
-            a_submit("x"),
+            make_submit("x"),
             SubmitGraph("g", graph_digest("", graph, 0), 0, "", graph),
             Retry(1, "again", retry_digest(1), 0),
         ):
@@ -432,7 +432,7 @@ async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_su
         assert full.node.is_leader, "transfers between leaders with full disks would not help"
         full.node.loop.storage_full(False)
         await eventually(lambda: not full.node.loop.disk_full, 10, "there is room")
-        await full.node.propose([a_submit("x")], timeout=10)
+        await full.node.propose([make_submit("x")], timeout=10)
 
 
 async def test_a_leader_with_a_stalled_disk_loses_only_the_leadership() -> None:
@@ -445,12 +445,12 @@ async def test_a_leader_with_a_stalled_disk_loses_only_the_leadership() -> None:
             raise StorageFull("/log")
 
         stuck.directory.log.append = refuse  # type: ignore[method-assign]  # the disk is full
-        new = await cluster.leader(but=stuck.store_id)
+        new = await cluster.leader(exclude=stuck.store_id)
         assert stuck.node.status().role is not Role.LEADER
         ids += await submit_many(cluster, "s", 2)
         stuck.directory.log.append = blocked  # type: ignore[method-assign]  # the disk has free space again
-        await cluster.agree()
-        assert holds(new, ids)
+        await cluster.converge()
+        assert has_tasks(new, ids)
         assert len(hashes(cluster)) == 1
 
 
@@ -462,8 +462,8 @@ async def test_proposals_are_refused_without_effect_during_a_transfer() -> None:
         cluster.wire.isolate(target.store_id)
         leader.node.transfer_leadership(target.store_id)
         with pytest.raises(Unavailable):
-            await leader.node.propose([a_submit("a")], timeout=10)
-        leader.give_up_transfer()
-        reply = await propose_somewhere(cluster, "a")
+            await leader.node.propose([make_submit("a")], timeout=10)
+        leader.time_out_transfer()
+        reply = await propose_with_retry(cluster, "a")
         assert isinstance(reply, Accepted)
         assert not reply.duplicate

@@ -20,13 +20,13 @@ from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, NodeId, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import Genesis, Member
-from tests.raftd.node.snapshot_files import MemoryFiles
+from tests.raftd.node.snapshot_files import MemorySnapshotStore
 from tests.support.waiting import eventually
 
 CONFIGURATION = Configuration((1, 2, 3))
 
 
-class ToldCore:
+class RecordingLoop:
     """A fake main loop that records received snapshots and transfer results."""
 
     configuration = CONFIGURATION
@@ -46,11 +46,11 @@ class ToldCore:
     def halt(self, error: BaseException) -> None: ...
 
 
-async def at_once(work: Callable[..., Any], *args: Any, **named: Any) -> Any:
+async def run_inline(work: Callable[..., Any], *args: Any, **named: Any) -> Any:
     return work(*args, **named)
 
 
-def bytes_of(entries: int) -> bytes:
+def encoded_state(entries: int) -> bytes:
     """Return the encoded state after this many entries."""
     machine = StateMachine()
     machine.apply_genesis(1, Genesis(0xC1, 1, (Member("n1", 1, "h:1"),)))
@@ -59,12 +59,12 @@ def bytes_of(entries: int) -> bytes:
     return b"".join(encode_snapshot(machine.state.freeze()))
 
 
-class Arrival:
+class SnapshotReceiver:
     """Receives a snapshot that was announced as the state after entry 4."""
 
-    def __init__(self, blocking: ThreadRunner = at_once) -> None:
-        self.files = MemoryFiles()
-        self.core = ToldCore()
+    def __init__(self, blocking: ThreadRunner = run_inline) -> None:
+        self.files = MemorySnapshotStore()
+        self.core = RecordingLoop()
         self.announcement = InstallSnapshot(2, 1, 7, Snapshot(4, 6, CONFIGURATION, 100))
         self.intake = IncomingSnapshot(
             cast("SnapshotFiles", self.files), self.core, blocking, self.announcement
@@ -80,30 +80,37 @@ class Arrival:
 
 
 async def test_a_complete_snapshot_is_passed_to_the_core_with_its_state() -> None:
-    arrival = Arrival()
-    data = bytes_of(4)
+    arrival = SnapshotReceiver()
+    data = encoded_state(4)
     await arrival.stream(data[:10], data[10:])
     (received,) = arrival.core.received
     assert received.announcement is arrival.announcement
     assert received.state.applied_index == 4
-    (file,) = arrival.files.made
+    (file,) = arrival.files.created
     assert file.finished
     assert not file.aborted
 
 
 @pytest.mark.parametrize(
     "pieces",
-    [(bytes_of(3),), (bytes_of(5),), (bytes_of(4)[:-1],), (bytes_of(4), b"more"), (b"",), ()],
+    [
+        (encoded_state(3),),
+        (encoded_state(5),),
+        (encoded_state(4)[:-1],),
+        (encoded_state(4), b"more"),
+        (b"",),
+        (),
+    ],
     ids=["an older state", "a newer state", "cut short", "too long", "empty", "nothing"],
 )
 async def test_a_snapshot_that_differs_from_its_announcement_is_refused_and_deleted(
     pieces: tuple[bytes, ...],
 ) -> None:
-    arrival = Arrival()
+    arrival = SnapshotReceiver()
     with pytest.raises(StorageError):
         await arrival.stream(*pieces)
     assert not arrival.core.received
-    assert all(file.aborted for file in arrival.files.made)
+    assert all(file.aborted for file in arrival.files.created)
 
 
 async def test_a_stream_that_breaks_while_its_file_is_created_leaves_no_file() -> None:
@@ -114,18 +121,18 @@ async def test_a_stream_that_breaks_while_its_file_is_created_leaves_no_file() -
         await broken.wait()
         return work(*args, **named)
 
-    arrival = Arrival(slowly)
-    stream = asyncio.create_task(arrival.stream(bytes_of(4)))
+    arrival = SnapshotReceiver(slowly)
+    stream = asyncio.create_task(arrival.stream(encoded_state(4)))
     await begun.wait()
     stream.cancel()
     broken.set()
     with pytest.raises(asyncio.CancelledError):
         await stream
-    (file,) = arrival.files.made
+    (file,) = arrival.files.created
     assert file.aborted
 
 
-class SlowStreams:
+class GatedTransport:
     """Snapshot streams that block until the test releases them."""
 
     def __init__(self) -> None:
@@ -142,12 +149,12 @@ class SlowStreams:
 
 async def test_a_new_stream_to_a_follower_ends_the_previous_one() -> None:
     """Otherwise the end of the old stream would be taken for that of the new one."""
-    files, core, streams = MemoryFiles(), ToldCore(), SlowStreams()
+    files, core, streams = MemorySnapshotStore(), RecordingLoop(), GatedTransport()
     files.newest = Snapshot(4, 1, CONFIGURATION)
     files.published[files.newest] = b"state"
     applier = Applier(StateMachine(), ClusterClock(SystemClock()), (0, 0))
     snapshots = SnapshotManager(
-        cast("SnapshotFiles", files), streams, applier, core, NodeConfig(Path()), at_once
+        cast("SnapshotFiles", files), streams, applier, core, NodeConfig(Path()), run_inline
     )
     unneeded, other, new = (
         InstallSnapshot(1, to, term, files.newest) for to, term in ((3, 1), (2, 1), (3, 2))

@@ -25,7 +25,7 @@ FOUNDING = Entry(1, 1, EntryType.CONFIGURATION, encode_genesis(GENESIS))
 LATER = Configuration((1, 2, 4), (5,))
 
 
-def opened(*entries: Entry) -> DataDirectory:
+def open_directory(*entries: Entry) -> DataDirectory:
     disk = SimulatedDisk()
     term = entries[-1].term if entries else 0
     init_directory("/data", Identity(CLUSTER, STORE, "n1"), HardState(term, 0, 0), entries, fs=disk)
@@ -40,7 +40,7 @@ def with_snapshot(*, index: int = 4, removed: frozenset[int] = frozenset()) -> I
         machine.apply_noop(number)
     machine.state.removed_stores = removed
     entries = [FOUNDING, *(Entry(2, number, EntryType.NORMAL, b"") for number in range(2, 7))]
-    directory = opened(*entries)
+    directory = open_directory(*entries)
     writer = directory.snapshots.begin(index, 2, LATER, received=False)
     for piece in encode_snapshot(machine.state.freeze()):
         writer.write(piece)
@@ -50,7 +50,7 @@ def with_snapshot(*, index: int = 4, removed: frozenset[int] = frozenset()) -> I
 
 
 def test_a_founder_starts_from_the_genesis_entry() -> None:
-    start = load_initial_state(opened(FOUNDING))
+    start = load_initial_state(open_directory(FOUNDING))
     assert (start.applied, start.snapshot) == ((0, 0), None)
     assert start.configuration == Configuration((1, 2, 3))
     assert [member.name for member in start.members] == ["n1", "n2", "n3"]
@@ -79,7 +79,7 @@ def test_a_newer_format_stops_the_start_and_an_undecodable_entry_is_left_to_the_
 
 
 def test_a_node_that_joins_starts_with_an_empty_state() -> None:
-    start = load_initial_state(opened())
+    start = load_initial_state(open_directory())
     assert (start.applied, start.configuration, start.members) == ((0, 0), Configuration(()), ())
 
 
@@ -103,4 +103,4 @@ def test_a_removed_store_can_start_because_others_may_not_know_it() -> None:
 
 def test_a_log_without_a_genesis_entry_is_refused() -> None:
     with pytest.raises(UnknownFormat):
-        load_initial_state(opened(Entry(1, 1, EntryType.NORMAL, b"")))
+        load_initial_state(open_directory(Entry(1, 1, EntryType.NORMAL, b"")))

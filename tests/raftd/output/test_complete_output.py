@@ -25,7 +25,7 @@ class Disk:
 
     directory: Path
     free_bytes: int = 1 << 40
-    room: list[str] = field(default_factory=list)
+    wakeups: list[str] = field(default_factory=list)
 
     def store(self, client_timeout_s: float = 60, max_bytes: int = 1_000_000) -> OutputStore:
         """Open this disk's output store, as after a restart."""
@@ -47,7 +47,7 @@ class Disk:
 
     def must_wait(self, output: AttemptOutput) -> bool:
         """Return whether the program is under backpressure. Its release is recorded in `wakeups`."""
-        return output.pause_if_full(lambda: self.room.append("room"))
+        return output.pause_if_full(lambda: self.wakeups.append("room"))
 
 
 @pytest.fixture
@@ -92,9 +92,9 @@ async def test_a_program_waits_for_a_slow_client(disk: Disk) -> None:
     assert not disk.must_wait(output)
     output.write("stderr", LINE)
     assert disk.must_wait(output)
-    assert disk.room == []
+    assert disk.wakeups == []
     confirm(store, 100)
-    assert disk.room == ["room"]
+    assert disk.wakeups == ["room"]
     assert not disk.must_wait(output)
 
 
@@ -107,7 +107,7 @@ async def test_a_program_waits_while_the_disk_is_nearly_full(disk: Disk) -> None
     output.write("stdout", LIMIT * b"x")
     assert disk.must_wait(output)
     confirm(store, LIMIT)
-    assert disk.room == ["room"]
+    assert disk.wakeups == ["room"]
     assert not disk.must_wait(output)
 
 
@@ -137,7 +137,7 @@ async def test_a_program_does_not_wait_for_a_client_that_never_comes(disk: Disk)
     output = store.begin(1, 1, complete=True)
     output.write("stdout", 2 * UNREAD // 100 * LINE)
     assert disk.must_wait(output)
-    await eventually(lambda: disk.room == ["room"], 20, "the node to give up the client")
+    await eventually(lambda: disk.wakeups == ["room"], 20, "the node to give up the client")
     assert not disk.must_wait(output)
     assert disk.used_bytes <= LIMIT
     with store.open(1, 1).reading():  # it comes back
@@ -205,7 +205,7 @@ async def test_the_end_of_an_attempt_frees_its_slot_although_the_client_has_not_
     output.write("stdout", UNREAD // 100 * LINE)
     assert disk.must_wait(output)
     output.end()
-    assert disk.room == ["room"], "the pipe now belongs to the next attempt"
+    assert disk.wakeups == ["room"], "the pipe now belongs to the next attempt"
 
 
 async def test_unread_output_of_ended_attempts_is_limited(
@@ -262,7 +262,7 @@ async def test_a_program_on_a_slot_waits_and_loses_nothing(tmp_path: Path) -> No
         await start(rig, script, lambda stdout: len(stdout) >= 200_000)
         assert not written.exists(), "a pipe has room for 1 MiB"
         assert await consume(rig, 1) == bytes(4_000_000) + b"end"
-        assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.SUCCEEDED
         assert len(rig.output(1)) <= 50_000
         await rig.run(assignment(2, "shell", "echo", "next"))
         assert rig.output(2) == b"next\n"
@@ -274,7 +274,7 @@ async def test_a_signal_reaches_the_program_and_its_children(tmp_path: Path) -> 
         script = "trap 'echo interrupted; exit 7' INT; sh -c 'echo ready; exec sleep 600'"
         await start(rig, script, b"ready\n".__eq__)
         rig.executor.signal(1, "INT")
-        end = await rig.leader.end_of(token(1))
+        end = await rig.leader.wait_for_end(token(1))
         assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "exit status 7")
         assert rig.output(1) == b"ready\ninterrupted\n"
         with pytest.raises(NotRunning, match="t1 does not run"):

@@ -24,7 +24,7 @@ def log_store(directory: Path, limit: int = LIMIT, count: int = 100, size: int =
     return store
 
 
-def pieces(logs: OutputReader, stream: str = "stdout", at_once: int = 100) -> dict[int, bytes]:
+def read_chunks(logs: OutputReader, stream: str = "stdout", at_once: int = 100) -> dict[int, bytes]:
     """Return a stream's stored chunks by offset."""
     found: dict[int, bytes] = {}
     begin = offset = 0
@@ -37,7 +37,7 @@ def pieces(logs: OutputReader, stream: str = "stdout", at_once: int = 100) -> di
     return found
 
 
-def kept_files(directory: Path) -> dict[str, int]:
+def file_sizes(directory: Path) -> dict[str, int]:
     return {path.name: path.stat().st_size for path in directory.iterdir()}
 
 
@@ -51,7 +51,7 @@ def test_short_output_is_kept_completely(tmp_path: Path) -> None:
     assert logs.read("stdout", 4, 2) == (4, b"tw")
     assert logs.read("stdout", 7) == (7, b"")
     assert logs.read("stderr", 0) == (0, b"")
-    assert kept_files(tmp_path) == {"t1.1.stdout": 7}
+    assert file_sizes(tmp_path) == {"t1.1.stdout": 7}
 
 
 def test_oldest_output_is_removed_first_after_the_clock_was_set_back(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ def test_oldest_output_is_removed_first_after_the_clock_was_set_back(tmp_path: P
             later_s = time.time() + 7_200
             os.utime(tmp_path / "t1.1.stdout", (later_s, later_s))
     log_store(tmp_path, count=1)
-    assert kept_files(tmp_path) == {"t2.1.stdout": 1}
+    assert file_sizes(tmp_path) == {"t2.1.stdout": 1}
 
 
 def test_long_output_keeps_its_first_and_last_lines(tmp_path: Path) -> None:
@@ -75,14 +75,14 @@ def test_long_output_keeps_its_first_and_last_lines(tmp_path: Path) -> None:
     output.end()
     after_restart = log_store(tmp_path)
     for logs in (store.open(1, 1), after_restart.open(1, 1)):
-        (first, beginning), (later, end) = pieces(logs, "stderr").items()
+        (first, beginning), (later, end) = read_chunks(logs, "stderr").items()
         assert first == 0
         assert beginning == text[: len(beginning)]
         assert end == text[later:]
         assert beginning.endswith(b"\n")
         assert text[later - 1 : later] == b"\n", "whole lines are left out"
         assert min(len(beginning), len(end)) > LIMIT // 5
-    assert sum(kept_files(tmp_path).values()) <= LIMIT
+    assert sum(file_sizes(tmp_path).values()) <= LIMIT
 
 
 @given(
@@ -105,9 +105,9 @@ def test_reads_return_what_was_written_at_that_position(parts: list[bytes], data
                 assert piece == text[start : start + len(piece)]
                 offset = start + len(piece)
         output.end()
-        kept = pieces(logs)
+        kept = read_chunks(logs)
         assert all(text[start : start + len(piece)] == piece for start, piece in kept.items())
-        assert sum(kept_files(Path(directory)).values()) == sum(map(len, kept.values())) <= LIMIT
+        assert sum(file_sizes(Path(directory)).values()) == sum(map(len, kept.values())) <= LIMIT
         if text:
             assert text.startswith(kept[0])
             assert text.endswith(kept[max(kept)])
@@ -161,7 +161,7 @@ def test_oldest_output_is_removed_first_but_never_that_of_a_running_attempt(tmp_
     reader = store.open(2, 1)
     with pytest.raises(LogsGone):
         store.open(1, 1)
-    assert {name.split(".")[0] for name in kept_files(tmp_path)} == {"t9", "t2", "t3"}
+    assert {name.split(".")[0] for name in file_sizes(tmp_path)} == {"t9", "t2", "t3"}
     for silent in (4, 5, 6):  # attempts without output need no space, so no older output is removed
         store.begin(silent, 1).end()
     assert reader.read("stdout", 0, 1) == (0, b"x")
@@ -180,14 +180,14 @@ def test_total_output_is_limited_in_bytes(tmp_path: Path) -> None:
         output = store.begin(task, 1)
         output.write("stdout", b"x" * 10)
         output.end()
-    assert sorted(kept_files(tmp_path)) == ["t2.1.stdout", "t3.1.stdout"]
+    assert sorted(file_sizes(tmp_path)) == ["t2.1.stdout", "t3.1.stdout"]
 
 
 def test_other_files_are_not_removed(tmp_path: Path) -> None:
     (tmp_path / "foreign").touch()
     with pytest.raises(LogsGone):
         log_store(tmp_path, count=0).open(7, 1)
-    assert kept_files(tmp_path) == {"foreign": 0}
+    assert file_sizes(tmp_path) == {"foreign": 0}
 
 
 def test_output_on_a_full_disk_is_dropped_and_the_task_goes_on(
@@ -210,7 +210,7 @@ def test_output_on_a_full_disk_is_dropped_and_the_task_goes_on(
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     for logs in (store.open(1, 1), log_store(tmp_path).open(1, 1)):
-        assert pieces(logs) == {0: b"01234", 10: b"abc", 25: b""}
+        assert read_chunks(logs) == {0: b"01234", 10: b"abc", 25: b""}
     assert len(caplog.records) == 1, "one warning for all dropped output"
 
 

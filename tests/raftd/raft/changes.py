@@ -7,26 +7,26 @@ KINDS = {"+": ChangeKind.ADD_VOTER, "~": ChangeKind.ADD_LEARNER, "-": ChangeKind
 SIGNS = {kind: sign for sign, kind in KINDS.items()}
 
 
-def change_of(*changes: str) -> ConfChange:
+def parse_change(*changes: str) -> ConfChange:
     """Parse the shorthand: ``parse_change("+4", "-1")`` makes 4 a voter and removes 1."""
     return ConfChange(tuple(MemberChange(KINDS[change[0]], int(change[1:])) for change in changes))
 
 
 def encode_change(change: ConfChange) -> bytes:
     """Encode a change as entry data, which is empty for leaving a joint configuration."""
-    return " ".join(f"{SIGNS[each.kind]}{each.node}" for each in change.changes).encode()
+    return " ".join(f"{SIGNS[step.kind]}{step.node}" for step in change.changes).encode()
 
 
 def decode_change(data: bytes) -> ConfChange:
     """Decode a change from entry data."""
-    return change_of(*data.decode().split())
+    return parse_change(*data.decode().split())
 
 
-def expected(before: Configuration, change: ConfChange) -> Configuration:
+def expected_configuration(before: Configuration, change: ConfChange) -> Configuration:
     """Return the configuration after a change, computed independently of the core."""
-    voters = [node for node in before.voters if all(node != each.node for each in change.changes)]
-    learners = [node for node in before.learners if all(node != each.node for each in change.changes)]
-    voters += [each.node for each in change.changes if each.kind is ChangeKind.ADD_VOTER]
-    learners += [each.node for each in change.changes if each.kind is ChangeKind.ADD_LEARNER]
-    came, went = len(set(voters) - set(before.voters)), len(set(before.voters) - set(voters))
-    return Configuration(tuple(voters), tuple(learners), before.voters if came + went > 1 else ())
+    voters = [node for node in before.voters if all(node != step.node for step in change.changes)]
+    learners = [node for node in before.learners if all(node != step.node for step in change.changes)]
+    voters += [step.node for step in change.changes if step.kind is ChangeKind.ADD_VOTER]
+    learners += [step.node for step in change.changes if step.kind is ChangeKind.ADD_LEARNER]
+    added, removed = len(set(voters) - set(before.voters)), len(set(before.voters) - set(voters))
+    return Configuration(tuple(voters), tuple(learners), before.voters if added + removed > 1 else ())

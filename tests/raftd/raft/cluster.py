@@ -29,7 +29,9 @@ class CoreCluster:
         seed: int | None = None,
         **settings: Any,
     ) -> None:
-        self.founded = configuration = Configuration(tuple(range(1, voters + 1)), tuple(learners))
+        self.initial_configuration = configuration = Configuration(
+            tuple(range(1, voters + 1)), tuple(learners)
+        )
         self.seed = seed
         self.settings = settings
         self.network: list[Message] = []
@@ -52,12 +54,14 @@ class CoreCluster:
         seed = self.seed
         # Without a seed, node 2 times out one tick after node 1, node 3 one tick after node 2, and so on.
         jitter = (lambda n: (node - 1) % n) if seed is None else Random(f"{seed}/{node}").randrange
-        peer = Peer(node, self.founded, log=log, hard_state=hard_state, jitter=jitter, **self.settings)
+        peer = Peer(
+            node, self.initial_configuration, log=log, hard_state=hard_state, jitter=jitter, **self.settings
+        )
         peer.on_ready = self.oracle.on_ready
         peer.on_apply = self.oracle.on_apply
         peer.on_restored = self.oracle.on_restored
         peer.on_changed = self.oracle.on_changed
-        peer.on_moved = self.oracle.look
+        peer.on_moved = self.oracle.check_peer
         peer.on_transition = self.oracle.on_transition
         peer.on_message = self._send
         self.peers[node] = peer
@@ -105,7 +109,7 @@ class CoreCluster:
                 self._work()
             else:
                 for peer in self._up():
-                    self.oracle.look(peer)
+                    self.oracle.check_peer(peer)
                 return
         raise AssertionError(f"the nodes never stop sending messages: {self.network[:10]}")
 
@@ -136,8 +140,8 @@ class CoreCluster:
             return True
         return self.is_lost(message) or self.knows_removed(peer, message.sender)
 
-    def propose(self, node: NodeId, *datas: bytes) -> None:
-        self[node].propose(*datas)
+    def propose(self, node: NodeId, *payloads: bytes) -> None:
+        self[node].propose(*payloads)
         self.settle()
 
     def change(self, node: NodeId, *changes: str) -> Proposed:
@@ -149,7 +153,7 @@ class CoreCluster:
     def read(self, node: NodeId, context: ReadContext) -> None:
         """Request a read index. The oracle checks that it covers everything committed so far."""
         self[node].raw.read_index(context)
-        self.oracle.read_asked(self[node], context)
+        self.oracle.on_read_requested(self[node], context)
         self.settle()
 
     def cut(self, sender: NodeId, receiver: NodeId) -> None:
@@ -200,12 +204,12 @@ class CoreCluster:
     def __repr__(self) -> str:
         return "; ".join(
             f"{peer.id}{'' if peer.is_up else ' (down)'} {peer.role} t{peer.term} commit {peer.commit} of "
-            f"{_in_runs(peer.terms)} {peer.configuration}"
+            f"{_format_terms(peer.terms)} {peer.configuration}"
             for peer in self.peers.values()
         )
 
 
-def _in_runs(terms: Iterable[int]) -> str:
+def _format_terms(terms: Iterable[int]) -> str:
     """Run-length encode a log's terms: [1x20, 2] is 20 entries of term 1, then one of term 2."""
     runs = [(term, len(list(run))) for term, run in groupby(terms)]
     return "[" + ", ".join(f"{term}x{count}" if count > 1 else str(term) for term, count in runs) + "]"

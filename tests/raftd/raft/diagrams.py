@@ -15,8 +15,17 @@ import msgspec
 from raftd.raft.progress import PROGRESS_CHANGES, ProgressState
 from raftd.raft.ready import Ready
 from raftd.raft.types import ROLE_CHANGES, Event, NodeId, Role
-from tests.raftd.raft.recording import Arrived, Committed, Step, Traced, Wrote, as_line, content_of, kind_of
-from tests.raftd.raft.scenario import Interpreter, commands_of
+from tests.raftd.raft.recording import (
+    Arrived,
+    Committed,
+    Step,
+    Traced,
+    Wrote,
+    format_message,
+    format_step,
+    message_type,
+)
+from tests.raftd.raft.scenario import Interpreter, command_lines
 
 ROOT = Path(__file__).parents[3]
 IMAGES = ROOT / "docs" / "images"
@@ -47,7 +56,7 @@ HEADS = """
     </marker>"""
 
 
-class Picture:
+class Diagram:
     """An SVG file that grows downward."""
 
     def __init__(self, title: str, height: int = 0) -> None:
@@ -88,7 +97,7 @@ BOX_WIDTH, BOX_HEIGHT = 132, 44
 ROW = 18
 
 
-def wrapped(words: Sequence[str], width: int) -> list[str]:
+def wrap_labels(words: Sequence[str], width: int) -> list[str]:
     """Wrap the words into lines of at most ``width`` characters."""
     lines: list[str] = []
     for word in words:
@@ -101,7 +110,7 @@ def wrapped(words: Sequence[str], width: int) -> list[str]:
 
 def state_machine(title: str, states: Sequence[str], edges: Edges) -> str:
     """Draw states in a row and transitions as arrows. Arrows back to the first state run below the row."""
-    picture = Picture(title)
+    diagram = Diagram(title)
     step = (WIDTH - 40 - BOX_WIDTH) // (len(states) - 1)
     left = [20 + step * number for number in range(len(states))]
     over = [edge for edge in edges if edge[1] - edge[0] > 1]
@@ -109,49 +118,51 @@ def state_machine(title: str, states: Sequence[str], edges: Edges) -> str:
     above = 40 + 14 * loops
     top = above + 34 * len(over) + 10
     for number, state in enumerate(states):
-        picture.box(left[number], top, BOX_WIDTH, BOX_HEIGHT, "core")
-        picture.text(left[number] + BOX_WIDTH // 2, top + 27, state, "name", middle=True)
+        diagram.box(left[number], top, BOX_WIDTH, BOX_HEIGHT, "core")
+        diagram.text(left[number] + BOX_WIDTH // 2, top + 27, state, "name", middle=True)
     back = sorted(edge for edge in edges if edge[1] == 0 and edge[0] > 0)
     for (before, after), events in edges.items():
         if before == after:
-            _loop(picture, left[before] + BOX_WIDTH // 2, top, events)
+            _draw_loop(diagram, left[before] + BOX_WIDTH // 2, top, events)
         elif after - before == 1:
-            _between(picture, left[before] + BOX_WIDTH, left[after], top + 13, events, above=True)
+            _draw_arrow(diagram, left[before] + BOX_WIDTH, left[after], top + 13, events, above=True)
         elif before - after == 1 and after > 0:
-            _between(picture, left[before], left[after] + BOX_WIDTH, top + 32, events, above=False)
+            _draw_arrow(diagram, left[before], left[after] + BOX_WIDTH, top + 32, events, above=False)
     for number, (before, after) in enumerate(over):
         y = top - above - 34 * number
         start, end = left[before] + BOX_WIDTH - 6 - 12 * number, left[after] + 6
-        picture.path(f"M{start},{top} V{y} H{end} V{top}")
-        picture.text((start + end) // 2, y - 6, " · ".join(edges[before, after]), middle=True)
+        diagram.path(f"M{start},{top} V{y} H{end} V{top}")
+        diagram.text((start + end) // 2, y - 6, " · ".join(edges[before, after]), middle=True)
     y = top + BOX_HEIGHT + 22
     for number, (before, _) in enumerate(back):
         start, end = left[before] + BOX_WIDTH // 2, left[0] + 100 - 34 * number
-        room = start - left[0] - 110
-        lines = wrapped(edges[before, 0], room * 10 // 65)
+        span = start - left[0] - 110
+        lines = wrap_labels(edges[before, 0], span * 10 // 65)
         y += ROW * len(lines)
         for row, line in enumerate(reversed(lines)):
-            picture.text(start - room // 2, y - 6 - ROW * row, line, middle=True)
-        picture.path(f"M{start},{top + BOX_HEIGHT} V{y} H{end} V{top + BOX_HEIGHT}")
+            diagram.text(start - span // 2, y - 6 - ROW * row, line, middle=True)
+        diagram.path(f"M{start},{top + BOX_HEIGHT} V{y} H{end} V{top + BOX_HEIGHT}")
         y += 24
-    picture.height = y
-    return picture.svg()
+    diagram.height = y
+    return diagram.svg()
 
 
-def _loop(picture: Picture, x: int, top: int, events: Sequence[str]) -> None:
-    picture.path(f"M{x - 16},{top} C{x - 30},{top - 34} {x + 30},{top - 34} {x + 16},{top}")
+def _draw_loop(diagram: Diagram, x: int, top: int, events: Sequence[str]) -> None:
+    diagram.path(f"M{x - 16},{top} C{x - 30},{top - 34} {x + 30},{top - 34} {x + 16},{top}")
     for row, event in enumerate(reversed(events)):
-        picture.text(x, top - 32 - 14 * row, event, middle=True)
+        diagram.text(x, top - 32 - 14 * row, event, middle=True)
 
 
-def _between(picture: Picture, start: int, end: int, y: int, events: Sequence[str], *, above: bool) -> None:
-    picture.path(f"M{start},{y} H{end}")
+def _draw_arrow(
+    diagram: Diagram, start: int, end: int, y: int, events: Sequence[str], *, above: bool
+) -> None:
+    diagram.path(f"M{start},{y} H{end}")
     for row, event in enumerate(reversed(events) if above else events):
         line = y - 6 - 14 * row if above else y + 14 + 14 * row
-        picture.text((start + end) // 2, line, event, middle=True)
+        diagram.text((start + end) // 2, line, event, middle=True)
 
 
-def grouped(rows: Iterable[tuple[int, int, str]]) -> Edges:
+def group_edges(rows: Iterable[tuple[int, int, str]]) -> Edges:
     """Group events by transition."""
     edges: dict[tuple[int, int], list[str]] = {}
     for before, after, event in rows:
@@ -168,7 +179,7 @@ def roles() -> str:
         for before in change.before
     )
     return state_machine(
-        "The roles of a node, and the events that change them", list(map(str, states)), grouped(rows)
+        "The roles of a node, and the events that change them", list(map(str, states)), group_edges(rows)
     )
 
 
@@ -181,7 +192,7 @@ def progress() -> str:
         for before in change.before
     )
     names = [state.value for state in states]
-    return state_machine("How a leader sends the log to a follower", names, grouped(rows))
+    return state_machine("How a leader sends the log to a follower", names, group_edges(rows))
 
 
 # The consumers of a Ready.
@@ -208,43 +219,43 @@ LANES: Sequence[tuple[str, str, Sequence[str]]] = (
 def ready() -> str:
     """Draw which component consumes each field of a Ready."""
     placed = sorted(name for _, _, names in LANES for name in names)
-    there = sorted(field.name for field in msgspec.structs.fields(Ready))
-    if placed != there:
-        raise ValueError(f"a Ready has {there}, but the picture shows {placed}")
-    picture = Picture("The fields of a Ready, and which part of the program uses them")
+    ready_fields = sorted(field.name for field in msgspec.structs.fields(Ready))
+    if placed != ready_fields:
+        raise ValueError(f"a Ready has {ready_fields}, but the picture shows {placed}")
+    diagram = Diagram("The fields of a Ready, and which part of the program uses them")
     y = 20
     tops: dict[str, int] = {}
-    for who, what, names in LANES:
+    for consumer, description, names in LANES:
         height = max(48, 24 * len(names) + 10)
         for row, name in enumerate(names):
             tops[name] = y + (height - 24 * len(names)) // 2 + 24 * row + 16
-            picture.text(250, tops[name], name, "name")
+            diagram.text(250, tops[name], name, "name")
         middle = y + height // 2
         if len(names) > 1:
-            picture.path(f"M430,{y + 8} H438 V{y + height - 8} H430", "life")
-        picture.path(f"M446,{middle} H530")
-        picture.box(530, y, 410, height)
-        picture.text(546, middle - 4, who, "name")
-        picture.text(546, middle + 14, what)
+            diagram.path(f"M430,{y + 8} H438 V{y + height - 8} H430", "life")
+        diagram.path(f"M446,{middle} H530")
+        diagram.box(530, y, 410, height)
+        diagram.text(546, middle - 4, consumer, "name")
+        diagram.text(546, middle + 14, description)
         y += height + 14
-    picture.box(230, 10, 216, y - 18, "core")
-    picture._parts.insert(0, picture._parts.pop())
-    picture.box(20, (y - 90) // 2, 130, 90, "core")
-    picture.text(85, (y - 90) // 2 + 40, "RawNode", "name", middle=True)
-    picture.text(85, (y - 90) // 2 + 60, "ready()", middle=True)
-    picture.path(f"M150,{y // 2} H230")
-    picture.height = y + 6
-    return picture.svg()
+    diagram.box(230, 10, 216, y - 18, "core")
+    diagram._parts.insert(0, diagram._parts.pop())
+    diagram.box(20, (y - 90) // 2, 130, 90, "core")
+    diagram.text(85, (y - 90) // 2 + 40, "RawNode", "name", middle=True)
+    diagram.text(85, (y - 90) // 2 + 60, "ready()", middle=True)
+    diagram.path(f"M150,{y // 2} H230")
+    diagram.height = y + 6
+    return diagram.svg()
 
 
 # Sequence diagrams.
 
 
-def steps_of(scenario: str, *commands: str) -> list[Step]:
+def scenario_steps(scenario: str, *commands: str) -> list[Step]:
     """Run a scenario and return the steps caused by these commands."""
     interpreter = Interpreter()
     text = (SCENARIOS / f"{scenario}.txt").read_text(encoding="utf-8")
-    for line in commands_of(text):
+    for line in command_lines(text):
         if line and not line.startswith("#"):
             interpreter.run(line)
     found = [steps for command, steps in interpreter.steps if command in commands]
@@ -253,7 +264,7 @@ def steps_of(scenario: str, *commands: str) -> list[Step]:
     return [step for steps in found for step in steps]
 
 
-def nodes_of(step: Step) -> tuple[NodeId, ...]:
+def step_nodes(step: Step) -> tuple[NodeId, ...]:
     """Return the nodes involved in a step."""
     match step:
         case Arrived(message, _):
@@ -268,43 +279,43 @@ def nodes_of(step: Step) -> tuple[NodeId, ...]:
 
 def sequence(title: str, steps: Sequence[Step]) -> str:
     """Draw a sequence diagram, with arrows for messages and notes for their effects."""
-    nodes = sorted({node for step in steps for node in nodes_of(step)})
+    nodes = sorted({node for step in steps for node in step_nodes(step)})
     gap = (WIDTH - 280) // (len(nodes) - 1)
-    at = {node: 130 + gap * number for number, node in enumerate(nodes)}
-    picture = Picture(title)
+    columns = {node: 130 + gap * number for number, node in enumerate(nodes)}
+    diagram = Diagram(title)
     y = 62
     for step in steps:
         match step:
             case Arrived(message, lost):
-                start, end = at[message.sender], at[message.receiver]
+                start, end = columns[message.sender], columns[message.receiver]
                 if lost:
                     end = start + (end - start) * 3 // 4
-                words = f"{kind_of(message)} {message.term}"
-                content = content_of(message)
+                words = f"{message_type(message)} {message.term}"
+                content = format_message(message)
                 label = f"{words}: {content}" if content else words
                 y += 14
                 side = 1 if end > start else -1
-                picture.text(start + side * 8, y - 5, label, "said" if side > 0 else "said end")
-                picture.path(f"M{start},{y} H{end - side * 2}", "line lost" if lost else "line")
+                diagram.text(start + side * 8, y - 5, label, "said" if side > 0 else "said end")
+                diagram.path(f"M{start},{y} H{end - side * 2}", "line lost" if lost else "line")
                 y += 14
             case Traced() | Committed() | Wrote():
-                [node] = nodes_of(step)
-                words = as_line(step).removeprefix(f"{node} ")
+                [node] = step_nodes(step)
+                words = format_step(step).removeprefix(f"{node} ")
                 width = 20 + 57 * len(words) // 10
-                x = max(4, min(at[node] - width // 2, WIDTH - width - 4))
-                picture.box(x, y - 6, width, 18, "note")
-                picture.text(x + width // 2, y + 7, words, "small", middle=True)
+                x = max(4, min(columns[node] - width // 2, WIDTH - width - 4))
+                diagram.box(x, y - 6, width, 18, "note")
+                diagram.text(x + width // 2, y + 7, words, "small", middle=True)
                 y += 22
             case _:
                 pass
-    start_count = Picture(title)
-    for node, x in at.items():
-        start_count.path(f"M{x},44 V{y}", "life")
-        start_count.box(x - 46, 12, 92, 32, "core")
-        start_count.text(x, 33, f"node {node}", "name", middle=True)
-    picture._parts = start_count._parts + picture._parts
-    picture.height = y + 12
-    return picture.svg()
+    lifelines = Diagram(title)
+    for node, x in columns.items():
+        lifelines.path(f"M{x},44 V{y}", "life")
+        lifelines.box(x - 46, 12, 92, 32, "core")
+        lifelines.text(x, 33, f"node {node}", "name", middle=True)
+    diagram._parts = lifelines._parts + diagram._parts
+    diagram.height = y + 12
+    return diagram.svg()
 
 
 def without(steps: Sequence[Step], *events: Event) -> list[Step]:
@@ -312,37 +323,38 @@ def without(steps: Sequence[Step], *events: Event) -> list[Step]:
     return [step for step in steps if not (isinstance(step, Traced) and step.transition.event in events)]
 
 
-def to_the_point(steps: Sequence[Step]) -> Sequence[Step]:
+def trim_replies(steps: Sequence[Step]) -> Sequence[Step]:
     """Drop the trailing replies, which have no effect."""
     last = max(place for place, step in enumerate(steps) if not isinstance(step, Arrived))
     return steps[: last + 1]
 
 
-PICTURES: Mapping[str, Callable[[], str]] = {
+DIAGRAMS: Mapping[str, Callable[[], str]] = {
     "raft-roles.svg": roles,
     "raft-progress.svg": progress,
     "raft-ready.svg": ready,
     "raft-election.svg": lambda: sequence(
-        "An election: pre-votes, votes, and the no-op entry", to_the_point(steps_of("election", "campaign 1"))
+        "An election: pre-votes, votes, and the no-op entry",
+        trim_replies(scenario_steps("election", "campaign 1")),
     ),
     "raft-entry.svg": lambda: sequence(
         "How an entry is replicated and committed",
-        to_the_point(steps_of("election", "propose 1 x", "tick 1")),
+        trim_replies(scenario_steps("election", "propose 1 x", "tick 1")),
     ),
     "raft-snapshot.svg": lambda: sequence(
-        "A follower that needs compacted entries", steps_of("snapshot", "tick 1")
+        "A follower that needs compacted entries", scenario_steps("snapshot", "tick 1")
     ),
     "raft-joint.svg": lambda: sequence(
         "From {1, 2, 3} to {1, 4, 5}",
         [
             step
-            for step in to_the_point(steps_of("figure_11", "change 1 +4 +5 -2 -3"))
+            for step in trim_replies(scenario_steps("figure_11", "change 1 +4 +5 -2 -3"))
             if not isinstance(step, Committed)
         ],
     ),
     "raft-transfer.svg": lambda: sequence(
         "Handing over",
-        to_the_point(without(steps_of("transfer", "transfer 1 2"), Event.HEARD_LEADER)),
+        trim_replies(without(scenario_steps("transfer", "transfer 1 2"), Event.HEARD_LEADER)),
     ),
 }
 
@@ -351,7 +363,7 @@ def stale(images: Path = IMAGES) -> list[str]:
     """Return the names of the diagrams that are out of date."""
     return [
         name
-        for name, draw in PICTURES.items()
+        for name, draw in DIAGRAMS.items()
         if not (images / name).exists() or (images / name).read_text(encoding="utf-8") != draw()
     ]
 
@@ -366,7 +378,7 @@ def main(words: Sequence[str]) -> int:
     if words:
         print("usage: scripts/draw [--check]", file=sys.stderr)
         return 2
-    for name, draw in PICTURES.items():
+    for name, draw in DIAGRAMS.items():
         (IMAGES / name).write_text(draw(), encoding="utf-8")
     return 0
 

@@ -29,7 +29,7 @@ from tests.raftd.raft.memory_log import MemoryLog
 
 NODES = (1, 2, 3)
 CONFIGURATION = Configuration(NODES)
-NAMINGS = [dict(zip((0, *NODES), (0, *order), strict=True)) for order in permutations(NODES)]
+PERMUTATIONS = [dict(zip((0, *NODES), (0, *order), strict=True)) for order in permutations(NODES)]
 
 Log = tuple[tuple[int, bytes], ...]
 
@@ -67,12 +67,12 @@ def _no_jitter(bound: int) -> int:
     return 0 * bound
 
 
-def _fresh(node: NodeId, hard_state: HardState, log: MemoryLog) -> RawNode:
+def _make_core(node: NodeId, hard_state: HardState, log: MemoryLog) -> RawNode:
     config = Config(id=node, jitter=_no_jitter, pre_vote=False, check_quorum=False)
     return RawNode(config, CONFIGURATION, hard_state, log)
 
 
-class Facts(NamedTuple):
+class NodeState(NamedTuple):
     """The part of a node's state that determines its future behavior."""
 
     id: NodeId
@@ -86,7 +86,7 @@ class Facts(NamedTuple):
     progress: tuple[tuple[NodeId, Any], ...]
 
 
-def _facts(raw: RawNode) -> Facts:
+def _facts(raw: RawNode) -> NodeState:
     state = raw.state
     entries, _ = state.log.slice(1, state.log.last_index + 1, 10**9)
     progress = [
@@ -105,7 +105,7 @@ def _facts(raw: RawNode) -> Facts:
         )
         for node, p in state.tracker.progress.items()
     ]
-    return Facts(
+    return NodeState(
         state.id,
         state.term,
         state.vote,
@@ -118,17 +118,17 @@ def _facts(raw: RawNode) -> Facts:
     )
 
 
-def _renamed(facts: Facts, names: dict[NodeId, NodeId]) -> Facts:
-    return facts._replace(
-        id=names[facts.id],
-        vote=names[facts.vote],
-        leader=names[facts.leader],
-        votes=tuple(sorted((names[node], vote) for node, vote in facts.votes)),
-        progress=tuple(sorted((names[node], progress) for node, progress in facts.progress)),
+def _renamed(node_state: NodeState, names: dict[NodeId, NodeId]) -> NodeState:
+    return node_state._replace(
+        id=names[node_state.id],
+        vote=names[node_state.vote],
+        leader=names[node_state.leader],
+        votes=tuple(sorted((names[node], vote) for node, vote in node_state.votes)),
+        progress=tuple(sorted((names[node], progress) for node, progress in node_state.progress)),
     )
 
 
-class Numbers:
+class Interner:
     """Interns values as integers, which are cheaper to store and compare.
 
     Values contain node ids, so permuting the ids yields a different value with its own integer.
@@ -140,18 +140,18 @@ class Numbers:
         self._renamed: dict[int, tuple[int, ...]] = {}
         self.values: list[Any] = []
 
-    def of(self, value: Any) -> int:
+    def intern(self, value: Any) -> int:
         """Return a value's integer, allocating the next one if the value is new."""
         number = self._numbers.setdefault(value, len(self.values))
         if number == len(self.values):
             self.values.append(value)
         return number
 
-    def under_each_naming(self, number: int) -> tuple[int, ...]:
+    def permute(self, number: int) -> tuple[int, ...]:
         """Apply each of the node id `PERMUTATIONS` to an interned value, and return the interned results."""
         if number not in self._renamed:
             value = self.values[number]
-            self._renamed[number] = tuple(self.of(self._rename(value, names)) for names in NAMINGS)
+            self._renamed[number] = tuple(self.intern(self._rename(value, names)) for names in PERMUTATIONS)
         return self._renamed[number]
 
 
@@ -164,8 +164,8 @@ class Exploration:
 
     def __init__(self, bound: Bound) -> None:
         self.bound = bound
-        self._facts = Numbers(_renamed)
-        self._messages = Numbers(
+        self._facts = Interner(_renamed)
+        self._messages = Interner(
             lambda message, names: replace(
                 message, sender=names[message.sender], receiver=names[message.receiver]
             )
@@ -179,24 +179,30 @@ class Exploration:
         """
         self.transitions = 0
         self.depth = 0
-        self.left_open = 0
+        self.unexplored_count = 0
         """The number of states left unexpanded when the state limit was reached."""
 
     def run(self) -> None:
         """Check every state within `bound`. Raises Violation."""
         start = State(
-            tuple(self._keep(_fresh(node, HardState(), MemoryLog())) for node in NODES), (), 0, 0, 0, (), ()
+            tuple(self._intern_core(_make_core(node, HardState(), MemoryLog())) for node in NODES),
+            (),
+            0,
+            0,
+            0,
+            (),
+            (),
         )
         self.seen.add(self._canonical(start))
         level = [start]
         while level:
-            below: list[State] = []
+            next_level: list[State] = []
             for position, state in enumerate(level):
                 if len(self.seen) >= self.bound.states:
-                    self.left_open = len(level) - position + len(below)
+                    self.unexplored_count = len(level) - position + len(next_level)
                     return
-                below += self._new_successors(state)
-            level = below
+                next_level += self._new_successors(state)
+            level = next_level
             self.depth += bool(level)
 
     def _new_successors(self, state: State) -> list[State]:
@@ -206,13 +212,13 @@ class Exploration:
             canonical = self._canonical(successor)
             if canonical not in self.seen:
                 self.seen.add(canonical)
-                new.append(self._checked(successor))
+                new.append(self._check(successor))
         return new
 
     def _canonical(self, state: State) -> int:
         """Return a hash that is invariant under permutations of the node ids."""
-        nodes = [self._facts.under_each_naming(number) for number in state.nodes]
-        network = [self._messages.under_each_naming(number) for number in state.network]
+        nodes = [self._facts.permute(number) for number in state.nodes]
+        network = [self._messages.permute(number) for number in state.network]
         least = min(
             (
                 tuple(sorted(each[i] for each in nodes)),
@@ -223,7 +229,7 @@ class Exploration:
                 state.crashes,
                 state.committed,
             )
-            for i, names in enumerate(NAMINGS)
+            for i, names in enumerate(PERMUTATIONS)
         )
         return hash(least)
 
@@ -232,10 +238,10 @@ class Exploration:
     def _successors(self, state: State) -> Iterator[State]:
         bound = self.bound
         for position, number in enumerate(state.nodes):
-            facts: Facts = self._facts.values[number]
-            if facts.role is not Role.LEADER and facts.term < bound.terms:
+            node_state: NodeState = self._facts.values[number]
+            if node_state.role is not Role.LEADER and node_state.term < bound.terms:
                 yield from self._acts(state, position, "campaign", 0)
-            if facts.role is Role.LEADER and state.proposals < bound.proposals:
+            if node_state.role is Role.LEADER and state.proposals < bound.proposals:
                 yield from self._acts(
                     state._replace(proposals=state.proposals + 1), position, "propose", state.proposals
                 )
@@ -261,89 +267,91 @@ class Exploration:
         outcome = self._steps[step]
         if outcome is None:
             return
-        after, left = outcome
+        after, outbox = outcome
         nodes = (*state.nodes[:position], after, *state.nodes[position + 1 :])
-        yield state._replace(nodes=nodes, network=tuple(sorted((*state.network, *left))))
+        yield state._replace(nodes=nodes, network=tuple(sorted((*state.network, *outbox))))
 
     def _act(self, node: int, kind: str, argument: int) -> Step | None:
         raw = self._core(node)
-        left: list[Message] = []
+        outbox: list[Message] = []
         match kind:
             case "campaign":
                 raw.campaign()
             case "propose":
                 raw.propose(b"%d" % argument)
             case "crash":
-                return self._keep(_restarted(raw)), ()
+                return self._intern_core(_restart(raw)), ()
             case "step":
                 raw.step(self._messages.values[argument])
             case "step and crash":
                 lost = self._core(node)
                 lost.step(self._messages.values[argument])
                 while lost.has_ready():
-                    left += lost.ready().messages
-                return self._keep(_restarted(raw)), tuple(map(self._messages.of, left))
-        _work(raw, left)
-        return self._keep(raw), tuple(map(self._messages.of, left))
+                    outbox += lost.ready().messages
+                return self._intern_core(_restart(raw)), tuple(map(self._messages.intern, outbox))
+        _work(raw, outbox)
+        return self._intern_core(raw), tuple(map(self._messages.intern, outbox))
 
     def _core(self, number: int) -> RawNode:
         raw: RawNode = pickle.loads(self._cores[number])
         return raw
 
-    def _keep(self, raw: RawNode) -> int:
+    def _intern_core(self, raw: RawNode) -> int:
         invariants.check(raw)
-        number = self._facts.of(_facts(raw))
+        number = self._facts.intern(_facts(raw))
         self._cores.setdefault(number, pickle.dumps(raw))
         return number
 
     # Invariants.
 
-    def _checked(self, state: State) -> State:
+    def _check(self, state: State) -> State:
         """Check the invariants and return the state with ``leaders`` and ``committed`` updated. Raises Violation."""
-        every: list[Facts] = [self._facts.values[number] for number in state.nodes]
+        node_states: list[NodeState] = [self._facts.values[number] for number in state.nodes]
         leaders, committed = dict(state.leaders), state.committed
-        for facts in every:
-            prefix = facts.log[: facts.commit]
+        for node_state in node_states:
+            prefix = node_state.log[: node_state.commit]
             longer, shorter = sorted((prefix, committed), key=len, reverse=True)
             if longer[: len(shorter)] != shorter:
                 raise Violation(f"StateMachineSafety: {prefix} and {committed} are both committed")
             committed = longer
-        for facts in every:
-            if facts.role is Role.LEADER:
-                if leaders.setdefault(facts.term, facts.id) != facts.id:
-                    raise Violation(f"OneLeaderPerTerm: {leaders[facts.term]} and {facts.id} in {facts.term}")
-                old = tuple(entry for entry in committed if entry[0] < facts.term)
-                if facts.log[: len(old)] != old:
-                    raise Violation(f"LeaderComplete: {facts} lacks some of {old}")
-        for one in every:
-            for other in every:
-                shared = min(len(one.log), len(other.log))
-                same = [i for i in range(shared) if one.log[i][0] == other.log[i][0]]
-                if same and one.log[: same[-1] + 1] != other.log[: same[-1] + 1]:
-                    raise Violation(f"LogMatching: {one.log} and {other.log}")
+        for node_state in node_states:
+            if node_state.role is Role.LEADER:
+                if leaders.setdefault(node_state.term, node_state.id) != node_state.id:
+                    raise Violation(
+                        f"OneLeaderPerTerm: {leaders[node_state.term]} and {node_state.id} in {node_state.term}"
+                    )
+                old = tuple(entry for entry in committed if entry[0] < node_state.term)
+                if node_state.log[: len(old)] != old:
+                    raise Violation(f"LeaderComplete: {node_state} lacks some of {old}")
+        for first in node_states:
+            for other in node_states:
+                shared = min(len(first.log), len(other.log))
+                same = [i for i in range(shared) if first.log[i][0] == other.log[i][0]]
+                if same and first.log[: same[-1] + 1] != other.log[: same[-1] + 1]:
+                    raise Violation(f"LogMatching: {first.log} and {other.log}")
         return state._replace(leaders=tuple(sorted(leaders.items())), committed=committed)
 
 
-def _work(raw: RawNode, left: list[Message]) -> None:
+def _work(raw: RawNode, outbox: list[Message]) -> None:
     """Persist and apply everything immediately, appending sent messages to ``outbox``."""
     reader = raw.state.log._reader
     assert isinstance(reader, MemoryLog)
     while raw.has_ready():
         ready = raw.ready()
-        left += ready.messages
+        outbox += ready.messages
         reader.write(ready.entries)
-        left += ready.messages_after_persist
+        outbox += ready.messages_after_persist
         raw.persisted(ready.number)
         if ready.committed_entries:
             raw.applied(ready.committed_entries[-1].index)
 
 
-def _restarted(raw: RawNode) -> RawNode:
+def _restart(raw: RawNode) -> RawNode:
     """Restart a core from disk without its commit index, which Raft does not need to persist."""
     reader = raw.state.log._reader
     assert isinstance(reader, MemoryLog)
     hard_state = HardState(raw.state.term, raw.state.vote, 0)
-    return _fresh(raw.state.id, hard_state, MemoryLog(reader.held))
+    return _make_core(raw.state.id, hard_state, MemoryLog(reader.held))
 
 
 def main() -> None:
@@ -354,17 +362,17 @@ def main() -> None:
     for name, value in vars(Bound()).items():
         parser.add_argument(f"--{name}", type=int, default=value)
     exploration = Exploration(Bound(**vars(parser.parse_args())))
-    began = time.monotonic()
+    started = time.monotonic()
     exploration.run()
-    took = time.monotonic() - began
+    elapsed_s = time.monotonic() - started
     end = (
-        f"stopped at the limit with {exploration.left_open} states unexplored"
-        if exploration.left_open
+        f"stopped at the limit with {exploration.unexplored_count} states unexplored"
+        if exploration.unexplored_count
         else "complete"
     )
     print(
         f"{exploration.bound}: {len(exploration.seen)} states, {exploration.transitions} transitions, "
-        f"depth {exploration.depth}, {end}; {took:.0f} s"
+        f"depth {exploration.depth}, {end}; {elapsed_s:.0f} s"
     )
 
 

@@ -13,12 +13,12 @@ __all__ = ["InvariantViolation", "check"]
 def check(node: RawNode) -> None:
     """Raise InvariantViolation, naming every broken invariant of this node. Costs O(members)."""
     state = node.state
-    broken = [*_broken_in_log(state), *_broken_in_role(state), *_broken_in_progress(state)]
+    broken = [*_log_violations(state), *_role_violations(state), *_progress_violations(state)]
     if broken:
         raise InvariantViolation(f"node {state.id}: " + "; ".join(broken))
 
 
-def _broken_in_log(state: RaftState) -> list[str]:
+def _log_violations(state: RaftState) -> list[str]:
     log, unstable = state.log, state.log.unstable
     claims = {
         "applied <= handed_out": log.applied <= log.handed_out,
@@ -37,7 +37,7 @@ def _broken_in_log(state: RaftState) -> list[str]:
     return [claim for claim, holds in claims.items() if not holds]
 
 
-def _broken_in_role(state: RaftState) -> list[str]:
+def _role_violations(state: RaftState) -> list[str]:
     durability = state.durability
     leads = state.role is Role.LEADER
     claims = {
@@ -61,7 +61,7 @@ def _broken_in_role(state: RaftState) -> list[str]:
     return [claim for claim, holds in claims.items() if not holds]
 
 
-def _broken_in_progress(state: RaftState) -> list[str]:
+def _progress_violations(state: RaftState) -> list[str]:
     broken = []
     last = state.log.last_index
     for node, progress in state.tracker.progress.items():

@@ -65,6 +65,6 @@ class MemoryLog:
         return f"MemoryLog({self.first_index}..{self.last_index}, terms {self.terms()})"
 
 
-def log_of(*terms: int) -> list[Entry]:
+def make_log(*terms: int) -> list[Entry]:
     """Return entries 1, 2, 3, ... with these terms. Equal index and term give equal data, as in any real cluster."""
     return [Entry(term, i, EntryType.NORMAL, f"{i}@{term}".encode()) for i, term in enumerate(terms, start=1)]

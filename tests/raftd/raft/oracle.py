@@ -19,7 +19,7 @@ from raftd.raft.messages import (
 from raftd.raft.quorum import has_quorum
 from raftd.raft.ready import Ready, Transition
 from raftd.raft.types import Configuration, Entry, EntryType, NodeId, ReadContext, Role, Snapshot
-from tests.raftd.raft.changes import decode_change, expected
+from tests.raftd.raft.changes import decode_change, expected_configuration
 from tests.raftd.raft.peer import Peer
 
 PROPERTIES = {
@@ -60,7 +60,7 @@ class Oracle:
 
     def __init__(self, peers: Mapping[NodeId, Peer]) -> None:
         self._peers = peers
-        self.goes_on = False
+        self.keep_going = False
         """Record violations instead of raising them, so that a run can show their consequences."""
         self.violations: dict[str, Violation] = {}
         """The first violation of each invariant, by name, in order of occurrence."""
@@ -83,7 +83,7 @@ class Oracle:
         """Maps a CONF_CHANGE entry's index to the configuration before it."""
         self._reads: dict[tuple[NodeId, ReadContext], int] = {}
         self._sent_terms: dict[NodeId, int] = {}
-        self.seen = dict.fromkeys(
+        self.event_counts = dict.fromkeys(
             (
                 "read confirmed",
                 "read dropped",
@@ -100,20 +100,20 @@ class Oracle:
         )
         """Coverage counters for rare events. Zero means that the run did not exercise the case."""
 
-    def _broken(self, text: str, nodes: Iterable[NodeId] = (), entries: Iterable[int] = ()) -> None:
+    def _report(self, text: str, nodes: Iterable[NodeId] = (), entries: Iterable[int] = ()) -> None:
         violation = Violation(text, nodes, entries)
         self.violations.setdefault(violation.name, violation)
-        if not self.goes_on:
+        if not self.keep_going:
             raise violation
 
     def started(self, peer: Peer) -> None:
         """Check a restarted node's log, and that its term is at least the highest that it has sent."""
-        self._begin_after(peer.id, peer.disk.entries.base_index)
+        self._reset_log(peer.id, peer.disk.entries.base_index)
         self._commits[peer.id] = 0
         self._extend(peer.id, peer.disk.entries.held)
         durable = peer.disk.hard_state.term
         if durable < self._sent_terms.get(peer.id, 0):
-            self._broken(f"TermMonotone: {peer.id} restarted in term {durable}")
+            self._report(f"TermMonotone: {peer.id} restarted in term {durable}")
         self._reads = {key: floor for key, floor in self._reads.items() if key[0] != peer.id}
 
     def on_ready(self, peer: Peer, ready: Ready) -> None:
@@ -121,48 +121,48 @@ class Oracle:
         if ready.entries and any(
             other.entries and other.entries[-1].index >= ready.entries[0].index for other in peer.pending
         ):
-            self.seen["tail in flight truncated"] += 1
+            self.event_counts["tail in flight truncated"] += 1
         if ready.snapshot is not None:
-            self.seen["snapshot over a tail"] += len(self._logs[peer.id]) > self._commits[peer.id]
-            self._begin_after(peer.id, ready.snapshot.index)
+            self.event_counts["snapshot over a tail"] += len(self._logs[peer.id]) > self._commits[peer.id]
+            self._reset_log(peer.id, ready.snapshot.index)
         if peer.role is Role.LEADER:
             self._check_append_only(peer, ready)
         self._extend(peer.id, ready.entries)
-        self.look(peer)
+        self.check_peer(peer)
         self._check_voter(peer)
         changes = self._changes[peer.id]
         if len(changes) >= 2 and peer.commit < changes[-2]:
-            self._broken(
+            self._report(
                 f"OneChange: {peer.id} has changes at {changes} and has committed only {peer.commit}"
             )
         for read in ready.read_states:
             floor = self._reads.pop((peer.id, read.context))
             if read.index < floor:
-                self._broken(
+                self._report(
                     f"ReadFresh: {read}, but {floor} was committed when it was asked", [peer.id], [floor]
                 )
-            self.seen["read confirmed"] += 1
+            self.event_counts["read confirmed"] += 1
         for context in ready.reads_dropped:
             del self._reads[peer.id, context]
-            self.seen["read dropped"] += 1
+            self.event_counts["read dropped"] += 1
 
     def _check_append_only(self, leader: Peer, ready: Ready) -> None:
         index = ready.entries[0].index if ready.entries else leader.raw.state.log.last_index + 1
         if index <= len(self._logs[leader.id]):
-            self._broken(
+            self._report(
                 f"LeaderAppendOnly: {leader.id} replaces or deletes its entry {index}", [leader.id], [index]
             )
 
     def on_apply(self, peer: Peer, entry: Entry) -> None:
         """Check that all nodes apply the same entry at an index, with the same configuration."""
-        self.look(peer)
+        self.check_peer(peer)
         content = (entry.term, entry.data)
         if entry.index == len(self._prefix) + 1:
             self._prefix.append(Position(entry.term, self._chains[entry.index, entry.term]))
         first = self._first_to_apply.setdefault(entry.index, peer.id)
         known = self._applied.setdefault(entry.index, content)
         if known != content:
-            self._broken(
+            self._report(
                 f"SameApply: {peer.id} applies {content} at {entry.index}, another node applied {known}",
                 [peer.id, first],
                 [entry.index],
@@ -170,7 +170,7 @@ class Oracle:
         if entry.type is EntryType.CONF_CHANGE:
             configuration = self._configurations.setdefault(entry.index, peer.configuration)
             if configuration != peer.configuration:
-                self._broken(
+                self._report(
                     f"SameApply: before {entry.index} {peer.id} has {peer.configuration}, another {configuration}",
                     [peer.id],
                     [entry.index],
@@ -178,32 +178,32 @@ class Oracle:
 
     def on_restored(self, peer: Peer, snapshot: Snapshot) -> None:
         """Check that restoring a snapshot yields the same state and configuration as replaying its entries."""
-        self.seen["snapshot restored"] += 1
+        self.event_counts["snapshot restored"] += 1
         assert [entry.index for entry in peer.applied] == list(range(1, snapshot.index + 1))
         for entry in peer.applied:
             if self._applied[entry.index] != (entry.term, entry.data):
-                self._broken(f"SnapshotEqualsReplay: entry {entry.index} differs in {snapshot}")
+                self._report(f"SnapshotEqualsReplay: entry {entry.index} differs in {snapshot}")
         # `_configurations` holds the configuration before each change, so apply the snapshot's last change to it.
         before = [index for index in self._configurations if index <= snapshot.index]
         if before:
             last = peer.applied[max(before) - 1]
-            configuration = expected(self._configurations[last.index], decode_change(last.data))
+            configuration = expected_configuration(self._configurations[last.index], decode_change(last.data))
             if peer.configuration != configuration:
-                self._broken(f"SameConfiguration: {peer.id} has {peer.configuration}, not {configuration}")
+                self._report(f"SameConfiguration: {peer.id} has {peer.configuration}, not {configuration}")
 
     def on_changed(self, peer: Peer, entry: Entry) -> None:
         """Check the configuration after a change."""
-        configuration = expected(self._configurations[entry.index], decode_change(entry.data))
+        configuration = expected_configuration(self._configurations[entry.index], decode_change(entry.data))
         if peer.configuration != configuration:
-            self._broken(f"SameConfiguration: {peer.id} has {peer.configuration}, not {configuration}")
-        self.seen["joint"] += bool(configuration.outgoing)
-        self.look(peer)
+            self._report(f"SameConfiguration: {peer.id} has {peer.configuration}, not {configuration}")
+        self.event_counts["joint"] += bool(configuration.outgoing)
+        self.check_peer(peer)
         self._check_voter(peer)
 
     def on_transition(self, peer: Peer, transition: Transition) -> None:
         """Check that a new leader has all committed entries, and that no node campaigns with a stale configuration."""
         if transition.role is Role.LEADER:
-            self.look(peer)
+            self.check_peer(peer)
         if transition.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
             log, written = peer.raw.state.log, self._logs[peer.id]
             unapplied = [
@@ -213,26 +213,26 @@ class Oracle:
                 if log.applied < index <= peer.commit and log.term(index) in (None, written[index - 1].term)
             ]
             if unapplied:
-                self._broken(
+                self._report(
                     f"CampaignAfterApply: {peer.id} starts an election and has not applied {unapplied}"
                 )
 
     def _check_voter(self, peer: Peer) -> None:
         if peer.role is not Role.FOLLOWER and (not peer.configuration.is_voter(peer.id)):
-            self._broken(
+            self._report(
                 f"OnlyVotersCampaign: {peer.id} is a {peer.role} and does not vote in {peer.configuration}"
             )
 
-    def look(self, peer: Peer) -> None:
+    def check_peer(self, peer: Peer) -> None:
         """Check the invariants CommitMonotone, OneLeaderPerTerm, LeaderComplete, QuorumsMeet, and NoFalseLoss.
 
         NoFalseLoss: no message, however late, makes a node with an intact disk believe that it has lost entries.
         """
         if peer.raw.lost_entries is not None and (not peer.disk.has_lost):
-            self._broken(f"NoFalseLoss: {peer.raw.lost_entries}")
+            self._report(f"NoFalseLoss: {peer.raw.lost_entries}")
         before, commit = self._commits[peer.id], peer.commit
         if commit < before:
-            self._broken(f"CommitMonotone: the commit index of {peer.id} fell from {before} to {commit}")
+            self._report(f"CommitMonotone: the commit index of {peer.id} fell from {before} to {commit}")
         self._commits[peer.id] = commit
         if peer.role is not Role.LEADER:
             return
@@ -240,19 +240,19 @@ class Oracle:
             self._leaders[peer.term] = peer.id
             for term, position in self._committed.items():
                 if term < peer.term:
-                    self._holds(peer, *position)
+                    self._check_leader_has(peer, *position)
         leader = self._leaders[peer.term]
         if leader != peer.id:
-            self._broken(
+            self._report(
                 f"OneLeaderPerTerm: {leader} and {peer.id} both lead term {peer.term}", [leader, peer.id]
             )
         if commit > before:
-            self._commit_rose(peer, before, commit)
+            self._check_commit(peer, before, commit)
 
-    def _holds(self, leader: Peer, index: int, term: int) -> None:
+    def _check_leader_has(self, leader: Peer, index: int, term: int) -> None:
         log = leader.raw.state.log
         if index >= log.first_index and log.term(index) != term:
-            self._broken(
+            self._report(
                 f"LeaderComplete: {leader.id} ({leader.term}) lacks {index}@{term}",
                 [leader.id, *self._holders(index, term)],
                 [index],
@@ -262,7 +262,7 @@ class Oracle:
         """Return the nodes whose logs have this entry."""
         return [node for node, log in self._logs.items() if len(log) >= index and log[index - 1].term == term]
 
-    def _commit_rose(self, leader: Peer, before: int, index: int) -> None:
+    def _check_commit(self, leader: Peer, before: int, index: int) -> None:
         log = leader.raw.state.log
         term = log.term(index)
         assert term is not None
@@ -271,7 +271,7 @@ class Oracle:
             # leader must therefore have committed it, which this node learned as a follower just before its election.
             highest = max((known for known, _ in self._committed.values()), default=0)
             if index > highest:
-                self._broken(
+                self._report(
                     f"OwnTermCommits: {leader.id} committed {index}@{term} by counting in term {leader.term}",
                     [leader.id],
                     [index],
@@ -285,8 +285,8 @@ class Oracle:
             or (peer.disk.entries.last_index >= index and peer.disk.entries.term(index) == term)
         ]
         if not has_quorum(leader.configuration, holders):
-            self._broken(f"QuorumsMeet: {index}@{term} is durable only at {holders}")
-        self.seen["old term committed"] += any(
+            self._report(f"QuorumsMeet: {index}@{term} is durable only at {holders}")
+        self.event_counts["old term committed"] += any(
             log.term(i) != term for i in range(max(before + 1, log.first_index), index)
         )
         self._record_commit(leader, index, term)
@@ -295,74 +295,74 @@ class Oracle:
         self._committed[leader.term] = (index, term)
         for peer in self._peers.values():
             if peer.is_up and peer.role is Role.LEADER and peer.term > leader.term:
-                self._holds(peer, index, term)
+                self._check_leader_has(peer, index, term)
 
     def on_message(self, peer: Peer, message: Message) -> None:
         """Check that everything a message promises is durable, and that the node votes once per term."""
         disk = peer.disk.hard_state
         if not (isinstance(message, RequestVote | RequestVoteReply) and message.pre_vote):
             if message.term > disk.term:
-                self._broken(f"DurableBeforeSend: {message}, but the disk has {disk}")
+                self._report(f"DurableBeforeSend: {message}, but the disk has {disk}")
             self._sent_terms[peer.id] = max(self._sent_terms.get(peer.id, 0), message.term)
         match message:
             case RequestVote():
-                self.seen["handed over"] += message.transfer
+                self.event_counts["handed over"] += message.transfer
                 if not message.pre_vote:
-                    self._voted(peer, message.term, peer.id)
+                    self._check_vote(peer, message.term, peer.id)
                 disk_end = peer.disk.entries.last_index
                 if disk_end < message.last_log_index:
-                    self._broken(f"DurableBeforeSend: {message}, but the disk ends at {disk_end}")
+                    self._report(f"DurableBeforeSend: {message}, but the disk ends at {disk_end}")
             case RequestVoteReply(pre_vote=False, granted=True):
-                self._voted(peer, message.term, message.receiver)
+                self._check_vote(peer, message.term, message.receiver)
             case AppendEntriesReply(success=True) | InstallSnapshotReply(success=True):
-                self._acknowledged(peer, message)
+                self._check_ack(peer, message)
             case AppendEntries() | InstallSnapshot() | TimeoutNow():
                 leader = self._leaders[message.term]
                 if leader != peer.id:
-                    self._broken(
+                    self._report(
                         f"OneLeaderPerTerm: {peer.id} acts as the leader of term {message.term}, but {leader} leads it",
                         [leader, peer.id],
                     )
             case _:
                 pass
 
-    def _voted(self, peer: Peer, term: int, candidate: NodeId) -> None:
+    def _check_vote(self, peer: Peer, term: int, candidate: NodeId) -> None:
         known = self._votes.setdefault((peer.id, term), candidate)
         if known != candidate:
-            self._broken(
+            self._report(
                 f"VoteOnce: {peer.id} voted for {known} and {candidate} in {term}",
                 [peer.id, known, candidate],
             )
         disk = peer.disk.hard_state
         if disk.term <= term and (disk.term, disk.vote) != (term, candidate):
-            self._broken(
+            self._report(
                 f"DurableBeforeSend: {peer.id} sends a vote for {candidate} in term {term}, but its disk has {disk}"
             )
 
-    def _acknowledged(self, peer: Peer, message: AppendEntriesReply | InstallSnapshotReply) -> None:
+    def _check_ack(self, peer: Peer, message: AppendEntriesReply | InstallSnapshotReply) -> None:
         index, disk = message.match_index, peer.disk.entries
         if disk.last_index < index:
-            self._broken(f"DurableBeforeSend: {message}, but the disk ends at {disk.last_index}")
+            self._report(f"DurableBeforeSend: {message}, but the disk ends at {disk.last_index}")
         leader = self._peers[message.receiver]
         leads = leader.is_up and leader.role is Role.LEADER and leader.term == message.term
         if leads and index >= disk.base_index:
             known = leader.raw.state.log.term(index)
             if known not in (None, disk.term(index)):
-                self._broken(f"AcknowledgedMatches: {message}, but the logs differ there")
+                self._report(f"AcknowledgedMatches: {message}, but the logs differ there")
         if not leads or not isinstance(message, AppendEntriesReply) or message.hint_index < disk.first_index:
             return
         # The hint names an entry in the follower's log. A leader with the same entry treats it as an acknowledgement.
         if leader.raw.state.log.term(message.hint_index) == message.hint_term:
             if disk.last_index < message.hint_index:
-                self._broken(f"DurableBeforeSend: {message}")
+                self._report(f"DurableBeforeSend: {message}")
             if disk.term(message.hint_index) != message.hint_term:
-                self._broken(f"DurableBeforeSend: {message}")
+                self._report(f"DurableBeforeSend: {message}")
 
-    def read_asked(self, peer: Peer, context: ReadContext) -> None:
+    def on_read_requested(self, peer: Peer, context: ReadContext) -> None:
         """Record the cluster's highest commit index, which this read must cover."""
         self._reads[peer.id, context] = max(index for index, _ in [(0, 0), *self._committed.values()])
 
-    def _begin_after(self, node: NodeId, index: int) -> None:
+    def _reset_log(self, node: NodeId, index: int) -> None:
         """Reset a node's log to the prefix covered by a snapshot."""
         self._logs[node] = self._prefix[:index]
         self._changes[node] = sorted(each for each in self._configurations if each <= index)
@@ -372,16 +372,16 @@ class Oracle:
         log, changes = self._logs[node], self._changes[node]
         for entry in entries:
             if entry.index <= len(log):
-                self.seen["long tail truncated"] += len(log) > entry.index
+                self.event_counts["long tail truncated"] += len(log) > entry.index
                 del log[entry.index - 1 :]
                 while changes and changes[-1] >= entry.index:
                     changes.pop()
-                    self.seen["change truncated"] += 1
+                    self.event_counts["change truncated"] += 1
             assert entry.index == len(log) + 1, f"NoGap: {node} writes {entry} after {len(log)}"
             chain = hash((log[-1].chain if log else 0, entry.term, entry.index, entry.data))
             known = self._chains.setdefault((entry.index, entry.term), chain)
             if known != chain:
-                self._broken(
+                self._report(
                     f"LogMatching: the log up to {entry} at {node} differs from other nodes",
                     [node, *self._holders(entry.index, entry.term)],
                     [entry.index],

@@ -27,7 +27,7 @@ from raftd.raft.types import (
     Snapshot,
 )
 from tests.raftd.raft import invariants
-from tests.raftd.raft.changes import change_of, decode_change, encode_change
+from tests.raftd.raft.changes import decode_change, encode_change, parse_change
 from tests.raftd.raft.memory_log import MemoryLog
 
 
@@ -83,7 +83,7 @@ class Peer:
         **settings: Any,
     ) -> None:
         self.id = node
-        self.founded = configuration
+        self.initial_configuration = configuration
         """The configuration before the first log entry."""
         self.config = Config(id=node, jitter=jitter, **{"heartbeat_ticks": 1, **settings})
         entries = MemoryLog(list(log))
@@ -93,13 +93,13 @@ class Peer:
         self.write_through = True
         """Whether `work` also completes the writes, like a fast disk."""
         self.on_transition: Callable[[Peer, Transition], None] = lambda peer, transition: None
-        self.unwatched()
+        self.detach()
         self.apply_through = True
         """Whether committed entries are applied immediately rather than by an explicit `apply`."""
         self.start_count = 0
         self.start()
 
-    def unwatched(self) -> "Peer":
+    def detach(self) -> "Peer":
         """Detach from the oracle and the network, so that the test can play the other nodes."""
         self.on_ready: Observer = lambda peer, ready: None
         self.on_message: Callable[[Peer, Message], None] = lambda peer, message: peer.sent.append(message)
@@ -125,7 +125,7 @@ class Peer:
         snapshot = self.disk.snapshot
         self.raw = RawNode(
             self.config,
-            self.founded if snapshot is None else snapshot.configuration,
+            self.initial_configuration if snapshot is None else snapshot.configuration,
             self.disk.hard_state,
             self.visible,
             applied=self.visible.base_index if snapshot is None else snapshot.index,
@@ -193,8 +193,8 @@ class Peer:
         self.raw.campaign()
         return self.work()
 
-    def propose(self, *datas: bytes) -> list[Message]:
-        self.raw.propose_batch(datas)
+    def propose(self, *payloads: bytes) -> list[Message]:
+        self.raw.propose_batch(payloads)
         return self.work()
 
     def work(self) -> list[Message]:
@@ -207,8 +207,8 @@ class Peer:
                 self.take_ready()
             if self.write_through and self.pending:
                 self.persist()
-        left, self.sent = self.sent, []
-        return left
+        messages, self.sent = self.sent, []
+        return messages
 
     def take_ready(self) -> Ready:
         """Take the next Ready from the core: send its messages, queue its write, and apply its committed entries."""
@@ -246,10 +246,10 @@ class Peer:
         self.raw.applied(snapshot.index)
         self.on_restored(self, snapshot)
 
-    def has_more_than_its_snapshot(self) -> bool:
+    def can_snapshot(self) -> bool:
         """Return whether any applied entry is not covered by the durable snapshot."""
-        known = 0 if self.disk.snapshot is None else self.disk.snapshot.index
-        return bool(self.applied) and self.applied[-1].index > known
+        snapshot_index = 0 if self.disk.snapshot is None else self.disk.snapshot.index
+        return bool(self.applied) and self.applied[-1].index > snapshot_index
 
     def take_snapshot(self, keep: int = 0) -> Snapshot:
         """Take a snapshot of the applied state, and compact the log except for the last ``keep`` applied entries."""
@@ -270,7 +270,7 @@ class Peer:
 
     def change(self, *changes: str) -> Proposed:
         """Propose a membership change in `parse_change` shorthand."""
-        change = change_of(*changes)
+        change = parse_change(*changes)
         return self.raw.propose_conf_change(change, encode_change(change))
 
     def persist(self) -> None:

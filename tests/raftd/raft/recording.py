@@ -62,7 +62,7 @@ class Wrote:
 
 
 @dataclass(frozen=True)
-class Answered:
+class ReadResolved:
     """A read was confirmed or dropped."""
 
     node: NodeId
@@ -74,18 +74,18 @@ class Answered:
 class Note:
     """A free-text step."""
 
-    words: str
+    text: str
 
 
-Step = Arrived | Traced | Committed | Wrote | Answered | Note
+Step = Arrived | Traced | Committed | Wrote | ReadResolved | Note
 
 
-class Recorded(CoreCluster):
+class RecordingCluster(CoreCluster):
     """A cluster that records its steps."""
 
     def __init__(self, voters: int, **settings: Any) -> None:
         self.steps: list[Step] = []
-        self._known: dict[NodeId, int] = {}
+        self._commits: dict[NodeId, int] = {}
         self.broken_streams = 0
         """The number of upcoming snapshot transfers that will fail."""
         self.delivers = True
@@ -98,16 +98,16 @@ class Recorded(CoreCluster):
 
     def add(self, node: NodeId, log: Any = (), hard_state: HardState | None = None) -> Peer:
         peer = super().add(node, log, hard_state)
-        watch, look = peer.on_transition, peer.on_moved
-        self._known[node] = peer.commit
+        watch, check_peer = peer.on_transition, peer.on_moved
+        self._commits[node] = peer.commit
 
-        def on_transition(who: Peer, transition: Transition) -> None:
+        def on_transition(observed: Peer, transition: Transition) -> None:
             self.steps.append(Traced(transition))
-            watch(who, transition)
+            watch(observed, transition)
 
-        def on_moved(who: Peer) -> None:
-            look(who)
-            self._look(who)
+        def on_moved(observed: Peer) -> None:
+            check_peer(observed)
+            self._record_peer(observed)
 
         peer.on_transition, peer.on_moved = on_transition, on_moved
         return peer
@@ -137,7 +137,7 @@ class Recorded(CoreCluster):
         message = self.network[position]
         self.steps.append(Arrived(message, self.is_unreachable(message)))
         super().deliver(position)
-        self.look_at_all()
+        self.record_changes()
 
     def end_stream(self, position: int, *, breaks: bool = False) -> None:
         message, _ = self.streams[position]
@@ -154,48 +154,48 @@ class Recorded(CoreCluster):
         else:
             self._work()
         self.is_unsettled = not self.delivers
-        self.look_at_all()
+        self.record_changes()
 
-    def look_at_all(self) -> None:
+    def record_changes(self) -> None:
         """Record new commits and reads on every node."""
         for peer in self._up():
-            self._look(peer)
+            self._record_peer(peer)
 
-    def _look(self, peer: Peer) -> None:
-        if peer.commit > self._known[peer.id]:
-            self._known[peer.id] = peer.commit
+    def _record_peer(self, peer: Peer) -> None:
+        if peer.commit > self._commits[peer.id]:
+            self._commits[peer.id] = peer.commit
             self.steps.append(Committed(peer.id, peer.commit))
         for context, index in peer.reads.items():
-            self.steps.append(Answered(peer.id, _name_of(context), index))
+            self.steps.append(ReadResolved(peer.id, _format_context(context), index))
         for context in peer.reads_dropped:
-            self.steps.append(Answered(peer.id, _name_of(context), None))
+            self.steps.append(ReadResolved(peer.id, _format_context(context), None))
         peer.reads.clear()
         peer.reads_dropped.clear()
 
     def restart(self, *nodes: NodeId) -> None:
         for node in nodes:
-            self._known[node] = self[node].disk.hard_state.commit
+            self._commits[node] = self[node].disk.hard_state.commit
         super().restart(*nodes)
 
 
 # Formatting.
 
 
-def _name_of(context: ReadContext) -> str:
+def _format_context(context: ReadContext) -> str:
     return context.decode() if isinstance(context, bytes) else str(context)
 
 
-def at(entry: Entry) -> str:
+def format_entry(entry: Entry) -> str:
     """Format an entry: 3@2 "x" is entry 3 of term 2."""
     if entry.type is EntryType.CONF_CHANGE:
         return f"{entry.index}@{entry.term} [{entry.data.decode() or 'leave joint'}]"
     # An initial entry's data is just its index and term, such as "3@2". Avoid printing that twice.
-    own = f"{entry.index}@{entry.term}"
+    entry_id = f"{entry.index}@{entry.term}"
     data = entry.data.decode()
-    return own if data in ("", own) else f"{own} {data}"
+    return entry_id if data in ("", entry_id) else f"{entry_id} {data}"
 
 
-def kind_of(message: Message) -> str:
+def message_type(message: Message) -> str:
     """Return a message's type name, treating heartbeats and pre-votes as separate types."""
     name = type(message).__name__
     if isinstance(message, RequestVote | RequestVoteReply) and message.pre_vote:
@@ -205,7 +205,7 @@ def kind_of(message: Message) -> str:
     return name
 
 
-def content_of(message: Message) -> str:
+def format_message(message: Message) -> str:
     """Format a message's fields, except for its term."""
     match message:
         case RequestVote():
@@ -218,7 +218,7 @@ def content_of(message: Message) -> str:
             read = f", round {message.round}" if message.round else ""
             if message.heartbeat:
                 return f"commit {message.leader_commit}{read}"
-            entries = ": " + ", ".join(map(at, message.entries)) if message.entries else ""
+            entries = ": " + ", ".join(map(format_entry, message.entries)) if message.entries else ""
             after = f"after {message.prev_log_index}@{message.prev_log_term}"
             return f"{after}{entries}; commit {message.leader_commit}{read}"
         case AppendEntriesReply():
@@ -239,51 +239,51 @@ def content_of(message: Message) -> str:
             return ""
 
 
-def members_of(configuration: Configuration) -> str:
+def format_configuration(configuration: Configuration) -> str:
     """Format a configuration: "voters 1 2 3 and 1 4 5, learners 6"; the second list is the previous configuration."""
-    words = "voters " + " ".join(map(str, configuration.voters))
+    text = "voters " + " ".join(map(str, configuration.voters))
     if configuration.outgoing:
-        words += " and " + " ".join(map(str, configuration.outgoing))
+        text += " and " + " ".join(map(str, configuration.outgoing))
     if configuration.learners:
-        words += ", learners " + " ".join(map(str, configuration.learners))
-    return words
+        text += ", learners " + " ".join(map(str, configuration.learners))
+    return text
 
 
-def _line_of_event(transition: Transition) -> str:
+def _format_transition(transition: Transition) -> str:
     event = transition.event
-    words = f"{transition.node} {event}"
+    text = f"{transition.node} {event}"
     if event in ROLE_CHANGES:
-        return f"{words}: {transition.role} in term {transition.term}"
+        return f"{text}: {transition.role} in term {transition.term}"
     if event is Event.CONFIGURATION_CHANGED:
-        return f"{words}: {members_of(transition.configuration)}"
+        return f"{text}: {format_configuration(transition.configuration)}"
     if event is Event.TRANSFER_STARTED:
-        return f"{words} to {transition.transfer_target}"
+        return f"{text} to {transition.transfer_target}"
     if event is Event.STARTED:
-        return f"{words} in term {transition.term}, log ends at {transition.last_index}"
-    return words
+        return f"{text} in term {transition.term}, log ends at {transition.last_index}"
+    return text
 
 
-def as_line(step: Step) -> str:
+def format_step(step: Step) -> str:
     """Format a step as one line of a transcript."""
     match step:
         case Arrived(message, lost):
             arrow = "-x" if lost else "->"
-            words = f"{message.sender} {arrow} {message.receiver}  {kind_of(message)} term {message.term}"
-            content = content_of(message)
-            return f"{words}, {content}" if content else words
+            text = f"{message.sender} {arrow} {message.receiver}  {message_type(message)} term {message.term}"
+            content = format_message(message)
+            return f"{text}, {content}" if content else text
         case Traced(transition):
-            return _line_of_event(transition)
+            return _format_transition(transition)
         case Committed(node, index):
             return f"{node} commits {index}"
         case Wrote(node, ready):
-            parts = [at(entry) for entry in ready.entries]
+            parts = [format_entry(entry) for entry in ready.entries]
             if ready.snapshot is not None:
                 parts.append(f"the snapshot up to {ready.snapshot.index}")
             if ready.hard_state is not None:
                 state = ready.hard_state
                 parts.append(f"term {state.term}, vote {state.vote}, commit {state.commit}")
             return f"{node} has written " + "; ".join(parts or ["nothing new"])
-        case Answered(node, context, index):
+        case ReadResolved(node, context, index):
             return f"{node} " + (f"answers {context} at {index}" if index is not None else f"drops {context}")
-        case Note(words):
-            return words
+        case Note(text):
+            return text

@@ -14,13 +14,13 @@ from collections import Counter, defaultdict
 
 from raftd.raft.types import Entry, NodeId
 from tests.raftd.raft.peer import Peer
-from tests.raftd.raft.soak import Soak, main, outcome_of
+from tests.raftd.raft.soak import Soak, main, run_and_count
 
 CHANGES = ("+", "-", "-+", "-+")
 """Signs for `parse_change`: add a node, remove one, or both. "-+" is listed twice to double its weight."""
 
 
-class Leaving(Soak):
+class RemovalSoak(Soak):
     """One run on a small cluster whose operator mostly removes nodes."""
 
     def __init__(self, seed: int) -> None:
@@ -29,7 +29,7 @@ class Leaving(Soak):
         """Index of the entry that removed each node."""
         self.ended: set[NodeId] = set()
         """Removed nodes that have exited and never restart."""
-        self._members = set(self.cluster.founded.members())
+        self._members = set(self.cluster.initial_configuration.members())
         self._last_change = 0
         self._known_by: defaultdict[tuple[NodeId, int], set[NodeId]] = defaultdict(set)
         """Maps (removed node, start count) to the nodes that know of the removal."""
@@ -48,9 +48,9 @@ class Leaving(Soak):
         return node in self.removed_at and len(peer.applied) >= self.removed_at[node]
 
     def _changes(self, leader: Peer) -> list[str]:
-        there = [node for node in sorted(self.cluster.peers) if not self._knows_removed(leader, node)]
+        remaining = [node for node in sorted(self.cluster.peers) if not self._knows_removed(leader, node)]
         signs = self.random.choice(CHANGES)
-        nodes = self.random.sample(there, min(len(there), len(signs)))
+        nodes = self.random.sample(remaining, min(len(remaining), len(signs)))
         return [f"{sign}{node}" for sign, node in zip(signs, nodes, strict=False)]
 
     def _down(self) -> list[NodeId]:
@@ -76,16 +76,16 @@ class Leaving(Soak):
             if known_by and (not voters or len(voters & known_by) > len(voters) // 2):
                 peer.crash(keep_unsynced=self.random.random() < 0.5)
                 self.ended.add(node)
-                self.happened["ended"] += 1
+                self.event_counts["ended"] += 1
 
 
-def leave(seed: int, steps: int = 1000) -> Counter[str]:
+def run_removal_soak(seed: int, steps: int = 1000) -> Counter[str]:
     """Run one seed and return the rare event counts.
 
     Longer runs add little coverage, because few nodes are left to remove.
     """
-    return outcome_of(Leaving(seed), steps)
+    return run_and_count(RemovalSoak(seed), steps)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:], leave)
+    main(sys.argv[1:], run_removal_soak)

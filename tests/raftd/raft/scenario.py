@@ -18,9 +18,18 @@ from raftd.errors import RaftdError
 from raftd.raft.messages import AppendEntries, Message
 from raftd.raft.progress import ProgressState
 from raftd.raft.types import Entry, Event, HardState, NodeId, Role
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
-from tests.raftd.raft.recording import Arrived, Note, Recorded, Step, Traced, Wrote, as_line, kind_of
+from tests.raftd.raft.recording import (
+    Arrived,
+    Note,
+    RecordingCluster,
+    Step,
+    Traced,
+    Wrote,
+    format_step,
+    message_type,
+)
 
 INDENT = "    "
 
@@ -34,17 +43,17 @@ class Interpreter:
         self._logs: dict[NodeId, list[Entry]] = {}
         self._hard_states: dict[NodeId, HardState] = {}
         self._settings: dict[str, Any] = {}
-        self._cluster: Recorded | None = None
+        self._cluster: RecordingCluster | None = None
         self._lost: dict[tuple[NodeId, NodeId], set[str]] = {}
         self._withheld: dict[NodeId, int] = {}
         self.steps: list[tuple[str, list[Step]]] = []
         """Each command, and the steps that it caused."""
 
     @property
-    def cluster(self) -> Recorded:
+    def cluster(self) -> RecordingCluster:
         """The cluster, created on first use."""
         if self._cluster is None:
-            self._cluster = Recorded(
+            self._cluster = RecordingCluster(
                 self._voters,
                 learners=self._learners,
                 logs=self._logs,
@@ -58,19 +67,19 @@ class Interpreter:
         """Run a command; return the lines of the transcript."""
         quietly = command.startswith("quietly ")
         name, *words = shlex.split(command.removeprefix("quietly "))
-        do: Callable[..., None] = getattr(self, f"_do_{name.replace('-', '_')}")
+        handler: Callable[..., None] = getattr(self, f"_do_{name.replace('-', '_')}")
         try:
-            do(*words)
-        except RaftdError as refusal:
-            self.cluster.steps.append(Note(f"refused: {refusal}"))
-        steps = self._taken()
+            handler(*words)
+        except RaftdError as error:
+            self.cluster.steps.append(Note(f"refused: {error}"))
+        steps = self._take_steps()
         self.steps.append((command, steps))
-        return [as_line(step) for step in steps if not (quietly and isinstance(step, Arrived))]
+        return [format_step(step) for step in steps if not (quietly and isinstance(step, Arrived))]
 
-    def _taken(self) -> list[Step]:
+    def _take_steps(self) -> list[Step]:
         if self._cluster is None:
             return []
-        self._cluster.look_at_all()
+        self._cluster.record_changes()
         steps, self._cluster.steps = self._cluster.steps, []
         return steps
 
@@ -88,7 +97,7 @@ class Interpreter:
         self._learners = [int(node) for node in nodes]
 
     def _do_log(self, node: str, *terms: str) -> None:
-        self._logs[int(node)] = log_of(*map(int, terms))
+        self._logs[int(node)] = make_log(*map(int, terms))
 
     def _do_term(self, term: str, *nodes: str) -> None:
         for node in map(int, nodes):
@@ -102,7 +111,7 @@ class Interpreter:
     def _do_elect(self, node: str) -> None:
         """Elect this node. The transcript shows only the result."""
         self.cluster.elect(int(node))
-        self.cluster.look_at_all()
+        self.cluster.record_changes()
         said = self.cluster.steps
         said[:] = [step for step in said if isinstance(step, Traced) and step.transition.event is Event.WON]
 
@@ -110,19 +119,19 @@ class Interpreter:
         self.cluster[int(node)].campaign()
         self.cluster.settle()
 
-    def _do_propose(self, node: str, *datas: str) -> None:
-        self.cluster.propose(int(node), *(data.encode() for data in datas))
+    def _do_propose(self, node: str, *payloads: str) -> None:
+        self.cluster.propose(int(node), *(data.encode() for data in payloads))
 
-    def _do_append(self, node: str, *datas: str) -> None:
+    def _do_append(self, node: str, *payloads: str) -> None:
         """Propose, but do not deliver the messages yet."""
-        self.cluster[int(node)].propose(*(data.encode() for data in datas))
+        self.cluster[int(node)].propose(*(data.encode() for data in payloads))
 
     def _do_read(self, node: str, *contexts: str) -> None:
         """Request these reads before the next Ready, so that they are confirmed as one batch."""
         peer = self.cluster[int(node)]
         for context in map(str.encode, contexts):
             peer.raw.read_index(context)
-            self.cluster.oracle.read_asked(peer, context)
+            self.cluster.oracle.on_read_requested(peer, context)
         self.cluster.settle()
 
     def _do_change(self, node: str, *changes: str) -> None:
@@ -147,19 +156,19 @@ class Interpreter:
     def _do_cut(self, sender: str, receiver: str) -> None:
         self.cluster.cut(int(sender), int(receiver))
 
-    def _do_sever(self, one: str, other: str) -> None:
+    def _do_sever(self, source: str, other: str) -> None:
         """Partition two nodes in both directions."""
-        self._do_cut(one, other)
-        self._do_cut(other, one)
+        self._do_cut(source, other)
+        self._do_cut(other, source)
 
-    def _do_mend(self, one: str, other: str) -> None:
-        self.cluster.cuts -= {(int(one), int(other)), (int(other), int(one))}
+    def _do_mend(self, source: str, other: str) -> None:
+        self.cluster.cuts -= {(int(source), int(other)), (int(other), int(source))}
 
     def _do_lose(self, sender: str, receiver: str, *kinds: str) -> None:
         """Drop messages of these types in this direction. ``any`` matches every node."""
-        for one in self._nodes(sender):
+        for source in self._nodes(sender):
             for other in self._nodes(receiver):
-                self._lost.setdefault((one, other), set()).update(kinds)
+                self._lost.setdefault((source, other), set()).update(kinds)
         self.cluster.is_lost = self._is_lost
 
     def _do_withhold(self, index: str, *nodes: str) -> None:
@@ -168,7 +177,7 @@ class Interpreter:
         self.cluster.is_lost = self._is_lost
 
     def _is_lost(self, message: Message) -> bool:
-        if kind_of(message) in self._lost.get((message.sender, message.receiver), ()):
+        if message_type(message) in self._lost.get((message.sender, message.receiver), ()):
             return True
         if not isinstance(message, AppendEntries) or message.receiver not in self._withheld:
             return False
@@ -259,7 +268,7 @@ class Interpreter:
     def _do_show(self, *nodes: str) -> None:
         cluster = self.cluster
         for node in [int(node) for node in nodes] or list(cluster.peers):
-            cluster.steps.append(Note(_shown(cluster[node])))
+            cluster.steps.append(Note(_format_peer(cluster[node])))
 
     def _do_progress(self, node: str) -> None:
         """Print each follower's replication progress."""
@@ -273,7 +282,7 @@ class Interpreter:
                 self.cluster.steps.append(Note(words))
 
 
-def _shown(peer: Peer) -> str:
+def _format_peer(peer: Peer) -> str:
     if not peer.is_up:
         return f"{peer.id}: down"
     status = peer.raw.status()
@@ -283,7 +292,7 @@ def _shown(peer: Peer) -> str:
     return f"{peer.id}: {role} in term {status.term}, commit {status.commit}, terms{begins}: {terms}"
 
 
-def commands_of(text: str) -> Iterator[str]:
+def command_lines(text: str) -> Iterator[str]:
     """Return a scenario's lines without the indented effects."""
     return (line for line in text.splitlines() if not line.startswith(INDENT))
 
@@ -292,7 +301,7 @@ def transcript(text: str) -> str:
     """Run a scenario and return each command followed by its effects."""
     interpreter = Interpreter()
     lines: list[str] = []
-    for line in commands_of(text):
+    for line in command_lines(text):
         lines.append(line)
         if line and not line.startswith("#"):
             lines += [INDENT + said for said in interpreter.run(line)]

@@ -37,7 +37,7 @@ It is low so that some partitions outlast an election, and both sides append ent
 """
 
 
-def _visible(peer: Peer) -> tuple[object, ...]:
+def _observable_state(peer: Peer) -> tuple[object, ...]:
     state = peer.raw.state
     return state.role, state.term, state.leader, len(state.messages), len(state.held)
 
@@ -83,7 +83,7 @@ class Soak:
         """Nodes whose disk is currently slow enough for elections to happen during a write."""
         self.old: list[Message] = []
         self.counter = 0
-        self.happened: Counter[str] = Counter()
+        self.event_counts: Counter[str] = Counter()
 
     def run(self, steps: int = 3000) -> None:
         """Run with faults, then without."""
@@ -91,7 +91,7 @@ class Soak:
             peer.write_through = False
         for _ in range(steps):
             self._step()
-        self._calm()
+        self._check_recovery()
 
     def _step(self) -> None:
         kind = self.random.choices(
@@ -123,10 +123,10 @@ class Soak:
     def _tick(self) -> None:
         for peer in self._up():
             if self.random.random() < 0.8:
-                quiet, before, clocks = peer.raw.quiet_ticks(), _visible(peer), _clocks(peer)
+                quiet, before, clocks = peer.raw.quiet_ticks(), _observable_state(peer), _clocks(peer)
                 peer.raw.tick()
                 if quiet:
-                    assert _visible(peer) == before, "a host may sleep during quiet ticks"
+                    assert _observable_state(peer) == before, "a host may sleep during quiet ticks"
                     ticked = _clocks(peer)
                     (
                         peer.raw.state.ticks,
@@ -141,7 +141,7 @@ class Soak:
         if self.cluster.streams and random.random() < 0.1:
             position = random.randrange(len(self.cluster.streams))
             breaks = random.random() < 0.3
-            self.happened["stream broke"] += breaks
+            self.event_counts["stream broke"] += breaks
             self.cluster.end_stream(position, breaks=breaks)
         for _ in range(min(len(network), random.randrange(1, 8))):
             position = (
@@ -164,9 +164,9 @@ class Soak:
         peer = self.cluster[message.receiver]
         if not self.cluster.is_unreachable(message):
             peer.raw.step(message)
-            self.cluster.oracle.look(peer)
+            self.cluster.oracle.check_peer(peer)
             if isinstance(message, AppendEntries) and not message.entries and not message.heartbeat:
-                self.happened["empty append"] += 1
+                self.event_counts["empty append"] += 1
 
     def _work(self) -> None:
         for peer in self._up():
@@ -175,8 +175,8 @@ class Soak:
 
     def _persist(self) -> None:
         for peer in self._up():
-            patience = 0.02 if peer.id in self.slow else 0.5
-            if peer.pending and self.random.random() < patience:
+            probability = 0.02 if peer.id in self.slow else 0.5
+            if peer.pending and self.random.random() < probability:
                 for _ in range(self.random.randrange(1, len(peer.pending) + 1)):
                     peer.persist()
 
@@ -188,20 +188,20 @@ class Soak:
         self.counter += 1
         if self.random.random() < 0.3:
             peer.raw.read_index(self.counter)
-            self.cluster.oracle.read_asked(peer, self.counter)
+            self.cluster.oracle.on_read_requested(peer, self.counter)
             return
         try:
             peer.raw.propose_batch([b"%d" % self.counter] * self.random.choice((1, 1, 3)))
         except ProposalDropped:
-            self.happened["quota"] += 1
+            self.event_counts["quota"] += 1
 
     def _apply(self) -> None:
         for peer in self._up():
             if not peer.apply_through and self.random.random() < 0.3:
                 peer.apply(self.random.randrange(1, 4))
-            if self.compacts and peer.has_more_than_its_snapshot() and self.random.random() < 0.1:
+            if self.compacts and peer.can_snapshot() and self.random.random() < 0.1:
                 peer.take_snapshot(keep=self.random.randrange(8))
-                self.happened["compacted"] += 1
+                self.event_counts["compacted"] += 1
 
     def _operator(self) -> None:
         """Attempt a membership change or a leadership transfer."""
@@ -217,14 +217,14 @@ class Soak:
         changes = self._changes(peer)
         with suppress(ProposalDropped):
             proposed = peer.change(*changes)
-            self.happened[
+            self.event_counts[
                 "change" if peer.raw.state.pending_change == proposed.index else "change refused"
             ] += 1
 
     def _changes(self, leader: Peer) -> list[str]:
         """Return a random membership change for this leader, in `parse_change` shorthand."""
-        everybody = sorted(self.cluster.peers)
-        nodes = self.random.sample(everybody, min(len(everybody), self.random.choice((1, 1, 1, 2, 3))))
+        all_nodes = sorted(self.cluster.peers)
+        nodes = self.random.sample(all_nodes, min(len(all_nodes), self.random.choice((1, 1, 1, 2, 3))))
         return [f"{self.random.choice('++~-')}{node}" for node in nodes]
 
     def _fault(self) -> None:
@@ -232,7 +232,7 @@ class Soak:
             return
         kind = self.random.choice(sorted(self.faults))
         peer = self._some_peer()
-        self.happened[kind] += 1
+        self.event_counts[kind] += 1
         match kind:
             case "crash":
                 self._crash_or_restart()
@@ -288,11 +288,11 @@ class Soak:
             for ready in list(peer.pending)[:written]:
                 peer.disk.write(ready, peer.received)
             if written < len(peer.pending) and self.random.random() < 0.5:
-                self.happened["torn write"] += bool(peer.pending[written].entries)
+                self.event_counts["torn write"] += bool(peer.pending[written].entries)
                 peer.disk.tear(peer.pending[written], peer.received)
             peer.crash(keep_unsynced=self.random.random() < 0.5)
 
-    def _calm(self) -> None:
+    def _check_recovery(self) -> None:
         """Check RecoversInTime: there is a leader within ten election timeouts, and then all nodes agree."""
         cluster = self.cluster
         cluster.heal()
@@ -342,26 +342,26 @@ class Soak:
 
 def soak(seed: int, steps: int = 3000, *, busy: bool = False) -> Counter[str]:
     """Run one seed and return the rare event counts."""
-    return outcome_of(Soak(seed, busy=busy), steps)
+    return run_and_count(Soak(seed, busy=busy), steps)
 
 
-def outcome_of(run: Soak, steps: int) -> Counter[str]:
+def run_and_count(run: Soak, steps: int) -> Counter[str]:
     """Execute a run and return the rare event counts. Errors are annotated with how to reproduce them."""
     try:
         run.run(steps)
     except Exception as error:
         error.add_note(f"seed {run.seed}, steps {steps}, faults {sorted(run.faults)}, {run.cluster}")
         raise
-    run.happened.update(run.cluster.oracle.seen)
-    return run.happened
+    run.event_counts.update(run.cluster.oracle.event_counts)
+    return run.event_counts
 
 
-def main(words: list[str], one: Callable[..., Counter[str]]) -> None:
+def main(argv: list[str], run_seed: Callable[..., Counter[str]]) -> None:
     """Run the seeds from FIRST to END for STEPS steps each, and print the rare event counts."""
-    first, end, *steps = map(int, words)
+    first, end, *steps = map(int, argv)
     total: Counter[str] = Counter()
     for seed in range(first, end):
-        total += one(seed, *steps)
+        total += run_seed(seed, *steps)
     print(dict(total))
 
 

@@ -7,7 +7,7 @@ from raftd.raft.messages import Message
 from tests.raftd.raft.cluster import CoreCluster
 
 
-def counted(cluster: CoreCluster, work: Callable[[], None]) -> Counter[str]:
+def count_messages(cluster: CoreCluster, work: Callable[[], None]) -> Counter[str]:
     """Count the messages delivered during ``work``, by type."""
     counts: Counter[str] = Counter()
 
@@ -35,7 +35,7 @@ def idle_cluster(voters: int = 3) -> CoreCluster:
 
 def test_a_commit_on_three_nodes_takes_four_messages() -> None:
     cluster = idle_cluster()
-    messages = counted(cluster, lambda: cluster.propose(1, b"x"))
+    messages = count_messages(cluster, lambda: cluster.propose(1, b"x"))
     assert messages == {"AppendEntries": 2, "AppendEntriesReply": 2}
     assert commits(cluster) == [2, 1, 1]
 
@@ -56,7 +56,7 @@ def test_a_follower_with_a_waiting_read_learns_at_once_only_the_commit_that_it_n
     cluster[1].raw.want_commit(2, 2)
     cluster.settle()
     assert commits(cluster) == [2, 2, 1]
-    messages = counted(cluster, lambda: cluster.propose(1, b"y"))
+    messages = count_messages(cluster, lambda: cluster.propose(1, b"y"))
     assert messages.total() == 4
 
 
@@ -76,7 +76,7 @@ def test_the_round_of_a_read_carries_the_commit() -> None:
     cluster.propose(1, b"x")
     cluster.read(1, b"r")
     assert commits(cluster) == [2, 2, 2]
-    assert counted(cluster, lambda: cluster[1].raw.want_commit(2, 2)).total() == 0
+    assert count_messages(cluster, lambda: cluster[1].raw.want_commit(2, 2)).total() == 0
 
 
 def test_a_watched_follower_learns_of_each_commit_at_once() -> None:
@@ -85,27 +85,29 @@ def test_a_watched_follower_learns_of_each_commit_at_once() -> None:
     cluster[2].raw.watch(True)
     cluster.settle()
     assert commits(cluster) == [2, 2, 1]
-    assert counted(cluster, lambda: cluster.propose(1, b"y")).total() == 6
+    assert count_messages(cluster, lambda: cluster.propose(1, b"y")).total() == 6
     assert commits(cluster) == [3, 3, 2]
     cluster[2].raw.watch(False)
     cluster.tick()
-    assert counted(cluster, lambda: cluster.propose(1, b"z")).total() == 4
+    assert count_messages(cluster, lambda: cluster.propose(1, b"z")).total() == 4
     assert commits(cluster) == [4, 3, 3]
 
 
 def test_only_answers_to_heartbeats_that_bring_nothing_new_can_wait() -> None:
     cluster = idle_cluster()
     leader = cluster[1]
-    answers = [message for message in beat(cluster) if message.receiver == 1]
+    answers = [message for message in send_heartbeat(cluster) if message.receiver == 1]
     assert len(answers) == 2
     assert all(map(leader.raw.can_wait, answers))
     leader.raw.read_index(b"r")
     assert not any(map(leader.raw.can_wait, answers))
-    cluster.oracle.read_asked(leader, b"r")
+    cluster.oracle.on_read_requested(leader, b"r")
     cluster.settle()
     cluster[2].raw.watch(True)
     can_wait = {
-        answer.sender: leader.raw.can_wait(answer) for answer in beat(cluster) if answer.receiver == 1
+        answer.sender: leader.raw.can_wait(answer)
+        for answer in send_heartbeat(cluster)
+        if answer.receiver == 1
     }
     assert can_wait == {2: False, 3: True}
     cluster.settle()
@@ -146,7 +148,7 @@ def test_a_leader_awaits_its_own_disk_only_if_that_can_commit_or_apply_something
     assert leader.raw.awaits_disk(), "the entry is committed, and can be applied when it is on disk"
 
 
-def beat(cluster: CoreCluster) -> list[Message]:
+def send_heartbeat(cluster: CoreCluster) -> list[Message]:
     """Send a heartbeat from node 1 and return the replies without delivering them."""
     cluster[1].tick()
     heartbeats, cluster.network = cluster.network, []

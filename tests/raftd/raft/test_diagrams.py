@@ -21,10 +21,10 @@ def test_the_pictures_are_up_to_date() -> None:
 def test_a_picture_that_is_missing_or_old_is_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for name, draw in diagrams.PICTURES.items():
+    for name, draw in diagrams.DIAGRAMS.items():
         (tmp_path / name).write_text(draw(), encoding="utf-8")
     assert diagrams.stale(tmp_path) == []
-    old, missing = list(diagrams.PICTURES)[:2]
+    old, missing = list(diagrams.DIAGRAMS)[:2]
     (tmp_path / old).write_text("", encoding="utf-8")
     (tmp_path / missing).unlink()
     assert diagrams.stale(tmp_path) == [old, missing]
@@ -51,4 +51,4 @@ def test_a_field_of_a_ready_that_is_missing_in_the_picture_is_an_error(
 
 def test_the_steps_of_a_command_that_a_scenario_does_not_have_are_an_error() -> None:
     with pytest.raises(ValueError, match="election does not have"):
-        diagrams.steps_of("election", "propose 1 y")
+        diagrams.scenario_steps("election", "propose 1 y")

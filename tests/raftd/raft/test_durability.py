@@ -7,14 +7,14 @@ import pytest
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply, TimeoutNow
 from raftd.raft.types import Configuration, Entry, EntryType, HardState, InvariantViolation, Role
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 ONE = Configuration((1,))
 THREE = Configuration((1, 2, 3))
 
 
-def slow(node: int = 1, configuration: Configuration = THREE, **kind: Any) -> Peer:
+def slow_peer(node: int = 1, configuration: Configuration = THREE, **kind: Any) -> Peer:
     """Return a peer whose writes complete only on request."""
     peer = Peer(node, configuration, **kind)
     peer.write_through = False
@@ -29,7 +29,7 @@ def append(
 
 
 def test_a_vote_is_sent_only_when_it_is_durable() -> None:
-    peer = slow()
+    peer = slow_peer()
     assert peer.step(RequestVote(2, 1, 4, 0, 0)) == []
     assert peer.pending[0].hard_state == HardState(4, 2, 0)
     assert peer.pending[0].must_sync
@@ -39,14 +39,14 @@ def test_a_vote_is_sent_only_when_it_is_durable() -> None:
 
 
 def test_vote_requests_are_sent_only_when_the_own_vote_is_durable() -> None:
-    peer = slow(pre_vote=False)
+    peer = slow_peer(pre_vote=False)
     assert peer.campaign() == []
     peer.persist()
     assert {message.receiver for message in peer.work()} == {2, 3}
 
 
 def test_a_candidate_counts_its_own_vote_only_when_it_is_durable() -> None:
-    peer = slow(pre_vote=False)
+    peer = slow_peer(pre_vote=False)
     peer.campaign()
     peer.step(RequestVoteReply(2, 1, 1, granted=True), RequestVoteReply(3, 1, 1, granted=True))
     assert peer.raw.status().role is Role.CANDIDATE
@@ -55,7 +55,7 @@ def test_a_candidate_counts_its_own_vote_only_when_it_is_durable() -> None:
 
 
 def test_an_own_vote_of_an_earlier_term_does_not_count() -> None:
-    peer = slow(configuration=ONE, pre_vote=False)
+    peer = slow_peer(configuration=ONE, pre_vote=False)
     peer.campaign()
     peer.campaign()
     assert len(peer.pending) == 2
@@ -67,7 +67,7 @@ def test_an_own_vote_of_an_earlier_term_does_not_count() -> None:
 
 
 def test_a_single_voter_commits_only_entries_on_its_disk() -> None:
-    peer = slow(configuration=ONE)
+    peer = slow_peer(configuration=ONE)
     peer.campaign()
     peer.persist()
     peer.propose(b"x")
@@ -79,7 +79,7 @@ def test_a_single_voter_commits_only_entries_on_its_disk() -> None:
 
 
 def test_a_follower_acknowledges_an_append_when_all_entries_up_to_it_are_durable() -> None:
-    peer = slow()
+    peer = slow_peer()
     assert peer.step(append(1, 0, 0, 1)) == []
     assert peer.step(append(1, 1, 1, 1)) == []
     assert len(peer.pending) == 2
@@ -93,7 +93,7 @@ def test_a_follower_acknowledges_an_append_when_all_entries_up_to_it_are_durable
 
 
 def test_a_repeated_acknowledgement_waits_for_the_writes_before_it() -> None:
-    peer = slow()
+    peer = slow_peer()
     peer.step(append(1, 0, 0, 1))
     assert peer.step(append(1, 0, 0)) == []
     assert [len(ready.messages_after_persist) for ready in peer.pending] == [1, 1]
@@ -125,7 +125,7 @@ def test_entries_commit_without_the_leaders_disk_but_are_not_applied_there() -> 
 
 
 def test_a_heartbeat_is_answered_at_once_if_the_answer_confirms_nothing_new() -> None:
-    peer = slow()
+    peer = slow_peer()
     peer.step(append(1, 0, 0, 1))
     peer.persist()
     peer.work()
@@ -138,14 +138,14 @@ def test_a_heartbeat_is_answered_at_once_if_the_answer_confirms_nothing_new() ->
 
 
 def test_a_heartbeat_in_a_term_that_is_not_durable_waits() -> None:
-    peer = slow()
+    peer = slow_peer()
     assert peer.step(AppendEntries(2, 1, 3, 0, 0, (), 0, round=1, heartbeat=True)) == []
     peer.persist()
     assert len(peer.work()) == 1
 
 
 def test_a_commit_alone_needs_no_sync() -> None:
-    peer = slow()
+    peer = slow_peer()
     peer.step(append(1, 0, 0, 1))
     peer.persist()
     peer.work()
@@ -155,7 +155,7 @@ def test_a_commit_alone_needs_no_sync() -> None:
 
 
 def test_a_late_write_does_not_make_replaced_entries_durable() -> None:
-    peer = slow()
+    peer = slow_peer()
     peer.step(append(1, 0, 0, 1, 1))
     peer.step(append(2, 1, 1, 2, 2, sender=3))
     peer.persist()
@@ -170,7 +170,7 @@ def test_an_entry_that_was_replaced_and_appended_again_needs_its_own_write() -> 
     Node 2 leads in term 1 and sends entry 1. Node 3 leads in term 2 and replaces the entry. Node 2 leads again in
     term 3 and sends its old entry again. Only then does the first of the three writes end.
     """
-    peer = slow()
+    peer = slow_peer()
     peer.step(append(1, 0, 0, 1, sender=2))
     peer.step(append(2, 0, 0, 2, sender=3))
     peer.step(append(3, 0, 0, 1, sender=2))
@@ -182,7 +182,7 @@ def test_an_entry_that_was_replaced_and_appended_again_needs_its_own_write() -> 
 
 
 def test_entries_that_were_replaced_before_they_were_written_are_not_acknowledged() -> None:
-    peer = slow()
+    peer = slow_peer()
     peer.raw.step(append(1, 0, 0, 1, 1))
     peer.raw.step(append(2, 1, 1, 2, sender=3))
     peer.work()
@@ -205,7 +205,7 @@ def test_a_restart_keeps_term_vote_commit_and_log() -> None:
 
 
 def test_unsynced_data_can_be_lost_because_it_was_not_promised() -> None:
-    peer = slow()
+    peer = slow_peer()
     peer.step(append(3, 0, 0, 3))
     peer.crash()
     peer.start()
@@ -213,11 +213,11 @@ def test_unsynced_data_can_be_lost_because_it_was_not_promised() -> None:
 
 
 def test_a_node_can_be_elected_after_a_write_was_torn_before_its_hard_state() -> None:
-    peer = Peer(1, ONE, log=log_of(1, 5), hard_state=HardState(1, 1, 0))
+    peer = Peer(1, ONE, log=make_log(1, 5), hard_state=HardState(1, 1, 0))
     assert (peer.term, peer.raw.state.vote) == (5, 0)
     peer.campaign()
     assert (peer.role, peer.term, peer.disk.hard_state.term) == (Role.LEADER, 6, 6)
-    peer = slow(log=log_of(1, 5), hard_state=HardState(1, 1, 0))
+    peer = slow_peer(log=make_log(1, 5), hard_state=HardState(1, 1, 0))
     assert peer.step(RequestVote(2, 1, 5, 2, 4)) == []  # the node sends nothing before the term is durable
     peer.persist()
     assert peer.work() == [RequestVoteReply(1, 2, 5, granted=False)]
@@ -225,7 +225,7 @@ def test_a_node_can_be_elected_after_a_write_was_torn_before_its_hard_state() ->
 
 def test_a_log_that_lost_committed_entries_is_refused() -> None:
     with pytest.raises(InvariantViolation, match="committed"):
-        Peer(1, THREE, log=log_of(1), hard_state=HardState(1, 0, 2))
+        Peer(1, THREE, log=make_log(1), hard_state=HardState(1, 0, 2))
 
 
 def test_a_committed_entry_is_never_replaced() -> None:
@@ -284,7 +284,7 @@ def test_the_host_cannot_report_an_unknown_ready_as_durable() -> None:
 
 def test_the_host_cannot_apply_entries_that_it_did_not_get() -> None:
     with pytest.raises(InvariantViolation, match="received only entries up to"):
-        Peer(1, THREE, log=log_of(1)).raw.applied(1)
+        Peer(1, THREE, log=make_log(1)).raw.applied(1)
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
@@ -292,7 +292,7 @@ def test_the_host_cannot_apply_entries_that_it_did_not_get() -> None:
 def test_a_node_with_a_stalled_disk_does_not_campaign_repeatedly(
     configuration: Configuration, pre_vote: bool
 ) -> None:
-    peer = slow(configuration=configuration, pre_vote=pre_vote)
+    peer = slow_peer(configuration=configuration, pre_vote=pre_vote)
     peer.step(append(1, 0, 0, 1, sender=2))
     assert peer.tick(200) == []
     assert (peer.role, peer.term) == (Role.FOLLOWER, 1), "its disk has not written the append yet"
@@ -305,13 +305,13 @@ def test_a_node_with_a_stalled_disk_does_not_campaign_repeatedly(
 
 
 def test_a_candidate_stays_in_its_term_until_its_vote_is_durable() -> None:
-    single = slow(configuration=ONE)
+    single = slow_peer(configuration=ONE)
     single.tick(200)
     assert (single.role, single.term) == (Role.CANDIDATE, 1)
     single.persist()
     assert single.role is Role.LEADER
 
-    peer = slow(pre_vote=False)
+    peer = slow_peer(pre_vote=False)
     peer.tick(200)
     peer.persist()
     asked = peer.work() + peer.tick(9)
@@ -323,7 +323,7 @@ def test_a_candidate_stays_in_its_term_until_its_vote_is_durable() -> None:
 
 
 def test_a_single_voter_leads_again_after_its_disk_was_stalled() -> None:
-    peer = slow(configuration=ONE)
+    peer = slow_peer(configuration=ONE)
     peer.campaign()
     peer.persist()
     peer.work()
@@ -336,7 +336,7 @@ def test_a_single_voter_leads_again_after_its_disk_was_stalled() -> None:
 
 
 def test_a_node_with_a_slow_disk_can_take_over_the_leadership() -> None:
-    peer = slow(disk_stall_ticks=40)
+    peer = slow_peer(disk_stall_ticks=40)
     peer.step(append(1, 0, 0, 1))
     peer.tick(39)
     assert (peer.role, peer.term) == (Role.FOLLOWER, 1), "it does not campaign without a request"
@@ -345,7 +345,7 @@ def test_a_node_with_a_slow_disk_can_take_over_the_leadership() -> None:
 
 
 def test_a_node_with_a_stalled_disk_does_not_take_over_the_leadership() -> None:
-    peer = slow()
+    peer = slow_peer()
     peer.step(append(1, 0, 0, 1))
     peer.tick(10)
     peer.step(TimeoutNow(2, 1, 1))

@@ -9,17 +9,19 @@ from raftd.raft.election import ELECTION_LASTS_TICKS
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply
 from raftd.raft.types import NO_NODE, Configuration, EntryType, HardState, Role
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 THREE = Configuration((1, 2, 3))
 
 
 def voter(*terms: int, **settings: Any) -> Peer:
-    return Peer(1, THREE, log=log_of(*terms), **settings)
+    return Peer(1, THREE, log=make_log(*terms), **settings)
 
 
-def ask(term: int, last_log_index: int, last_log_term: int, *, sender: int = 2, **kind: bool) -> RequestVote:
+def vote_request(
+    term: int, last_log_index: int, last_log_term: int, *, sender: int = 2, **kind: bool
+) -> RequestVote:
     return RequestVote(sender, 1, term, last_log_index, last_log_term, **kind)
 
 
@@ -40,7 +42,7 @@ def ask(term: int, last_log_index: int, last_log_term: int, *, sender: int = 2, 
 def test_a_vote_goes_only_to_a_log_at_least_as_complete(
     log: list[int], last_log_term: int, last_log_index: int, granted: bool, pre_vote: bool
 ) -> None:
-    [reply] = voter(*log).step(ask(3, last_log_index, last_log_term, pre_vote=pre_vote))
+    [reply] = voter(*log).step(vote_request(3, last_log_index, last_log_term, pre_vote=pre_vote))
     assert isinstance(reply, RequestVoteReply)
     assert reply.granted is granted
     assert reply.pre_vote is pre_vote
@@ -48,21 +50,21 @@ def test_a_vote_goes_only_to_a_log_at_least_as_complete(
 
 def test_a_node_votes_once_in_a_term_even_after_a_restart() -> None:
     peer = voter(1)
-    assert peer.step(ask(5, 1, 1, sender=2))[0] == RequestVoteReply(1, 2, 5, granted=True)
-    assert peer.step(ask(5, 1, 1, sender=3))[0] == RequestVoteReply(1, 3, 5, granted=False)
-    assert peer.step(ask(5, 1, 1, sender=2))[0] == RequestVoteReply(1, 2, 5, granted=True)
+    assert peer.step(vote_request(5, 1, 1, sender=2))[0] == RequestVoteReply(1, 2, 5, granted=True)
+    assert peer.step(vote_request(5, 1, 1, sender=3))[0] == RequestVoteReply(1, 3, 5, granted=False)
+    assert peer.step(vote_request(5, 1, 1, sender=2))[0] == RequestVoteReply(1, 2, 5, granted=True)
     peer.crash()
     peer.start()
-    assert peer.step(ask(5, 1, 1, sender=3))[0] == RequestVoteReply(1, 3, 5, granted=False)
-    assert peer.step(ask(5, 1, 1, sender=2))[0] == RequestVoteReply(1, 2, 5, granted=True)
+    assert peer.step(vote_request(5, 1, 1, sender=3))[0] == RequestVoteReply(1, 3, 5, granted=False)
+    assert peer.step(vote_request(5, 1, 1, sender=2))[0] == RequestVoteReply(1, 2, 5, granted=True)
 
 
 def test_a_pre_vote_does_not_bind_the_voter() -> None:
     peer = voter(1)
-    assert peer.step(ask(2, 1, 1, sender=2, pre_vote=True))[0] == RequestVoteReply(
+    assert peer.step(vote_request(2, 1, 1, sender=2, pre_vote=True))[0] == RequestVoteReply(
         1, 2, 2, True, pre_vote=True
     )
-    assert peer.step(ask(2, 1, 1, sender=3, pre_vote=True))[0] == RequestVoteReply(
+    assert peer.step(vote_request(2, 1, 1, sender=3, pre_vote=True))[0] == RequestVoteReply(
         1, 3, 2, True, pre_vote=True
     )
     assert (peer.term, peer.raw.state.vote) == (1, 0)
@@ -94,7 +96,7 @@ def test_a_pre_candidate_has_no_leader_and_does_not_protect_one() -> None:
     peer.step(AppendEntries(3, 1, 1, 1, 1, (), 0))
     peer.tick(10)
     assert (peer.role, peer.leader) == (Role.PRE_CANDIDATE, 0)
-    [reply] = peer.step(ask(2, 1, 1, pre_vote=True))
+    [reply] = peer.step(vote_request(2, 1, 1, pre_vote=True))
     assert isinstance(reply, RequestVoteReply)
     assert reply.granted
 
@@ -177,7 +179,7 @@ def test_a_learner_votes_when_asked() -> None:
 
 
 def test_a_node_does_not_campaign_with_an_unapplied_configuration() -> None:
-    genesis = log_of(1)[0]
+    genesis = make_log(1)[0]
     genesis = type(genesis)(genesis.term, genesis.index, EntryType.CONFIGURATION, b"who")
     peer = Peer(1, THREE, log=[genesis], hard_state=HardState(1, 0, 1))
     peer.raw.campaign()
@@ -202,7 +204,7 @@ def test_a_node_with_a_higher_term_than_the_leader_makes_it_step_down() -> None:
 
 
 def test_a_candidate_of_an_old_term_learns_the_new_one() -> None:
-    [reply] = voter(5).step(ask(3, 9, 2))
+    [reply] = voter(5).step(vote_request(3, 9, 2))
     assert reply == RequestVoteReply(1, 2, 5, granted=False)
     [reply] = voter(5).step(AppendEntries(2, 1, 3, 0, 0, (), 0))
     assert isinstance(reply, AppendEntriesReply)
@@ -272,18 +274,18 @@ def test_a_lost_leader_is_replaced_within_two_timeouts() -> None:
 def test_a_pre_candidate_that_votes_for_another_stops_campaigning() -> None:
     peer = voter(1)
     peer.campaign()
-    peer.step(ask(1, 1, 0, sender=2))
+    peer.step(vote_request(1, 1, 0, sender=2))
     # Node 1 has not voted for node 2, whose log is older.
     assert (peer.role, peer.raw.state.vote) == (Role.PRE_CANDIDATE, 0)
     peer = voter(hard_state=HardState(1, 0, 0))
     peer.campaign()
-    peer.step(ask(1, 0, 0, sender=2))
+    peer.step(vote_request(1, 0, 0, sender=2))
     assert (peer.role, peer.raw.state.vote) == (Role.FOLLOWER, 2)
 
 
 def test_a_candidate_that_cannot_win_does_not_delay_the_others() -> None:
     """Only an append of the leader or a granted vote resets the timer (the paper, §5.2), not a later term."""
-    logs = {1: log_of(1, 1), 2: log_of(1, 1), 3: log_of(1)}
+    logs = {1: make_log(1, 1), 2: make_log(1, 1), 3: make_log(1)}
     cluster = CoreCluster(3, logs=logs, pre_vote=False)
     cluster.tick(9, only=[1])
     for _ in range(5):
@@ -297,9 +299,9 @@ def test_a_candidate_that_cannot_win_does_not_delay_the_others() -> None:
 @pytest.mark.parametrize(
     ("request_vote", "ticks_left"),
     [
-        pytest.param(ask(2, 1, 1), 10, id="granted"),
-        pytest.param(ask(2, 0, 0), 1, id="refused"),
-        pytest.param(ask(2, 1, 1, pre_vote=True), ELECTION_LASTS_TICKS, id="pre-vote"),
+        pytest.param(vote_request(2, 1, 1), 10, id="granted"),
+        pytest.param(vote_request(2, 0, 0), 1, id="refused"),
+        pytest.param(vote_request(2, 1, 1, pre_vote=True), ELECTION_LASTS_TICKS, id="pre-vote"),
     ],
 )
 def test_only_a_granted_vote_resets_the_election_timer(request_vote: RequestVote, ticks_left: int) -> None:
@@ -357,7 +359,7 @@ def test_a_node_that_notices_the_end_of_the_leader_late_does_not_compete_with_on
 
 
 def test_a_learner_survives_the_end_of_the_only_voter() -> None:
-    learner = Peer(2, Configuration((1,), (2,)), log=log_of(1))
+    learner = Peer(2, Configuration((1,), (2,)), log=make_log(1))
     learner.step(AppendEntries(1, 2, 1, 1, 1, (), 1))
     learner.raw.report_ended(1)
     assert (learner.role, learner.leader) == (Role.FOLLOWER, NO_NODE)
@@ -414,7 +416,7 @@ def test_the_end_of_a_follower_changes_nothing() -> None:
 
 def test_a_leader_that_was_stalled_sends_heartbeats_at_the_next_tick() -> None:
     cluster = CoreCluster(3, heartbeat_ticks=8, election_ticks=20).elect(1)
-    leader, follower = cluster[1].unwatched(), cluster[2].unwatched()
+    leader, follower = cluster[1].detach(), cluster[2].detach()
     while not leader.tick():
         continue  # until it has sent heartbeats
     assert leader.tick() == []
@@ -429,5 +431,5 @@ def test_a_leader_with_a_quorum_ignores_vote_requests_at_every_tick() -> None:
     cluster = CoreCluster(3, heartbeat_ticks=4, election_ticks=10).elect(1)
     for _ in range(40):
         cluster.tick(1)
-        cluster[1].step(ask(cluster[1].term + 1, 9, 1))
+        cluster[1].step(vote_request(cluster[1].term + 1, 9, 1))
         assert cluster.leaders() == [1]

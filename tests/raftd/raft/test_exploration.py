@@ -5,7 +5,7 @@ import pytest
 from tests.raftd.raft.exploration import Bound, Exploration
 
 
-def explored(bound: Bound) -> Exploration:
+def explore(bound: Bound) -> Exploration:
     exploration = Exploration(bound)
     exploration.run()
     return exploration
@@ -17,13 +17,13 @@ def explored(bound: Bound) -> Exploration:
     ids=str,
 )
 def test_no_history_within_the_limits_breaks_an_invariant(bound: Bound) -> None:
-    exploration = explored(bound)
-    assert exploration.left_open == 0
+    exploration = explore(bound)
+    assert exploration.unexplored_count == 0
     assert len(exploration.seen) > 1_000
 
 
 @pytest.mark.ci
 def test_no_early_history_of_two_terms_breaks_an_invariant() -> None:
-    exploration = explored(Bound(states=15_000))
-    assert exploration.left_open
+    exploration = explore(Bound(states=15_000))
+    assert exploration.unexplored_count
     assert exploration.depth > 5

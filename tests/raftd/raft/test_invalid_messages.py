@@ -26,7 +26,7 @@ from raftd.raft.types import (
 )
 from tests.raftd.raft import invariants
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 from tests.support import EFFORT
 
@@ -34,17 +34,17 @@ ABSURD = (-(2**70), -1, 2**63, 2**64 - 1, 2**70)
 
 
 def leader() -> Peer:
-    cluster = CoreCluster(3, learners=[4], logs={n: log_of(1, 1) for n in (1, 2, 3)}).elect(1)
-    return cluster[1].unwatched()
+    cluster = CoreCluster(3, learners=[4], logs={n: make_log(1, 1) for n in (1, 2, 3)}).elect(1)
+    return cluster[1].detach()
 
 
 def follower() -> Peer:
-    peer = Peer(1, Configuration((1, 2, 3), (4,)), log=log_of(1, 1, 1), hard_state=HardState(2, 0, 1))
+    peer = Peer(1, Configuration((1, 2, 3), (4,)), log=make_log(1, 1, 1), hard_state=HardState(2, 0, 1))
     peer.step(AppendEntries(2, 1, 2, 3, 1, (), 2))
     return peer
 
 
-def facts(peer: Peer) -> tuple[object, ...]:
+def observable_state(peer: Peer) -> tuple[object, ...]:
     return peer.term, peer.raw.state.vote, peer.role, peer.leader, peer.commit, peer.terms
 
 
@@ -78,14 +78,14 @@ IGNORED: list[Message] = [
 @pytest.mark.parametrize("role", [Role.LEADER, Role.FOLLOWER])
 def test_invalid_messages_change_nothing(message: Message, role: Role) -> None:
     peer = leader() if role is Role.LEADER else follower()
-    before = facts(peer)
+    before = observable_state(peer)
     assert peer.step(message) == []
-    assert facts(peer) == before
+    assert observable_state(peer) == before
 
 
 def test_an_acknowledgement_beyond_the_log_is_ignored() -> None:
     peer = leader()
-    before = facts(peer)
+    before = observable_state(peer)
     peer.propose(b"x")
     for index in (5, 100, 2**63):
         peer.step(AppendEntriesReply(2, 1, peer.term, True, match_index=index))
@@ -103,33 +103,33 @@ def test_a_reply_with_a_round_that_never_began_confirms_nothing() -> None:
 
 def test_replies_to_another_role_change_nothing() -> None:
     peer = follower()
-    before = facts(peer)
+    before = observable_state(peer)
     for node in (2, 3):
         peer.step(AppendEntriesReply(node, 1, 2, True, match_index=3))
         peer.step(RequestVoteReply(node, 1, 2, granted=True))
-    assert facts(peer) == before
+    assert observable_state(peer) == before
 
 
 def test_a_term_above_the_maximum_is_ignored() -> None:
     for term in ABSURD:
         peer = follower()
-        before = facts(peer)
+        before = observable_state(peer)
         peer.step(AppendEntries(2, 1, term, 0, 0, (), 0))
         peer.step(RequestVote(3, 1, term, 9, 1, transfer=True))
         peer.step(AppendEntriesReply(3, 1, term, False))
-        assert facts(peer) == before
+        assert observable_state(peer) == before
 
 
 def test_one_message_cannot_use_up_the_terms() -> None:
     """A forged message with the highest term would otherwise prevent all further elections."""
     peer = follower()
-    before = facts(peer)
+    before = observable_state(peer)
     too_high = peer.term + MAX_TERM_RISE + 1
     peer.step(AppendEntries(2, 1, too_high, 0, 0, (), 0))
     peer.step(RequestVote(3, 1, too_high, 9, 1, transfer=True))
     peer.step(AppendEntriesReply(3, 1, too_high, False))
     peer.step(RequestVoteReply(3, 1, too_high, granted=False))
-    assert facts(peer) == before
+    assert observable_state(peer) == before
     # A new member accepts the current term of a cluster that has had many elections.
     peer.step(AppendEntries(2, 1, too_high - 1, 0, 0, (), 0))
     assert peer.term == too_high - 1

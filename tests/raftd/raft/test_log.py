@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from raftd.raft.log import Log
 from raftd.raft.progress import Inflights
 from raftd.raft.types import Entry, EntryType, InvariantViolation, entry_bytes
-from tests.raftd.raft.memory_log import MemoryLog, log_of
+from tests.raftd.raft.memory_log import MemoryLog, make_log
 from tests.support import EFFORT
 
 TERMS = st.lists(st.integers(1, 5), max_size=12).map(sorted)
@@ -95,7 +95,7 @@ TestLogAgainstModel.settings = settings(max_examples=100 * EFFORT, stateful_step
 
 
 def log_with(terms: list[int], durable: int) -> Log:
-    entries = log_of(*terms)
+    entries = make_log(*terms)
     log = Log(MemoryLog(entries[:durable]), 0, 0)
     if entries[durable:]:
         log.append(entries[durable:])
@@ -111,13 +111,13 @@ def test_a_slice_is_limited_in_bytes_across_the_end_of_the_durable_log(
     high = data.draw(st.integers(low, len(terms) + 1), label="high")
     limit = data.draw(st.integers(1, 300), label="limit")
     entries, size = log_with(terms, durable).slice(low, high, limit)
-    assert list(entries) == log_of(*terms)[low - 1 : low - 1 + len(entries)]
+    assert list(entries) == make_log(*terms)[low - 1 : low - 1 + len(entries)]
     assert size == sum(map(entry_bytes, entries))
     assert size <= limit or len(entries) == 1
     if low < high:
         assert entries
         if len(entries) < high - low:
-            assert size + entry_bytes(log_of(*terms)[low - 1 + len(entries)]) > limit
+            assert size + entry_bytes(make_log(*terms)[low - 1 + len(entries)]) > limit
 
 
 @given(TERMS, st.integers(0, 15), st.integers(0, 6))
@@ -131,7 +131,7 @@ def test_the_first_conflict_is_the_first_entry_with_another_term(
     mine: list[int], others: list[int], data: st.DataObject
 ) -> None:
     start = data.draw(st.integers(0, min(len(mine), len(others))), label="start")
-    entries = log_of(*others)[start:]
+    entries = make_log(*others)[start:]
     expected = next(
         (
             i
@@ -153,7 +153,7 @@ def test_of_two_logs_at_least_one_is_up_to_date(one: list[int], other: list[int]
 
 
 def test_a_compacted_log_keeps_the_term_of_its_last_removed_entry() -> None:
-    reader = MemoryLog(log_of(1, 1, 2, 3))
+    reader = MemoryLog(make_log(1, 1, 2, 3))
     reader.compact(3)
     log = Log(reader, commit=4, applied=3)
     assert [log.term(i) for i in range(1, 6)] == [None, None, 2, 3, None]
@@ -172,7 +172,7 @@ def test_missing_entries_cannot_be_committed() -> None:
 
 def test_an_applied_index_outside_the_log_is_refused() -> None:
     with pytest.raises(InvariantViolation, match="applied index 2"):
-        Log(MemoryLog(log_of(1, 1)), commit=1, applied=2)
+        Log(MemoryLog(make_log(1, 1)), commit=1, applied=2)
 
 
 @given(

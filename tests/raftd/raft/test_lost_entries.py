@@ -18,7 +18,7 @@ from raftd.raft.messages import (
 from raftd.raft.progress import ProgressState
 from raftd.raft.types import Configuration, HardState, LostEntries, Role, Snapshot
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 from tests.raftd.raft.soak import Soak
 
@@ -90,7 +90,7 @@ def test_a_proposal_is_not_sent_again_without_end(probes: bool) -> None:
 
 
 def lost_follower() -> Peer:
-    peer = Peer(1, THREE, log=log_of(1, 1))
+    peer = Peer(1, THREE, log=make_log(1, 1))
     [refusal] = peer.step(AppendEntries(2, 1, 1, 4, 1, (), 4, heartbeat=True))
     assert isinstance(refusal, AppendEntriesReply)
     assert refusal.lost_entries
@@ -124,7 +124,7 @@ def leader_without_follower() -> Peer:
     """Return node 1, the leader of term 1, after node 3 has reported that it lost the acknowledged entries 1 and 2."""
     cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"a")
-    leader = cluster[1].unwatched()
+    leader = cluster[1].detach()
     leader.step(AppendEntriesReply(3, 1, 1, False, reject_index=2, heartbeat=True, lost_entries=True))
     return leader
 
@@ -161,7 +161,7 @@ def test_an_answer_to_a_heartbeat_of_an_earlier_term_reports_no_lost_entries() -
 
     The answer contains the new term. It must not look as if node 3 had lost entries.
     """
-    leader = CoreCluster(3).elect(1)[1].unwatched()
+    leader = CoreCluster(3).elect(1)[1].detach()
     leader.step(AppendEntriesReply(3, 1, leader.term, False, reject_index=1, heartbeat=True))
     assert leader.raw.state.tracker.progress[3].state is ProgressState.REPLICATE
 
@@ -169,7 +169,7 @@ def test_an_answer_to_a_heartbeat_of_an_earlier_term_reports_no_lost_entries() -
 def test_a_late_refusal_reports_no_lost_entries() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"a", b"b")
-    leader = cluster[1].unwatched()
+    leader = cluster[1].detach()
     for state in (ProgressState.REPLICATE, ProgressState.PROBE):
         progress = leader.raw.state.tracker.progress[3]
         assert progress.state is state
@@ -191,5 +191,5 @@ def test_a_restarted_follower_with_all_entries_counts_as_before() -> None:
 
 def test_a_log_that_ends_before_the_stored_commit_index_is_refused_at_startup() -> None:
     with pytest.raises(LostEntries, match="entry 2 is committed, but the log ends at entry 1") as refused:
-        Peer(1, THREE, log=log_of(1), hard_state=HardState(1, 0, 2))
+        Peer(1, THREE, log=make_log(1), hard_state=HardState(1, 0, 2))
     assert "raftctl node replace" in refused.value.try_

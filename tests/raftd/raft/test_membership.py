@@ -13,7 +13,7 @@ from raftd.raft.membership import (
     next_configuration,
 )
 from raftd.raft.types import Configuration
-from tests.raftd.raft.changes import change_of, decode_change, encode_change
+from tests.raftd.raft.changes import decode_change, encode_change, parse_change
 from tests.raftd.raft.quorums import quorums
 
 NODE = st.integers(1, 6)
@@ -48,7 +48,7 @@ CHANGES = st.dictionaries(NODE, st.sampled_from(ChangeKind), min_size=1, max_siz
 def test_changing_one_voter_is_simple_and_changing_more_is_joint(
     before: Configuration, changes: tuple[str, ...], after: Configuration
 ) -> None:
-    assert next_configuration(before, change_of(*changes)) == after
+    assert next_configuration(before, parse_change(*changes)) == after
 
 
 @pytest.mark.parametrize(
@@ -64,14 +64,14 @@ def test_changing_one_voter_is_simple_and_changing_more_is_joint(
 )
 def test_an_invalid_change_is_refused(before: Configuration, changes: tuple[str, ...], why: str) -> None:
     with pytest.raises(InvalidConfChange, match=why):
-        next_configuration(before, change_of(*changes))
+        next_configuration(before, parse_change(*changes))
 
 
 def test_a_change_contains_each_node_at_most_once() -> None:
     with pytest.raises(ValueError, match="twice"):
-        change_of("+4", "-4")
+        parse_change("+4", "-4")
     with pytest.raises(ValueError, match="positive"):
-        change_of("+0")
+        parse_change("+0")
 
 
 @given(CONFIGURATIONS, CHANGES)

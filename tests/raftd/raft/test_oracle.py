@@ -7,7 +7,7 @@ from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.oracle import Violation
 
 
-def replace_an_entry_of_the_leader(cluster: CoreCluster) -> None:
+def overwrite_leader_entry(cluster: CoreCluster) -> None:
     leader = cluster.elect(1)[1]
     leader.propose(b"first")
     leader.raw.state.log.append([Entry(1, 2, EntryType.NORMAL, b"second")])
@@ -16,12 +16,12 @@ def replace_an_entry_of_the_leader(cluster: CoreCluster) -> None:
 
 def test_a_violation_names_its_nodes_and_entries() -> None:
     with pytest.raises(Violation, match="LeaderAppendOnly: 1 replaces") as raised:
-        replace_an_entry_of_the_leader(CoreCluster())
+        overwrite_leader_entry(CoreCluster())
     assert (raised.value.nodes, raised.value.entries) == ((1,), (2,))
 
 
 def test_the_oracle_can_note_a_violation_and_go_on() -> None:
     cluster = CoreCluster()
-    cluster.oracle.goes_on = True
-    replace_an_entry_of_the_leader(cluster)
+    cluster.oracle.keep_going = True
+    overwrite_leader_entry(cluster)
     assert list(cluster.oracle.violations) == ["LeaderAppendOnly", "LogMatching"]

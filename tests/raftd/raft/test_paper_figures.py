@@ -5,7 +5,7 @@ import pytest
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVoteReply
 from raftd.raft.types import Configuration, HardState, Role
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 FIGURE_7 = {
@@ -22,14 +22,16 @@ LEADER_7 = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
 @pytest.mark.parametrize("terms", FIGURE_7.values(), ids=FIGURE_7.keys())
 def test_figure_7_each_follower_becomes_equal_to_the_leader(terms: list[int]) -> None:
     hard_states = {node: HardState(7, 0, 0) for node in (1, 2, 3)}
-    cluster = CoreCluster(3, logs={1: log_of(*LEADER_7), 2: log_of(*terms)}, hard_states=hard_states)
+    cluster = CoreCluster(3, logs={1: make_log(*LEADER_7), 2: make_log(*terms)}, hard_states=hard_states)
     cluster.elect(1)
     assert cluster[2].terms == [*LEADER_7, 8]
     assert cluster.logs_agree()
 
 
 def test_figure_7_all_six_at_once() -> None:
-    logs = {1: log_of(*LEADER_7)} | {n: log_of(*terms) for n, terms in enumerate(FIGURE_7.values(), start=2)}
+    logs = {1: make_log(*LEADER_7)} | {
+        n: make_log(*terms) for n, terms in enumerate(FIGURE_7.values(), start=2)
+    }
     cluster = CoreCluster(7, logs=logs, hard_states={node: HardState(7, 0, 0) for node in range(1, 8)})
     cluster.elect(1)
     assert cluster.logs_agree()
@@ -39,7 +41,7 @@ def test_figure_7_all_six_at_once() -> None:
 @pytest.mark.parametrize(("acknowledged", "commit"), [(1, 0), (2, 0), (3, 0), (4, 0), (5, 5)])
 def test_only_entries_of_the_own_term_are_committed_by_counting(acknowledged: int, commit: int) -> None:
     """Two nodes. The leader of term 3 has entries of the terms 1, 2, 2 and 2, and its own no-op as entry 5."""
-    peer = Peer(1, Configuration((1, 2)), log=log_of(1, 2, 2, 2), pre_vote=False)
+    peer = Peer(1, Configuration((1, 2)), log=make_log(1, 2, 2, 2), pre_vote=False)
     peer.campaign()
     peer.step(RequestVoteReply(2, 1, 3, granted=True))
     assert (peer.role, peer.terms) == (Role.LEADER, [1, 2, 2, 2, 3])
@@ -52,7 +54,7 @@ def test_entries_of_earlier_terms_commit_with_the_first_entry_of_the_own_term(
     acknowledged: int, commit: int
 ) -> None:
     """Two nodes. The leader of term 3 has entries of the terms 1, 2, 3 and 3. The first one of term 3 is its no-op."""
-    peer = Peer(1, Configuration((1, 2)), log=log_of(1, 2), pre_vote=False)
+    peer = Peer(1, Configuration((1, 2)), log=make_log(1, 2), pre_vote=False)
     peer.campaign()
     peer.step(RequestVoteReply(2, 1, 3, granted=True))
     peer.propose(b"x")
@@ -67,7 +69,7 @@ def figure_8(*, in_e: bool) -> CoreCluster:
     S1 leads term 2 and reaches only S2. S5 leads term 3 alone. S1 leads term 4 and replicates its entry of term 2 to a
     majority; with ``in_e`` also its own no-op, as in (e).
     """
-    logs = {node: log_of(1) for node in range(1, 6)}
+    logs = {node: make_log(1) for node in range(1, 6)}
     cluster = CoreCluster(5, logs=logs, check_quorum=False, pre_vote=False, max_message_bytes=1)
     cluster.is_lost = lambda m: isinstance(m, AppendEntries) and m.receiver != 2
     cluster.elect(1)  # (a)

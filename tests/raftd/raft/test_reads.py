@@ -54,7 +54,7 @@ def test_reads_between_two_readys_share_one_round() -> None:
     cluster = CoreCluster(3).elect(1)
     for context in range(100):
         cluster[1].raw.read_index(context)
-        cluster.oracle.read_asked(cluster[1], context)
+        cluster.oracle.on_read_requested(cluster[1], context)
     cluster[1].work()
     assert len(cluster.network) == 2
     cluster.settle()
@@ -64,7 +64,7 @@ def test_reads_between_two_readys_share_one_round() -> None:
 def test_a_read_that_is_not_urgent_needs_no_messages_of_its_own() -> None:
     cluster = CoreCluster(3, learners=[4]).elect(1)
     cluster[1].raw.read_index(b"r", urgent=False)
-    cluster.oracle.read_asked(cluster[1], b"r")
+    cluster.oracle.on_read_requested(cluster[1], b"r")
     assert cluster[1].work() == []
     assert cluster.network == []
     cluster[1].tick()
@@ -76,7 +76,7 @@ def test_a_read_that_is_not_urgent_needs_no_messages_of_its_own() -> None:
 def test_an_urgent_read_takes_those_that_wait_with_it() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster[1].raw.read_index(b"later", urgent=False)
-    cluster.oracle.read_asked(cluster[1], b"later")
+    cluster.oracle.on_read_requested(cluster[1], b"later")
     cluster.read(1, b"now")
     assert cluster[1].reads == {b"later": 1, b"now": 1}
 
@@ -86,7 +86,7 @@ def test_an_answer_to_an_earlier_round_does_not_confirm_a_read() -> None:
     cluster.read(1, b"before")
     cluster.isolate(1)
     cluster[1].raw.read_index(b"after")
-    cluster.oracle.read_asked(cluster[1], b"after")
+    cluster.oracle.on_read_requested(cluster[1], b"after")
     cluster[1].work()
     for echo in (1, 3, 99):
         cluster[1].step(AppendEntriesReply(2, 1, 1, True, match_index=1, round=echo, heartbeat=True))
@@ -100,7 +100,7 @@ def test_a_late_answer_confirms_its_own_round_and_no_later_one() -> None:
     cluster.isolate(1)
     for context in (b"before", b"after"):
         cluster[1].raw.read_index(context)
-        cluster.oracle.read_asked(cluster[1], context)
+        cluster.oracle.on_read_requested(cluster[1], context)
         cluster[1].work()
     cluster[1].step(AppendEntriesReply(2, 1, 1, True, match_index=1, round=1, heartbeat=True))
     assert cluster[1].reads == {b"before": 1}
@@ -150,6 +150,6 @@ def test_a_context_is_not_used_twice_while_it_is_pending() -> None:
     cluster[1].raw.read_index(b"r")
     with pytest.raises(ReadContextInUse):
         cluster[1].raw.read_index(b"r")
-    cluster.oracle.read_asked(cluster[1], b"r")
+    cluster.oracle.on_read_requested(cluster[1], b"r")
     cluster.settle()
     cluster.read(1, b"r")

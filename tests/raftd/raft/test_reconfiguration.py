@@ -14,9 +14,9 @@ from raftd.raft.types import (
     Role,
     UncommittedLimit,
 )
-from tests.raftd.raft.changes import change_of
+from tests.raftd.raft.changes import parse_change
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 THREE = Configuration((1, 2, 3))
@@ -26,11 +26,11 @@ def configurations(cluster: CoreCluster) -> set[Configuration]:
     return {peer.configuration for peer in cluster.peers.values() if peer.is_up}
 
 
-def changes_in(peer: Peer) -> list[bytes]:
+def applied_changes(peer: Peer) -> list[bytes]:
     return [entry.data for entry in peer.applied if entry.type is EntryType.CONF_CHANGE]
 
 
-def grown(*added: int) -> CoreCluster:
+def cluster_with_spares(*added: int) -> CoreCluster:
     """Return a cluster of 1..3, led by 1, with these other nodes running but not added yet."""
     cluster = CoreCluster(3).elect(1)
     for node in added:
@@ -39,7 +39,7 @@ def grown(*added: int) -> CoreCluster:
 
 
 def test_a_node_is_added_as_a_learner_and_promoted_and_votes_then() -> None:
-    cluster = grown(4)
+    cluster = cluster_with_spares(4)
     cluster.propose(1, b"x")
     cluster.change(1, "~4")
     assert configurations(cluster) == {Configuration((1, 2, 3), (4,))}
@@ -73,7 +73,7 @@ def test_a_cluster_grows_to_five_and_shrinks_to_one_without_a_new_leader() -> No
 
 
 def test_a_change_takes_effect_when_it_is_applied_and_not_before() -> None:
-    cluster = grown(4)
+    cluster = cluster_with_spares(4)
     cluster.isolate(1)
     cluster.change(1, "+4")
     assert cluster[1].terms == [1, 1]
@@ -84,7 +84,7 @@ def test_a_change_takes_effect_when_it_is_applied_and_not_before() -> None:
 
 
 def test_a_second_change_before_the_first_is_applied_becomes_an_empty_entry() -> None:
-    cluster = grown(4, 5)
+    cluster = cluster_with_spares(4, 5)
     first = cluster[1].change("+4")
     second = cluster[1].change("+5")
     cluster.settle()
@@ -98,7 +98,7 @@ def test_a_second_change_before_the_first_is_applied_becomes_an_empty_entry() ->
 
 
 def test_a_second_change_while_the_first_is_not_applied_becomes_an_empty_entry() -> None:
-    cluster = grown(4)
+    cluster = cluster_with_spares(4)
     cluster[1].apply_through = False
     cluster.change(1, "+4")
     assert cluster[1].commit == 2
@@ -123,7 +123,7 @@ def test_no_change_before_the_no_op_of_the_own_term_is_committed() -> None:
 
 
 def test_a_new_leader_waits_for_the_change_that_it_inherits() -> None:
-    cluster = grown(4, 5)
+    cluster = cluster_with_spares(4, 5)
     cluster.is_lost = lambda message: not (isinstance(message, AppendEntries) and message.receiver == 2)
     cluster.change(1, "+4")
     cluster.heal()
@@ -151,7 +151,7 @@ def test_an_invalid_change_is_refused_before_it_is_in_the_log() -> None:
     with pytest.raises(ValueError, match="the change is empty"):
         cluster[1].raw.propose_conf_change(LEAVE_JOINT, b"x")
     with pytest.raises(ValueError, match="the change is empty"):
-        cluster[1].raw.propose_conf_change(change_of("-3"), b"")
+        cluster[1].raw.propose_conf_change(parse_change("-3"), b"")
     cluster.isolate(1)
     cluster.propose(1, b"x")
     with pytest.raises(UncommittedLimit):
@@ -169,7 +169,7 @@ def test_a_change_that_no_leader_could_have_proposed_stops_the_node() -> None:
 
 def joint() -> CoreCluster:
     """Change {1, 2, 3} to {1, 4, 5}, and stop the leader after it has applied the joint configuration."""
-    cluster = grown(4, 5)
+    cluster = cluster_with_spares(4, 5)
     cluster.propose(1, b"x")
     cluster.is_lost = lambda m: (
         isinstance(m, AppendEntries) and any(not e.data for e in m.entries if e.index > 3)
@@ -180,11 +180,11 @@ def joint() -> CoreCluster:
 
 
 def test_the_leader_completes_a_joint_change_once() -> None:
-    cluster = grown(4, 5)
+    cluster = cluster_with_spares(4, 5)
     cluster.change(1, "+4", "+5", "-2", "-3")
     cluster.tick(20)
     assert {cluster[node].configuration for node in (1, 4, 5)} == {Configuration((1, 4, 5))}
-    assert changes_in(cluster[1]) == [b"+4 +5 -2 -3", b""]
+    assert applied_changes(cluster[1]) == [b"+4 +5 -2 -3", b""]
     assert cluster.leaders() == [1]
 
 
@@ -221,11 +221,11 @@ def test_a_new_leader_completes_a_joint_change() -> None:
     cluster.restart(1)
     cluster.tick(5)
     assert cluster[leader].configuration == cluster[1].configuration == Configuration((1, 4, 5))
-    assert changes_in(cluster[leader]) == [b"+4 +5 -2 -3", b""]
+    assert applied_changes(cluster[leader]) == [b"+4 +5 -2 -3", b""]
 
 
 def test_a_leader_of_the_outgoing_side_leads_until_the_joint_change_is_complete() -> None:
-    cluster = grown(4, 5)
+    cluster = cluster_with_spares(4, 5)
     cluster.change(1, "+4", "+5", "-1", "-3")
     assert cluster[1].role is Role.FOLLOWER
     cluster.tick(40)
@@ -238,7 +238,7 @@ def test_a_leader_of_the_outgoing_side_leads_until_the_joint_change_is_complete(
 
 
 def test_a_voter_is_demoted_to_a_learner_and_still_follows() -> None:
-    cluster = grown(4)
+    cluster = cluster_with_spares(4)
     cluster.change(1, "+4", "~3")
     assert configurations(cluster) == {Configuration((1, 2, 4), (3,))}
     cluster.propose(1, b"x")
@@ -339,7 +339,7 @@ def change_entry(term: int, index: int, data: bytes) -> Entry:
 
 
 def test_a_node_does_not_campaign_with_an_unapplied_change() -> None:
-    log = [*log_of(1), change_entry(1, 2, b"-1")]
+    log = [*make_log(1), change_entry(1, 2, b"-1")]
     peer = Peer(1, THREE, log=log, hard_state=HardState(1, 0, 2))
     peer.apply_through = False
     assert peer.campaign() == []
@@ -362,7 +362,7 @@ def test_a_log_with_two_changes_proves_that_the_first_is_committed() -> None:
     configuration {1, 2, 3}. There, the vote of node 2, which does not know about the change, would be enough. At the
     same time, 4 and 5 could elect another leader, because they are a majority of the new configuration {1, 4, 5}.
     """
-    log = [*log_of(1), change_entry(1, 2, b"+4 +5 -2 -3"), change_entry(1, 3, b"")]
+    log = [*make_log(1), change_entry(1, 2, b"+4 +5 -2 -3"), change_entry(1, 3, b"")]
     peer = Peer(1, THREE, log=log, hard_state=HardState(1, 0, 0))
     peer.apply_through = False
     assert peer.commit == 2
@@ -406,14 +406,14 @@ def test_a_vote_request_tells_a_voter_that_a_change_is_committed() -> None:
     Only node 1 knows that this is committed, and it campaigns. Node 2 does not vote for it, because node 2's log is
     longer. But node 2 learns from the request that the change is committed.
     """
-    log = [*log_of(1), change_entry(1, 2, b"-3")]
-    two = Peer(2, THREE, log=[*log, *log_of(1, 1, 1, 1)[2:]], hard_state=HardState(1, 0, 0))
+    log = [*make_log(1), change_entry(1, 2, b"-3")]
+    two = Peer(2, THREE, log=[*log, *make_log(1, 1, 1, 1)[2:]], hard_state=HardState(1, 0, 0))
     two.step(RequestVote(1, 2, 2, 2, 1, commit=2, commit_term=1))
     assert two.configuration == Configuration((1, 2))
 
 
 def test_a_reported_commit_counts_only_if_the_log_has_that_entry() -> None:
-    peer = Peer(1, THREE, log=log_of(1, 1), hard_state=HardState(1, 0, 0))
+    peer = Peer(1, THREE, log=make_log(1, 1), hard_state=HardState(1, 0, 0))
     for commit, term in ((2, 2), (3, 1), (0, 0), (1, 0), (-1, 1), (1, -1)):
         peer.step(RequestVote(2, 1, 9, 1, 1, commit=commit, commit_term=term))
         assert peer.commit == 0
@@ -422,7 +422,7 @@ def test_a_reported_commit_counts_only_if_the_log_has_that_entry() -> None:
 
 
 def test_after_a_restart_changes_are_applied_again() -> None:
-    cluster = grown(4)
+    cluster = cluster_with_spares(4)
     cluster.change(1, "+4")
     cluster.change(1, "-3")
     cluster.propose(1, b"x")
@@ -435,7 +435,7 @@ def test_after_a_restart_changes_are_applied_again() -> None:
 def test_a_node_that_joins_learns_the_founding_members_from_the_log() -> None:
     peer = Peer(4, Configuration(()))
     peer.raw.apply_configuration(THREE)
-    peer.raw.apply_conf_change(change_of("~4"))
+    peer.raw.apply_conf_change(parse_change("~4"))
     assert peer.configuration == Configuration((1, 2, 3), (4,))
 
 
@@ -445,7 +445,7 @@ def test_a_waiting_read_is_confirmed_by_the_new_configuration() -> None:
     cluster.read(1, b"r")
     assert cluster[1].reads == {}
     cluster.is_lost = lambda message: False
-    cluster[1].raw.apply_conf_change(change_of("-4"))  # apply the change without a log entry
+    cluster[1].raw.apply_conf_change(parse_change("-4"))  # apply the change without a log entry
     cluster[1].work()
     assert cluster[1].reads == {b"r": 1}
 
@@ -555,12 +555,12 @@ def test_a_removed_node_reports_commits_also_when_it_grants_a_vote() -> None:
     """
     founded = Configuration((1, 2, 3, 4))
     change = (Entry(1, 2, EntryType.CONF_CHANGE, b"-2 -3"), Entry(1, 3, EntryType.CONF_CHANGE, b""))
-    removed = Peer(2, founded, log=[*log_of(1), *change], hard_state=HardState(1, 0, 3))
+    removed = Peer(2, founded, log=[*make_log(1), *change], hard_state=HardState(1, 0, 3))
     removed.work()
     assert removed.configuration == Configuration((1, 4))
     [reply] = removed.step(RequestVote(1, 2, 2, 3, 1, pre_vote=True))
     assert reply == RequestVoteReply(2, 1, 2, granted=True, pre_vote=True, commit=3, commit_term=1)
-    left = Peer(1, founded, log=[*log_of(1), *change])
+    left = Peer(1, founded, log=[*make_log(1), *change])
     left.work()
     assert left.configuration.outgoing
     left.campaign()

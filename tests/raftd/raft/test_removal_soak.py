@@ -1,6 +1,6 @@
 """Soak tests with permanent member removal."""
 
-from tests.raftd.raft.removal_soak import leave
+from tests.raftd.raft.removal_soak import run_removal_soak
 from tests.support import EFFORT
 
 RUNS = 50 * EFFORT
@@ -9,12 +9,12 @@ RUNS = 50 * EFFORT
 def test_a_removed_node_that_alone_knows_of_its_removal_informs_the_others() -> None:
     """The removed node had a lower term, so the others ignored its refusals and asked for its vote again and again.
 
-    With the random seed 775, the soak test ``leave`` gets into this situation. After a change of the soak test or of
+    With the random seed 775, the soak test ``run_removal_soak`` gets into this situation. After a change of the soak test or of
     the core, the same seed can give another run. So ``test_reconfiguration`` also tests this case, with fixed steps.
     """
-    assert leave(775)["change"]
+    assert run_removal_soak(775)["change"]
 
 
 def test_no_invariant_breaks_and_the_remaining_nodes_elect_a_leader() -> None:
-    ended = sum(leave(seed)["ended"] for seed in range(RUNS))
+    ended = sum(run_removal_soak(seed)["ended"] for seed in range(RUNS))
     assert ended > RUNS / 2, "too few nodes were removed to test anything"

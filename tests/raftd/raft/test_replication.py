@@ -8,14 +8,14 @@ from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.progress import ProgressState
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 THREE = Configuration((1, 2, 3))
 
 
 def follower(*terms: int, term: int = 2) -> Peer:
-    return Peer(1, THREE, log=log_of(*terms), hard_state=HardState(term, 0, 0))
+    return Peer(1, THREE, log=make_log(*terms), hard_state=HardState(term, 0, 0))
 
 
 def append(
@@ -105,10 +105,10 @@ def leader(*terms: int, **settings: Any) -> Peer:
     Args:
         terms: the terms of the entries in its log before its own no-op.
     """
-    cluster = CoreCluster(3, logs={1: log_of(*terms)}, **settings)
+    cluster = CoreCluster(3, logs={1: make_log(*terms)}, **settings)
     cluster.is_lost = lambda message: isinstance(message, AppendEntries)
     cluster.elect(1)
-    return cluster[1].unwatched()
+    return cluster[1].detach()
 
 
 def streaming_leader(**settings: Any) -> Peer:
@@ -119,7 +119,7 @@ def streaming_leader(**settings: Any) -> Peer:
 
 
 def test_hints_by_term_on_both_sides_find_the_common_entry_in_one_step() -> None:
-    cluster = CoreCluster(3, logs={1: log_of(1, 2, 2, 4, 4, 4, 4), 2: log_of(1, 2, 2, *[3] * 8)})
+    cluster = CoreCluster(3, logs={1: make_log(1, 2, 2, 4, 4, 4, 4), 2: make_log(1, 2, 2, *[3] * 8)})
     cluster[1].campaign()
     probes: list[tuple[int, int]] = []
     hints: list[tuple[int, int]] = []
@@ -256,7 +256,7 @@ def test_a_learner_gets_the_log_but_does_not_count_for_commits() -> None:
 
 
 def test_a_follower_that_lacks_compacted_entries_gets_no_appends() -> None:
-    cluster = CoreCluster(3, logs={n: log_of(1, 1, 1) for n in (1, 2)}, hard_states={1: HardState(1, 0, 3)})
+    cluster = CoreCluster(3, logs={n: make_log(1, 1, 1) for n in (1, 2)}, hard_states={1: HardState(1, 0, 3)})
     for image in (cluster[1].disk.entries, cluster[1].visible):
         image.compact(2)
     cluster.crash(1)

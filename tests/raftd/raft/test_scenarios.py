@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from docs.lab import lessons
-from tests.raftd.raft.scenario import commands_of, transcript
+from tests.raftd.raft.scenario import command_lines, transcript
 from tests.support import repository_files
 
 SCENARIOS = repository_files("tests/raftd/raft/scenarios/**/*.txt") + sorted(lessons.FOLDER.glob("*.txt"))
@@ -28,7 +28,7 @@ def test_each_scenario_has_the_recorded_effects(file: Path) -> None:
 
 @pytest.mark.parametrize("file", SCENARIOS, ids=lambda file: file.stem)
 def test_each_scenario_begins_with_a_description(file: Path) -> None:
-    first = next(commands_of(file.read_text(encoding="utf-8")))
+    first = next(command_lines(file.read_text(encoding="utf-8")))
     assert first.startswith("# ")
 
 

@@ -20,13 +20,13 @@ from raftd.raft.types import (
     Snapshot,
 )
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 THREE = Configuration((1, 2, 3))
 
 
-def compacted(behind: int = 3, entries: int = 5) -> CoreCluster:
+def compacted_cluster(behind: int = 3, entries: int = 5) -> CoreCluster:
     """Return a cluster whose leader, node 1, has compacted entries that a partitioned node is missing."""
     cluster = CoreCluster(3).elect(1)
     cluster.isolate(behind)
@@ -36,7 +36,7 @@ def compacted(behind: int = 3, entries: int = 5) -> CoreCluster:
     return cluster
 
 
-def progress_of(cluster: CoreCluster, node: int) -> ProgressState:
+def progress_state(cluster: CoreCluster, node: int) -> ProgressState:
     return cluster[1].raw.state.tracker.progress[node].state
 
 
@@ -44,7 +44,7 @@ def progress_of(cluster: CoreCluster, node: int) -> ProgressState:
 
 
 def test_a_follower_gets_one_snapshot_and_no_appends_until_it_answers() -> None:
-    cluster = compacted()
+    cluster = compacted_cluster()
     cluster.heal()
     sent: list[Message] = []
 
@@ -65,27 +65,27 @@ def test_a_follower_gets_one_snapshot_and_no_appends_until_it_answers() -> None:
             cluster.deliver(0)
         streams.append([(m.receiver, m.snapshot.index) for m, _ in cluster.streams])
     assert streams[-1] == [(3, 6)]
-    assert progress_of(cluster, 3) is ProgressState.SNAPSHOT
+    assert progress_state(cluster, 3) is ProgressState.SNAPSHOT
     later = sent[sent.index(next(m for m in sent if isinstance(m, AppendEntries))) + 3 :]
     assert all(isinstance(m, AppendEntries) and m.heartbeat for m in later)
     cluster.settle()
     cluster.tick(2)
     assert cluster.logs_agree()
-    assert progress_of(cluster, 3) is ProgressState.REPLICATE
+    assert progress_state(cluster, 3) is ProgressState.REPLICATE
 
 
 def test_a_follower_that_does_not_answer_gets_no_snapshot() -> None:
-    cluster = compacted()
+    cluster = compacted_cluster()
     cluster.crash(3)
     cluster.tick(25)  # enough time for the leader to notice that node 3 does not answer
     cluster[1].raw.report_unreachable(3)
     cluster[1].propose(b"more")
     assert cluster.streams == []
-    assert progress_of(cluster, 3) is ProgressState.PROBE
+    assert progress_state(cluster, 3) is ProgressState.PROBE
 
 
 def test_a_follower_catches_up_with_a_snapshot_while_the_others_continue() -> None:
-    cluster = compacted()
+    cluster = compacted_cluster()
     cluster.heal()
     cluster.tick(1)
     cluster.propose(1, b"x")
@@ -108,10 +108,10 @@ def test_no_snapshot_is_sent_if_the_log_has_all_missing_entries() -> None:
 
 @pytest.mark.parametrize(("arrived", "next_index"), [(False, 2), (True, 7)])
 def test_after_a_snapshot_the_follower_is_probed_when_it_has_answered(arrived: bool, next_index: int) -> None:
-    leader = compacted()[1]
+    leader = compacted_cluster()[1]
     progress = leader.raw.state.tracker.progress[3]
     progress.become_snapshot(6)
-    leader.unwatched().raw.report_snapshot(3, arrived)
+    leader.detach().raw.report_snapshot(3, arrived)
     assert (progress.state, progress.match_index, progress.next_index) == (ProgressState.PROBE, 1, next_index)
     sent = leader.propose(b"x")
     assert [m for m in sent if m.receiver == 3] == []
@@ -124,8 +124,8 @@ def test_after_a_snapshot_the_follower_is_probed_when_it_has_answered(arrived: b
 
 
 def test_an_answer_may_come_before_the_report() -> None:
-    cluster = compacted()
-    leader = cluster[1].unwatched()
+    cluster = compacted_cluster()
+    leader = cluster[1].detach()
     progress = leader.raw.state.tracker.progress[3]
     progress.become_snapshot(6)
     leader.step(InstallSnapshotReply(3, 1, 1, True, match_index=6))
@@ -137,8 +137,8 @@ def test_an_answer_may_come_before_the_report() -> None:
 
 
 def test_late_answers_do_not_end_the_wait_for_a_snapshot() -> None:
-    cluster = compacted()
-    leader = cluster[1].unwatched()
+    cluster = compacted_cluster()
+    leader = cluster[1].detach()
     progress = leader.raw.state.tracker.progress[3]
     progress.become_snapshot(6)
     for late in (
@@ -167,16 +167,16 @@ def test_a_leader_sends_entries_instead_of_a_snapshot_if_its_log_has_all_that_th
     cluster.propose(1, b"a", b"b", b"c")
     cluster.propose(1, b"d", b"e")
     cluster[1].take_snapshot(keep=3)  # the log begins with entry 4
-    leader = cluster[1].unwatched()
+    leader = cluster[1].detach()
     leader.raw.report_unreachable(3)
     assert [m.snapshot.index for m in leader.work() if isinstance(m, InstallSnapshot)] == [6]
-    assert progress_of(cluster, 3) is ProgressState.SNAPSHOT
+    assert progress_state(cluster, 3) is ProgressState.SNAPSHOT
     # Node 3 has the entries up to 4, and the leader's log still has 5 and 6. So the snapshot is not needed.
     [append] = leader.step(late[0])
     assert isinstance(append, AppendEntries)
     assert (append.prev_log_index, [entry.index for entry in append.entries]) == (4, [5, 6])
     leader.raw.report_snapshot(3, False)  # the snapshot fails later, which no longer matters
-    assert progress_of(cluster, 3) is ProgressState.REPLICATE
+    assert progress_state(cluster, 3) is ProgressState.REPLICATE
 
 
 def test_a_follower_whose_acknowledgements_were_lost_needs_no_snapshot() -> None:
@@ -190,13 +190,13 @@ def test_a_follower_whose_acknowledgements_were_lost_needs_no_snapshot() -> None
     cluster[1].raw.report_unreachable(3)
     cluster[1].work()
     assert [message.receiver for message, _ in cluster.streams] == [3]
-    assert progress_of(cluster, 3) is ProgressState.SNAPSHOT
+    assert progress_state(cluster, 3) is ProgressState.SNAPSHOT
     cluster.heal()
     cluster[1].tick()
     while cluster.network:
         cluster.deliver(0)
     assert cluster.streams, "the snapshot is still being sent"
-    assert progress_of(cluster, 3) is ProgressState.REPLICATE
+    assert progress_state(cluster, 3) is ProgressState.REPLICATE
     cluster[1].propose(b"d")
     while cluster.network:
         cluster.deliver(0)
@@ -207,7 +207,7 @@ def test_a_follower_whose_acknowledgements_were_lost_needs_no_snapshot() -> None
 
 
 def test_a_broken_stream_is_tried_again() -> None:
-    cluster = compacted()
+    cluster = compacted_cluster()
     cluster.heal()
     broken = 0
     for _ in range(6):
@@ -226,7 +226,7 @@ def test_a_broken_stream_is_tried_again() -> None:
 
 
 def test_no_snapshot_is_sent_that_ends_before_the_log_begins() -> None:
-    cluster = compacted()
+    cluster = compacted_cluster()
     cluster.propose(1, b"x", b"y")
     for image in (cluster[1].disk.entries, cluster[1].visible):
         image.compact(8)
@@ -255,7 +255,7 @@ def test_a_snapshot_contains_only_applied_entries_and_the_newest_is_used() -> No
 
 def behind(*terms: int, commit: int = 0, slow: bool = False) -> Peer:
     """Return node 1 with entries of these terms. If ``slow``, its writes complete only on `persist`."""
-    peer = Peer(1, THREE, log=log_of(*terms), hard_state=HardState(9, 0, commit))
+    peer = Peer(1, THREE, log=make_log(*terms), hard_state=HardState(9, 0, commit))
     peer.work()
     peer.write_through = not slow
     return peer
@@ -265,7 +265,7 @@ def install(
     peer: Peer, index: int, term: int, configuration: Configuration = THREE, leader: int = 2
 ) -> list[Message]:
     snapshot = Snapshot(index, term, configuration)
-    peer.receive(InstallSnapshot(leader, 1, 9, snapshot), tuple(log_of(*[term] * index)))
+    peer.receive(InstallSnapshot(leader, 1, 9, snapshot), tuple(make_log(*[term] * index)))
     return peer.work()
 
 
@@ -346,7 +346,7 @@ def test_a_second_snapshot_can_arrive_before_the_first_is_durable() -> None:
 def test_the_configuration_of_a_snapshot_replaces_earlier_changes() -> None:
     new = Configuration((1, 4, 5))
     old_change = Entry(1, 2, EntryType.CONF_CHANGE, b"-3")
-    peer = Peer(1, THREE, log=[*log_of(1), old_change], hard_state=HardState(9, 0, 2))
+    peer = Peer(1, THREE, log=[*make_log(1), old_change], hard_state=HardState(9, 0, 2))
     peer.apply_through = False
     peer.write_through = False
     peer.work()  # the node gets the committed entry, but does not apply it
@@ -390,7 +390,7 @@ def test_a_crash_keeps_either_the_old_log_or_the_whole_snapshot() -> None:
 def test_a_node_starts_after_a_crash_between_a_snapshot_and_its_hard_state() -> None:
     peer = behind(1, 1, commit=1)
     peer.disk.hard_state = HardState(1, 0, 1)
-    peer.disk.snapshot, peer.disk.content = Snapshot(5, 2, THREE), tuple(log_of(*[2] * 5))
+    peer.disk.snapshot, peer.disk.content = Snapshot(5, 2, THREE), tuple(make_log(*[2] * 5))
     peer.disk.entries.reset(5, 2)
     peer.crash()
     peer.start()
@@ -450,7 +450,7 @@ def test_a_node_that_joins_can_get_its_first_state_as_a_snapshot() -> None:
 
 
 def test_a_node_that_got_a_snapshot_can_lead_and_send_it() -> None:
-    cluster = compacted()
+    cluster = compacted_cluster()
     cluster.heal()
     cluster.tick(3)
     cluster[1].raw.transfer_leadership(3)

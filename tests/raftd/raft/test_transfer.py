@@ -14,7 +14,7 @@ from raftd.raft.types import (
     TransferUnderWay,
 )
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 THREE = Configuration((1, 2, 3))
@@ -137,7 +137,7 @@ def test_a_request_to_campaign_is_ignored_by_learners_and_in_later_terms() -> No
 
 def test_a_timeout_now_of_an_earlier_term_is_ignored() -> None:
     """The sender transferred its leadership in term 1, but was elected again. It must stay leader."""
-    peer = Peer(1, THREE, log=log_of(1))
+    peer = Peer(1, THREE, log=make_log(1))
     peer.step(AppendEntries(2, 1, 2, 1, 1, (), 0))
     assert peer.step(TimeoutNow(2, 1, 1)) == []
     assert (peer.role, peer.term, peer.leader) == (Role.FOLLOWER, 2, 2)
@@ -146,7 +146,7 @@ def test_a_timeout_now_of_an_earlier_term_is_ignored() -> None:
 def test_a_delayed_timeout_now_counts_only_in_its_term() -> None:
     """A node applies a membership change before it campaigns. If a new term begins in between, it does not campaign."""
     change = Entry(1, 2, EntryType.CONF_CHANGE, b"+4")
-    peer = Peer(1, THREE, log=[*log_of(1), change], hard_state=HardState(1, 0, 2))
+    peer = Peer(1, THREE, log=[*make_log(1), change], hard_state=HardState(1, 0, 2))
     peer.apply_through = False
     peer.step(TimeoutNow(2, 1, 1))
     peer.step(AppendEntries(2, 1, 2, 2, 1, (), 2))
@@ -157,7 +157,7 @@ def test_a_delayed_timeout_now_counts_only_in_its_term() -> None:
 
 def test_a_target_with_an_unapplied_change_campaigns_after_applying_it() -> None:
     change = Entry(1, 2, EntryType.CONF_CHANGE, b"+4")
-    peer = Peer(1, THREE, log=[*log_of(1), change], hard_state=HardState(1, 0, 2))
+    peer = Peer(1, THREE, log=[*make_log(1), change], hard_state=HardState(1, 0, 2))
     peer.apply_through = False
     assert peer.step(TimeoutNow(2, 1, 1)) == []
     assert peer.role is Role.FOLLOWER

@@ -27,15 +27,15 @@ from raftd.raft.types import (
     Snapshot,
     role_after,
 )
-from tests.raftd.raft.changes import change_of
-from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.changes import parse_change
+from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 THREE = Configuration((1, 2, 3))
 
 
 def follower(**settings: Any) -> Peer:
-    return Peer(1, THREE, log=log_of(1), **settings)
+    return Peer(1, THREE, log=make_log(1), **settings)
 
 
 def pre_candidate(**settings: Any) -> Peer:
@@ -69,7 +69,7 @@ def later_append(peer: Peer) -> Message:
     return AppendEntries(2, 1, peer.term + 1, 0, 0, (), 0)
 
 
-def tick_with_answers(peer: Peer, ticks: int) -> None:
+def tick_with_replies(peer: Peer, ticks: int) -> None:
     """Tick the leader, with replies from the other nodes before each tick."""
     for _ in range(ticks):
         peer.step(*(AppendEntriesReply(node, 1, peer.term, True, heartbeat=True) for node in (2, 3)))
@@ -79,10 +79,10 @@ def tick_with_answers(peer: Peer, ticks: int) -> None:
 def stall(peer: Peer) -> None:
     peer.write_through = False
     peer.propose(b"x")
-    tick_with_answers(peer, 11)
+    tick_with_replies(peer, 11)
 
 
-def refusals(peer: Peer) -> None:
+def reject_votes(peer: Peer) -> None:
     pre_vote = peer.role is Role.PRE_CANDIDATE
     peer.step(*(RequestVoteReply(node, 1, peer.term, granted=False, pre_vote=pre_vote) for node in (2, 3)))
 
@@ -102,7 +102,7 @@ def with_a_change(role: Role) -> Peer:
     return peer
 
 
-def end_leader(peer: Peer) -> None:
+def report_leader_exit(peer: Peer) -> None:
     peer.step(AppendEntries(2, 1, peer.term, 0, 0, (), 0))
     peer.raw.report_ended(2)
 
@@ -110,11 +110,11 @@ def end_leader(peer: Peer) -> None:
 CAUSES: dict[Event, Callable[[Peer], object]] = {
     Event.PRE_VOTE_STARTED: lambda peer: peer.tick(30),
     Event.WON: lambda peer: peer.step(RequestVoteReply(3, 1, peer.term, granted=True)),
-    Event.LOST: refusals,
+    Event.LOST: reject_votes,
     Event.VOTE_GRANTED: lambda peer: peer.step(RequestVote(3, 1, peer.term, 1, 1)),
     Event.HEARD_LATER_TERM: lambda peer: peer.step(later_append(peer)),
     Event.HEARD_LEADER: lambda peer: peer.step(AppendEntries(2, 1, peer.term, 0, 0, (), 0)),
-    Event.LEADER_ENDED: end_leader,
+    Event.LEADER_ENDED: report_leader_exit,
     Event.LEARNED_CHANGE: learn_commit,
     Event.NO_QUORUM: lambda peer: peer.tick(20),
     Event.DISK_STALLED: stall,
@@ -193,7 +193,7 @@ def need_compacted(peer: Peer) -> None:
     peer.step(AppendEntriesReply(2, 1, 2, True, heartbeat=True))
 
 
-def refuse_append(peer: Peer) -> None:
+def reject_append(peer: Peer) -> None:
     """Have node 2 miss the latest entries and reject the next append."""
     peer.propose(b"x")
     peer.step(AppendEntriesReply(2, 1, 2, False, reject_index=3))
@@ -201,7 +201,7 @@ def refuse_append(peer: Peer) -> None:
 
 MOVED: dict[ProgressEvent, Callable[[Peer], object]] = {
     ProgressEvent.ACKNOWLEDGED: lambda peer: peer.step(AppendEntriesReply(2, 1, 2, True, match_index=2)),
-    ProgressEvent.REFUSED: refuse_append,
+    ProgressEvent.REFUSED: reject_append,
     ProgressEvent.UNREACHABLE: lambda peer: peer.raw.report_unreachable(2),
     ProgressEvent.COMPACTED: need_compacted,
     ProgressEvent.LOST_ENTRIES: lambda peer: peer.step(AppendEntriesReply(2, 1, 2, False, lost_entries=True)),
@@ -225,7 +225,7 @@ def test_an_event_that_a_replication_state_does_not_allow_is_an_error() -> None:
         known.become_snapshot(9)
 
 
-def other_events_of(peer: Peer, *actions: Callable[[], object]) -> list[Event]:
+def non_role_events(peer: Peer, *actions: Callable[[], object]) -> list[Event]:
     """Return the traced events that do not change the role."""
     traced: list[Event] = []
 
@@ -257,33 +257,33 @@ def test_a_restart_is_traced_with_the_state_from_the_disk() -> None:
 
 def test_the_steps_of_a_transfer_are_traced() -> None:
     peer = leader()
-    assert other_events_of(
-        peer, lambda: peer.raw.transfer_leadership(3), lambda: tick_with_answers(peer, 10)
+    assert non_role_events(
+        peer, lambda: peer.raw.transfer_leadership(3), lambda: tick_with_replies(peer, 10)
     ) == [
         Event.TRANSFER_STARTED,
         Event.TRANSFER_TIMED_OUT,
     ]
     peer = leader()
-    assert other_events_of(
+    assert non_role_events(
         peer, lambda: peer.raw.transfer_leadership(3), lambda: peer.raw.transfer_leadership(1)
     ) == [Event.TRANSFER_STARTED, Event.TRANSFER_CANCELLED]
     peer = leader()
-    assert other_events_of(
+    assert non_role_events(
         peer,
         lambda: peer.raw.transfer_leadership(3),
-        lambda: peer.raw.apply_conf_change(change_of("-3")),
+        lambda: peer.raw.apply_conf_change(parse_change("-3")),
     ) == [Event.TRANSFER_STARTED, Event.CONFIGURATION_CHANGED, Event.TRANSFER_TARGET_REMOVED]
     peer = follower()
-    assert other_events_of(peer, lambda: peer.step(TimeoutNow(2, 1, 1))) == [Event.TIMEOUT_NOW_RECEIVED]
+    assert non_role_events(peer, lambda: peer.step(TimeoutNow(2, 1, 1))) == [Event.TIMEOUT_NOW_RECEIVED]
 
 
 def test_the_steps_of_a_snapshot_are_traced_with_its_configuration() -> None:
     peer = follower()
     peer.write_through = False
     snapshot = InstallSnapshot(2, 1, 3, Snapshot(5, 2, Configuration((1, 2))))
-    traced = other_events_of(peer, lambda: peer.receive(snapshot, tuple(log_of(*[2] * 5))), peer.work)
+    traced = non_role_events(peer, lambda: peer.receive(snapshot, tuple(make_log(*[2] * 5))), peer.work)
     assert traced == [Event.SNAPSHOT_RECEIVED]
-    traced = other_events_of(peer, peer.persist, peer.work)
+    traced = non_role_events(peer, peer.persist, peer.work)
     assert traced == [Event.SNAPSHOT_INSTALLED, Event.CONFIGURATION_CHANGED]
 
 

@@ -16,7 +16,7 @@ from raftd.wire.stream import Stream
 from tests.raftd.services.admin.invitations import invite
 from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import ready
-from tests.raftd.services.servers import channel_to, failure_of
+from tests.raftd.services.servers import channel_to, rpc_failure
 from tests.support.waiting import eventually
 
 
@@ -25,7 +25,7 @@ async def uninvite(leader: ServedMember) -> None:
 
 
 async def error_code(call: Awaitable[object]) -> str:
-    return (await failure_of(call))[1]["raftd-error"]
+    return (await rpc_failure(call))[1]["raftd-error"]
 
 
 async def read_all(call: Any) -> None:

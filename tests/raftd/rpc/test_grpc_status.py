@@ -18,7 +18,7 @@ from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, MAX_CHARS, status_code
 from raftd.storage.errors import StorageFull
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed, wrap_rpc_error
-from tests.raftd.services.servers import CLUSTER, Host, channel_to, failure_of, make_host, serving
+from tests.raftd.services.servers import CLUSTER, Host, channel_to, make_host, rpc_failure, serving
 
 Code = grpc.StatusCode
 
@@ -64,7 +64,7 @@ def test_only_errors_that_are_safe_to_repeat_have_the_status_unavailable() -> No
     assert all(kind.retryable for kind in unavailable)
 
 
-async def ask(host: Host, error: Exception) -> tuple[grpc.aio.AioRpcError, dict[str, str]]:
+async def provoke_error(host: Host, error: Exception) -> tuple[grpc.aio.AioRpcError, dict[str, str]]:
     host.node.follow(1, leads=True)
     host.scheduler.fail = lambda: error
     async with channel_to(host.address) as channel:
@@ -81,7 +81,7 @@ async def test_every_error_keeps_its_type_over_grpc(tmp_path: Path) -> None:
         for kind in every_error():
             if kind in (errors.NoLeader, errors.NotLeader):
                 continue  # tests/raftd/services/test_forwarding.py tests these two errors
-            failed, _ = await ask(host, kind("it did not work", try_="try this"))
+            failed, _ = await provoke_error(host, kind("it did not work", try_="try this"))
             error = wrap_rpc_error(failed).error()
             assert (type(error), error.message, error.try_) == (kind, "it did not work", "try this")
 
@@ -89,7 +89,7 @@ async def test_every_error_keeps_its_type_over_grpc(tmp_path: Path) -> None:
 async def test_errors_with_text_that_headers_do_not_allow_can_be_sent(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host):
-        failed, trailing = await ask(
+        failed, trailing = await provoke_error(
             host, errors.InvalidRequest("naïve\n" * 5_000, try_="füge\n\tzu " * 5_000)
         )
         assert failed.code() is Code.INVALID_ARGUMENT
@@ -101,7 +101,9 @@ async def test_errors_with_text_that_headers_do_not_allow_can_be_sent(tmp_path: 
 async def test_a_full_disk_during_a_snapshot_is_reported_as_disk_full(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host):
-        failed, trailing = await ask(host, StorageFull("/data/snapshots", "the snapshot of entry 7"))
+        failed, trailing = await provoke_error(
+            host, StorageFull("/data/snapshots", "the snapshot of entry 7")
+        )
         assert failed.code() is Code.RESOURCE_EXHAUSTED
         assert failed.details() == "no room for the snapshot of entry 7 in /data/snapshots"
         assert trailing["raftd-error"] == "disk_full"
@@ -113,7 +115,7 @@ async def test_a_bug_is_logged_and_its_details_are_not_sent(
 ) -> None:
     host = make_host(tmp_path)
     async with serving(host):
-        failed, trailing = await ask(host, ZeroDivisionError("a secret"))
+        failed, trailing = await provoke_error(host, ZeroDivisionError("a secret"))
         assert failed.code() is Code.INTERNAL
         assert "secret" not in (failed.details() or "")
         assert not trailing
@@ -150,7 +152,7 @@ async def test_the_error_of_another_node_is_passed_on_unchanged(tmp_path: Path) 
     host = make_host(tmp_path)
     async with serving(host):
         their_own = (("raftd-error", "queue_full"), ("raftd-try", "later"), ("raftd-leader", "n3=h:1"))
-        failed, trailing = await ask(host, RpcFailed(Code.RESOURCE_EXHAUSTED, "full", their_own))
+        failed, trailing = await provoke_error(host, RpcFailed(Code.RESOURCE_EXHAUSTED, "full", their_own))
         assert (failed.code(), failed.details()) == (Code.RESOURCE_EXHAUSTED, "full")
         assert tuple(trailing.items()) == their_own
 
@@ -162,7 +164,7 @@ async def test_a_stream_that_fails_ends_with_the_status_of_the_error(tmp_path: P
         watch = SchedulerStub(channel).Watch(pb.WatchRequest())
         first = await watch.read()
         assert isinstance(first, pb.WatchResponse)
-        code, trailing = await failure_of(watch.read())
+        code, trailing = await rpc_failure(watch.read())
         assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "logs_gone")
 
 

@@ -20,7 +20,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.transport.channels import Metadata
 from raftd.transport.member_client import GrpcMemberClient
 from tests.raftd.rpc.callers import N2, peer_metadata
-from tests.raftd.services.servers import channel_of, channel_to, failure_of, make_host, serving
+from tests.raftd.services.servers import channel_to, make_host, node_channel, rpc_failure, serving
 
 Code = grpc.StatusCode
 METHODS: tuple[MethodDescriptor, ...] = tuple(
@@ -31,7 +31,7 @@ METHODS: tuple[MethodDescriptor, ...] = tuple(
 )
 
 
-async def nothing_yet() -> AsyncIterator[bytes]:
+async def idle_stream() -> AsyncIterator[bytes]:
     """Return a request stream that sends nothing.
 
     A write to a rejected RPC fails, and gRPC would report that failure instead of the rejection.
@@ -45,7 +45,7 @@ async def call(channel: grpc.aio.Channel, method: MethodDescriptor, metadata: Me
     path = f"/{method.containing_service.full_name}/{method.name}"
     if method.client_streaming:
         make: Any = channel.stream_stream if method.server_streaming else channel.stream_unary
-        request: Any = nothing_yet()
+        request: Any = idle_stream()
     else:
         make = channel.unary_stream if method.server_streaming else channel.unary_unary
         request = b""
@@ -65,10 +65,10 @@ async def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
     ]
     host = make_host(tmp_path)
     host.stores.removed.add(7)
-    async with serving(host), channel_of(N2, host.address) as channel:
+    async with serving(host), node_channel(N2, host.address) as channel:
         for metadata, code, word in wrong:
             for method in METHODS:
-                found, trailing = await failure_of(call(channel, method, metadata))
+                found, trailing = await rpc_failure(call(channel, method, metadata))
                 assert (found, trailing["raftd-error"]) == (code, word), method.full_name
     loud = [record.levelno for record in caplog.records if record.name == "raftd.transport.admission"]
     assert loud == [logging.ERROR] * len(wrong), "each refusal is logged once"
@@ -77,11 +77,11 @@ async def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
 async def test_the_calls_of_raft_must_name_the_store_of_their_receiver(tmp_path: Path) -> None:
     """Other calls can be meant for the leader, whichever node leads."""
     host = make_host(tmp_path)
-    async with serving(host), channel_of(N2, host.address) as channel:
+    async with serving(host), node_channel(N2, host.address) as channel:
         await AdminStub(channel).NodeInfo(admin_pb2.NodeInfoRequest(), metadata=peer_metadata(receiver=0))
         ask, request = ConsensusStub(channel).GetReadIndex, consensus_pb2.ReadIndexRequest()
         await ask(request, metadata=peer_metadata())
-        _, trailing = await failure_of(ask(request, metadata=peer_metadata(receiver=0)))
+        _, trailing = await rpc_failure(ask(request, metadata=peer_metadata(receiver=0)))
         assert trailing["raftd-error"] == WrongIdentity.code
 
 
@@ -98,7 +98,7 @@ async def test_a_client_of_a_removed_node_is_told_to_ask_another_node(
             stub.Submit(scheduler_pb2.SubmitRequest(), timeout=20),
             stub.Status(scheduler_pb2.StatusRequest(), timeout=20),
         ):
-            code, trailing = await failure_of(asked)
+            code, trailing = await rpc_failure(asked)
             assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
         assert n1.scheduler.answered == 0
         with pytest.raises(Unavailable, match="n1 refuses calls from n2") as caught:

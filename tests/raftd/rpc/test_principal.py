@@ -16,11 +16,11 @@ from raftd.rpc.principal import Principal, current_principal
 from raftd.transport.channels import USER_KEY, rpc_metadata
 from raftd.transport.peer_client import CALLER_KEY
 from tests.raftd.rpc.callers import ATTEMPT, N2
-from tests.raftd.services.servers import CLUSTER, channel_of, channel_to, empty_answers, make_host, serving
+from tests.raftd.services.servers import CLUSTER, channel_to, empty_servicer, make_host, node_channel, serving
 from tests.support.certificates import worker_node
 
 
-class Recorder(empty_answers("Admin", AdminServicer)):  # type: ignore[misc]  # made at runtime
+class Recorder(empty_servicer("Admin", AdminServicer)):  # type: ignore[misc]  # made at runtime
     """Records the principal of the latest RPC."""
 
     caller: Principal | None = None
@@ -54,7 +54,7 @@ async def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
     async with serving(host):
         for node, expected in nodes:
             said = ((CALLER_KEY, passed_on.to_header()), (USER_KEY, "ben"))
-            async with channel_of(node, host.address) as channel:
+            async with node_channel(node, host.address) as channel:
                 metadata = (*rpc_metadata(node, host.remote), *said)
                 await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
             assert admin.caller is not None

@@ -21,7 +21,7 @@ from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import anonymous_limits
 from tests.raftd.rpc.callers import N2, N3, peer_metadata
-from tests.raftd.services.servers import channel_of, channel_to, failure_of, make_host, serving
+from tests.raftd.services.servers import channel_to, make_host, node_channel, rpc_failure, serving
 from tests.support.certificates import TOKEN
 from tests.support.waiting import eventually
 
@@ -97,18 +97,18 @@ async def test_calls_without_the_token_are_refused(tmp_path: Path, given: str | 
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         metadata = () if given is None else (("authorization", given),)
-        code, trailing = await failure_of(AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata))
+        code, trailing = await rpc_failure(AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata))
         assert code is grpc.StatusCode.UNAUTHENTICATED
         assert trailing["raftd-error"] == "unauthenticated"
         watch = SchedulerStub(channel).Watch(scheduler_pb2.WatchRequest(), metadata=metadata)
-        assert (await failure_of(watch.read()))[0] is grpc.StatusCode.UNAUTHENTICATED
+        assert (await rpc_failure(watch.read()))[0] is grpc.StatusCode.UNAUTHENTICATED
 
 
 async def test_a_call_without_a_token_is_refused_before_its_request_arrives(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         call: Any = channel.stream_unary("/raftd.v1.Scheduler/Submit")()  # sends only the method
-        assert (await failure_of(asyncio.wait_for(call, 20)))[0] is grpc.StatusCode.UNAUTHENTICATED
+        assert (await rpc_failure(asyncio.wait_for(call, 20)))[0] is grpc.StatusCode.UNAUTHENTICATED
 
 
 async def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,7 +122,7 @@ async def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: 
             return call
 
         first, _ = await watch(), await watch()
-        assert (await failure_of(watch()))[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert (await rpc_failure(watch()))[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
         await watch(("authorization", f"Bearer {TOKEN}"))
         first.cancel()
 
@@ -160,9 +160,9 @@ async def test_a_request_without_a_token_must_be_small_and_arrive_soon(
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         large = health_pb2.HealthCheckRequest(service="s" * anonymous_limits.MAX_REQUEST_BYTES)
-        assert (await failure_of(health_stub(channel).Check(large)))[1]["raftd-error"] == "payload_too_large"
+        assert (await rpc_failure(health_stub(channel).Check(large)))[1]["raftd-error"] == "payload_too_large"
         never: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()
-        assert (await failure_of(asyncio.wait_for(never, 20)))[0] is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert (await rpc_failure(asyncio.wait_for(never, 20)))[0] is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 async def test_calls_with_the_token_are_accepted_and_health_checks_need_none(tmp_path: Path) -> None:
@@ -180,8 +180,8 @@ async def test_a_call_for_another_store_is_refused(
     tmp_path: Path, metadata: tuple[tuple[str, str], ...]
 ) -> None:
     host = make_host(tmp_path)
-    async with serving(host), channel_of(N2, host.address) as channel:
-        code, trailing = await failure_of(AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata))
+    async with serving(host), node_channel(N2, host.address) as channel:
+        code, trailing = await rpc_failure(AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata))
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.PERMISSION_DENIED, "wrong_identity")
 
 
@@ -189,15 +189,15 @@ async def test_cuts_affect_nodes_but_not_clients(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with (
         serving(host),
-        channel_of(N2, host.address) as channel,
-        channel_of(N3, host.address) as of_n3,
+        node_channel(N2, host.address) as channel,
+        node_channel(N3, host.address) as of_n3,
         channel_to(host.address) as of_client,
     ):
         admin = AdminStub(channel)
         await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
         for cut in (("n2", "n1"), ("n1", "n2")):
             host.faults.change([cut], [], heal=True)
-            code, trailing = await failure_of(admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata()))
+            code, trailing = await rpc_failure(admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata()))
             assert (code, trailing["raftd-error"]) == (grpc.StatusCode.UNAVAILABLE, "peer_unreachable")
             await AdminStub(of_client).NodeInfo(NodeInfoRequest())
             await AdminStub(of_n3).NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", 3))
@@ -208,19 +208,19 @@ async def test_cuts_affect_nodes_but_not_clients(tmp_path: Path) -> None:
 async def test_a_call_is_executed_if_only_its_answer_is_cut(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     host.node.follow(1, leads=True)
-    async with serving(host), channel_of(N2, host.address) as channel:
+    async with serving(host), node_channel(N2, host.address) as channel:
         submit = SchedulerStub(channel).Submit
         host.faults.change([("n2", "n1")], [], heal=True)
-        await failure_of(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
+        await rpc_failure(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
         assert host.scheduler.answered == 0
         host.faults.change([("n1", "n2")], [], heal=True)
-        await failure_of(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
+        await rpc_failure(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
         assert host.scheduler.answered == 1
 
 
 async def test_a_cut_ends_streams_of_peers_in_both_directions(tmp_path: Path) -> None:
     host = make_host(tmp_path)
-    async with serving(host), channel_of(N2, host.address) as channel:
+    async with serving(host), node_channel(N2, host.address) as channel:
         host.scheduler.hold.clear()
         watch = SchedulerStub(channel).Watch(scheduler_pb2.WatchRequest(), metadata=peer_metadata())
         assert isinstance(await watch.read(), scheduler_pb2.WatchResponse)
@@ -229,7 +229,7 @@ async def test_a_cut_ends_streams_of_peers_in_both_directions(tmp_path: Path) ->
         await eventually(lambda: host.blobs.frame_count, 10, "the first frame")
         host.faults.change([("n1", "n2"), ("n2", "n1")], [], heal=True)
         host.scheduler.hold.set()
-        assert (await failure_of(watch.read()))[1]["raftd-error"] == "peer_unreachable"
+        assert (await rpc_failure(watch.read()))[1]["raftd-error"] == "peer_unreachable"
         await put.write(blobs_pb2.PutRequest())
-        assert (await failure_of(put.read()))[1]["raftd-error"] == "peer_unreachable"
+        assert (await rpc_failure(put.read()))[1]["raftd-error"] == "peer_unreachable"
         assert host.blobs.frame_count == 1

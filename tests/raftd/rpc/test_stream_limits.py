@@ -25,7 +25,7 @@ LARGE = 200_000
 """More than gRPC sends to a client that does not read."""
 
 
-class Writes:
+class WriteObserver:
     """Observes the writes on all streams.
 
     Attributes:
@@ -51,9 +51,9 @@ class Writes:
 
 
 @pytest.fixture
-def writes(monkeypatch: pytest.MonkeyPatch) -> Writes:
+def writes(monkeypatch: pytest.MonkeyPatch) -> WriteObserver:
     monkeypatch.setattr("raftd.base.frame_size.MIN_FRAME_BYTES", LARGE)  # a file is then one message
-    return Writes(monkeypatch)
+    return WriteObserver(monkeypatch)
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def allow_one_large_message(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def opening(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Callable[[str], Any]]:
+async def stream_opener(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Callable[[str], Any]]:
     """Yield a function that takes a token and opens a stream containing a large message."""
     digest = cluster.put_blob(bytes(LARGE))
     options = [("grpc.ssl_target_name_override", cluster_name(CLUSTER_ID)), ("grpc.http2.bdp_probe", 0)]
@@ -99,12 +99,12 @@ async def outcome(call: Any) -> str:
 
 @pytest.mark.parametrize("kind", ["events", "output", "file"])
 async def test_unread_bytes_count_for_their_owner_until_they_are_read_or_dropped(
-    cluster: ThreadedCluster, writes: Writes, monkeypatch: pytest.MonkeyPatch, kind: str
+    cluster: ThreadedCluster, writes: WriteObserver, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     allow_one_large_message(monkeypatch)
     anna, olga = cluster.invite("anna", "submitter").token, cluster.invite("olga", "operator").token
     attempt = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
-    async with opening(cluster, kind) as open_stream:
+    async with stream_opener(cluster, kind) as open_stream:
         stalled = open_stream(anna)
         await eventually(lambda: writes.waiting == 1, 30, "the write waits")
         outcomes = [await outcome(open_stream(token)) for token in (anna, attempt, olga)]
@@ -118,10 +118,10 @@ async def test_unread_bytes_count_for_their_owner_until_they_are_read_or_dropped
             pass
 
 
-async def test_200_slow_readers_of_output_fit(cluster: ThreadedCluster, writes: Writes) -> None:
+async def test_200_slow_readers_of_output_fit(cluster: ThreadedCluster, writes: WriteObserver) -> None:
     cluster.write("t1", bytes(LARGE))
     anna = cluster.invite("anna", "submitter").token
-    async with opening(cluster, "output") as open_stream:
+    async with stream_opener(cluster, "output") as open_stream:
         calls = [open_stream(anna) for _ in range(200)]
         await eventually(lambda: writes.waiting == 200, 30, "all writes wait")
         assert {await outcome(call) for call in calls} == {"read"}
@@ -129,9 +129,9 @@ async def test_200_slow_readers_of_output_fit(cluster: ThreadedCluster, writes: 
 
 @pytest.mark.parametrize("kind", ["events", "output"])
 async def test_an_idle_stream_does_not_keep_its_last_message(
-    cluster: ThreadedCluster, writes: Writes, kind: str
+    cluster: ThreadedCluster, writes: WriteObserver, kind: str
 ) -> None:
-    async with opening(cluster, kind) as open_stream:
+    async with stream_opener(cluster, kind) as open_stream:
         call = open_stream(cluster.endpoints.token)
         assert await outcome(call) == "read"
         # The two references are the list and the argument.

@@ -13,7 +13,7 @@ from raftd.errors import UnknownFormat
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.rpc.grpc_status import check_unknown_fields
 from raftd.transport.channels import VERSION_KEY, Metadata
-from tests.raftd.services.servers import channel_to, failure_of, make_host, serving
+from tests.raftd.services.servers import channel_to, make_host, rpc_failure, serving
 
 LATER: Metadata = ((VERSION_KEY, "12.3.4"),)
 LATER_FIELD = b"\xc0\x3e\x01"  # field 1000 with the value 1
@@ -27,7 +27,7 @@ def start(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Meta
 async def details(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Metadata) -> str:
     """Assert that an RPC is rejected for a version mismatch, and return the error message."""
     call = start(channel, method, request, metadata)
-    code, pairs = await failure_of(call)
+    code, pairs = await rpc_failure(call)
     assert (code, pairs["raftd-error"]) == (grpc.StatusCode.UNIMPLEMENTED, "unknown_format")
     assert pairs["raftd-try"]
     return str(await call.details())
@@ -44,7 +44,7 @@ async def test_errors_of_unknown_requests_name_both_versions(tmp_path: Path) -> 
         assert option == (
             f"this node has raftd {__version__}, which does not know an option in a request of version 12.3.4"
         )
-        code, _ = await failure_of(start(channel, "Submit", b"", LATER))
+        code, _ = await rpc_failure(start(channel, "Submit", b"", LATER))
         assert code is grpc.StatusCode.UNAVAILABLE, "without a leader, that is the answer to a valid request"
 
 

@@ -124,7 +124,7 @@ _NEEDS = (
 _OFFERS = ((("gpus", "0,1"), ("mem", "4G")),) * 3 + ((("gpus", "1"), ("mem", "2G")), (("mem", "lots"),))
 
 _CONDITIONS = (*[Condition.OK, Condition.ANY] * 6, Condition.FAILED, Condition.FAILED, Condition.EACH)
-_ABSURD_SPECS: tuple[dict[str, Any], ...] = (
+_EXTREME_SPECS: tuple[dict[str, Any], ...] = (
     {"kind": "unheard-of"},
     {"kind": ""},
     {"priority": -(2**31)},
@@ -139,7 +139,7 @@ _ABSURD_SPECS: tuple[dict[str, Any], ...] = (
     {"slots": _U32},
     {"require": (("", ""),)},
 )
-_ABSURD_ARRAYS = (
+_EXTREME_ARRAYS = (
     ArraySpec(5, 4),
     ArraySpec(0, 9),
     ArraySpec(0, _U64),
@@ -212,14 +212,14 @@ class Historian:
     """
 
     def __init__(self, seed: int) -> None:
-        self.refused: set[str] = set()
+        self.rejection_codes: set[str] = set()
         self._members_change = seed % 2 == 0
         self._is_shared = seed % 3 == 0  # tasks have resource requests and owners
         self._configuration = Configuration(tuple(member.store_id for member in GENESIS.members))
         self._random = Random(seed)
         self._now_ms = START_MS
         # In some histories, a few entries carry the minimum or maximum timestamp.
-        self._absurd_clock = self._random.random() < 0.1
+        self._extreme_clock = self._random.random() < 0.1
 
     def entry(self, state: State) -> Entry:
         """Return the next entry for this state."""
@@ -233,18 +233,18 @@ class Historian:
         if random.random() < 0.4:
             view = PlanningView(state, InFlight())
             commands += plan(view, Observations(), max(self._now_ms, state.cluster_time_ms))
-        absurd = self._absurd_clock and random.random() < 0.05
-        now_ms = random.choice((0, _U64)) if absurd else self._now_ms
+        is_extreme = self._extreme_clock and random.random() < 0.05
+        now_ms = random.choice((0, _U64)) if is_extreme else self._now_ms
         return Batch(Header(now_ms, random.getrandbits(64)), commands)
 
     def _change(self, state: State) -> Change | None:
         """Return a membership change as a leader would propose it, or None if the leader or the core rejects it."""
         changes: tuple[MembershipChange, ...] = ()
         if not self._configuration.outgoing:
-            changes = self._wish(state)
-            refusal = validate_changes(state, changes)
-            if refusal is not None:
-                self.refused.add(refusal.code)
+            changes = self._random_changes(state)
+            rejection = validate_changes(state, changes)
+            if rejection is not None:
+                self.rejection_codes.add(rejection.code)
                 return None
         try:
             self._configuration = next_configuration(self._configuration, to_core(changes))
@@ -252,17 +252,17 @@ class Historian:
             return None
         return Change(changes, self._configuration)
 
-    def _wish(self, state: State) -> tuple[MembershipChange, ...]:
+    def _random_changes(self, state: State) -> tuple[MembershipChange, ...]:
         random, kinds = self._random, MembershipChangeKind
         member = random.choice(state.members)
-        wish = random.random()
-        if wish < 0.4:
+        roll = random.random()
+        if roll < 0.4:
             name, port = random.choice(_STORES), random.choice(_STORES)
             replaces = random.choice((0, 0, member.store_id, random.choice(_STORES)))
             adding = random.choice((kinds.ADD_LEARNER, kinds.ADD_LEARNER, kinds.ADD_VOTER))
             store_id, address = random.choice(_STORES), f"127.0.0.1:{7000 + port}"
-            return (MembershipChange(adding, store_id, f"n{name}", address, bool(wish < 0.3), replaces),)
-        if wish < 0.7:
+            return (MembershipChange(adding, store_id, f"n{name}", address, bool(roll < 0.3), replaces),)
+        if roll < 0.7:
             learners = [member for member in state.members if not member.voter]
             if learners:
                 member = random.choice(learners)
@@ -270,7 +270,7 @@ class Historian:
             if member.replaces:
                 return promotion, MembershipChange(kinds.REMOVE, member.replaces)
             return (promotion,)
-        if wish < 0.9:
+        if roll < 0.9:
             return (MembershipChange(kinds.REMOVE, member.store_id),)
         return tuple(
             MembershipChange(random.choice(tuple(kinds)), random.choice(_STORES), f"n{number}", "")
@@ -305,8 +305,8 @@ class Historian:
             self._vacate,
             self._vacate,
             self._occupy,
-            self._reserve,
-            self._reserve,
+            self._prefetch,
+            self._prefetch,
             self._cancel,
             self._prioritize,
             self._pause,
@@ -356,9 +356,9 @@ class Historian:
             if random.random() < 0.4:
                 array = self._array_with_values(state, spec.owner)
         if random.random() < 0.15:
-            spec = replace(spec, **random.choice(_ABSURD_SPECS))
+            spec = replace(spec, **random.choice(_EXTREME_SPECS))
         elif random.random() < 0.1:
-            array = random.choice(_ABSURD_ARRAYS)
+            array = random.choice(_EXTREME_ARRAYS)
         command = submission(request_id, spec, array, self._dependencies(state))
         variants = [self._variant(command) for _ in range(random.choice((0, 0, 0, 1, 3)))]
         return replace(command, payload_holders=("n1", "n2"), variants=tuple(variants))
@@ -366,9 +366,9 @@ class Historian:
     def _array_with_values(self, state: State, owner: str) -> ArraySpec:
         """Return a two-row sweep that sometimes reuses an earlier task, as ``--resume`` does."""
         array = ArraySpec.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
-        own = [task.id for task in state.tasks.values() if task.spec.owner == owner]
-        if own and self._random.random() < 0.5:
-            return replace(array.only([0]), reused=(ReusedTask(self._random.choice(own), 1),))
+        owned_ids = [task.id for task in state.tasks.values() if task.spec.owner == owner]
+        if owned_ids and self._random.random() < 0.5:
+            return replace(array.only([0]), reused=(ReusedTask(self._random.choice(owned_ids), 1),))
         return array
 
     def _variant(self, first: Submit) -> Variant:
@@ -422,7 +422,7 @@ class Historian:
             inputs = (f"#{random.randrange(position)}:a",) if is_within else self._inputs(state)
             spec = TaskSpec(random.choice(("noop", "sleep")), retries=random.choice((0, 1)), inputs=inputs)
             if random.random() < 0.03:
-                spec = replace(spec, **random.choice(_ABSURD_SPECS))
+                spec = replace(spec, **random.choice(_EXTREME_SPECS))
             tasks.append(GraphTask(spec, edges, self._dependencies(state)))
         return graph(f"g{random.randrange(12)}", *tasks, max_failures=random.choice((0, 0, 1, _U64)))
 
@@ -456,9 +456,9 @@ class Historian:
         if random.random() < 0.6:
             return resubmission(request_id, self._task_id(state))
         job_id = random.choice((1, 2, 3, max(state.next_job_id - 1, 0), _U64))
-        drawn = random.random()
-        memory_mib = 64 if 0.4 < drawn < 0.6 else 0
-        return job_resubmission(request_id, job_id, failed_only=drawn < 0.5, memory_mib=memory_mib)
+        roll = random.random()
+        memory_mib = 64 if 0.4 < roll < 0.6 else 0
+        return job_resubmission(request_id, job_id, failed_only=roll < 0.5, memory_mib=memory_mib)
 
     def _purge(self, state: State) -> Command:
         random = self._random
@@ -508,7 +508,7 @@ class Historian:
         extra = random.choice(((), (), (1,), (0,), (1, 2), (_U32,)))
         return Occupy(self._task_id(state), name, incarnation, slot, extra, reserve)
 
-    def _reserve(self, state: State) -> Command:
+    def _prefetch(self, state: State) -> Command:
         """Prefetch a pending task to an occupied slot."""
         waiting, busy = queries.next_pending(state, 5), queries.executing_rows(state)
         if not waiting or not busy:
@@ -524,8 +524,10 @@ class Historian:
         name = random.choice(free).name if free and random.random() < 0.8 else self._name(state)
         node = state.nodes.get(name)
         incarnation = 1 if node is None else node.incarnation
-        made = [at for at, command in enumerate(commands) if isinstance(command, Submit)] or [len(commands)]
-        position = random.choice((*made * 9, _U32))
+        submit_positions = [
+            offset for offset, command in enumerate(commands) if isinstance(command, Submit)
+        ] or [len(commands)]
+        position = random.choice((*submit_positions * 9, _U32))
         return OccupyNew(
             position, random.choice((0, 0, 0, 1, _U32)), name, incarnation, random.choice((0, 1))
         )
@@ -575,7 +577,7 @@ class Historian:
         known = registration(name, min(max(incarnation, 0), _U64), random.choice((1, 2, 2, 0)), kinds)
         if self._is_shared:
             known = replace(known, labels=random.choice(_OFFERS))
-        invitations = [] if state.member(store_id) else [one.id for one in state.invitations]
+        invitations = [] if state.member(store_id) else [invitation.id for invitation in state.invitations]
         ends_at_ms = 0 if store_id % 3 else state.cluster_time_ms + 2_000
         known = replace(known, temporary=bool(store_id % 2), ends_at_ms=ends_at_ms)
         return replace(known, store_id=store_id, invitation=random.choice(("", *invitations, *invitations)))
@@ -668,7 +670,7 @@ class Historian:
         )
 
 
-def founded() -> StateMachine:
+def bootstrap_machine() -> StateMachine:
     machine = StateMachine(State(SMALL))
     machine.apply_genesis(1, GENESIS)
     return machine
@@ -676,7 +678,7 @@ def founded() -> StateMachine:
 
 def history_digest(seed: int, length: int) -> str:
     """Return the digest of the state after a history."""
-    machine, historian = founded(), Historian(seed)
+    machine, historian = bootstrap_machine(), Historian(seed)
     for index in range(2, length + 2):
         play(machine, index, historian.entry(machine.state))
     return invariants.state_hash(machine.state)

@@ -80,31 +80,39 @@ def tables_partition(state: State, tasks: Tasks) -> None:
 
     A prefetched task is queued on exactly one occupied slot, and fencing tokens increase along each queue.
     """
-    where: dict[int, list[int]] = {}
+    slots_by_task: dict[int, list[int]] = {}
     waiting: list[int] = []
     for node in state.nodes.values():
         busy = any(task_id is not None for task_id in node.executing)
         _check_added_slots(node)
         is_lost = node.health is Health.LOST
-        ends_well = bool(node.forget_at_ms) == (node.temporary and is_lost) and (is_lost or not node.stopped)
-        _require(ends_well, "TablesPartition", "the record of {} does not fit its health", node.name)
+        matches_health = bool(node.forget_at_ms) == (node.temporary and is_lost) and (
+            is_lost or not node.stopped
+        )
+        _require(matches_health, "TablesPartition", "the record of {} does not fit its health", node.name)
         _require(
             node.health is not Health.LOST or not busy,
             "TablesPartition",
             "the lost node {} runs tasks",
             node.name,
         )
-        here: dict[int, list[int]] = {}
+        node_slots: dict[int, list[int]] = {}
         for slot, task_id in enumerate(node.executing):
             if task_id is not None:
-                here.setdefault(task_id, []).append(slot)
-        for task_id, slots in here.items():
-            _require(task_id not in where, "TablesPartition", "t{} runs on two nodes", task_id)
-            where[task_id] = slots
-            _check_place(tasks, node, slots, task_id)
-        waiting += _check_lines(tasks, node)
+                node_slots.setdefault(task_id, []).append(slot)
+        for task_id, slots in node_slots.items():
+            _require(task_id not in slots_by_task, "TablesPartition", "t{} runs on two nodes", task_id)
+            slots_by_task[task_id] = slots
+            _check_placement(tasks, node, slots, task_id)
+        waiting += _check_prefetch_queues(tasks, node)
     running = [task.id for task in tasks.values() if task.state is TaskState.RUNNING]
-    _require(sorted(running) == sorted(where), "TablesPartition", "running {}, on slots {}", running, where)
+    _require(
+        sorted(running) == sorted(slots_by_task),
+        "TablesPartition",
+        "running {}, on slots {}",
+        running,
+        slots_by_task,
+    )
     reserved = [task.id for task in tasks.values() if task.state is TaskState.RESERVED]
     _require(
         sorted(reserved) == sorted(waiting), "TablesPartition", "reserved {}, waiting {}", reserved, waiting
@@ -134,12 +142,12 @@ def runs_in_turn(tasks: Tasks) -> None:
     _require(len(named) == len(set(named)), "RunsInTurn", "two schedules have one name: {}", named)
     for task in live:
         if task.schedule and (run := tasks.get(task.schedule.last_run or 0)):
-            is_noted = task.schedule.last_run_state == run.state.name.lower() * run.state.terminal
-            _require(is_noted, "RunsInTurn", "t{} has a wrong state of its last run", task.id)
+            is_recorded = task.schedule.last_run_state == run.state.name.lower() * run.state.terminal
+            _require(is_recorded, "RunsInTurn", "t{} has a wrong state of its last run", task.id)
     for task in tasks.values():
         is_schedule = task.state is TaskState.SCHEDULED or (task.state.terminal and bool(task.spec.cron))
-        is_right = is_schedule == (task.schedule is not None) and not (is_schedule and task.attempts)
-        _require(is_right, "RunsInTurn", "the schedule {} is not consistent", task)
+        is_valid = is_schedule == (task.schedule is not None) and not (is_schedule and task.attempts)
+        _require(is_valid, "RunsInTurn", "the schedule {} is not consistent", task)
         schedule = tasks.get(task.spec.schedule_id or 0)
         # A retried run has its own request id.
         if schedule and schedule.schedule and task.request_id.startswith(f"{schedule.request_id}@"):
@@ -154,9 +162,9 @@ def needs_exclusive(tasks: Tasks) -> None:
         needs, attempt = task.spec.needs, task.current
         if needs is None or task.state.terminal:
             continue
-        for name, most in needs.limits:
+        for name, limit in needs.limits:
             limited[name] += attempt is not None
-            holds = limited[name] <= most == numbers.setdefault(name, most)
+            holds = limited[name] <= limit == numbers.setdefault(name, limit)
             _require(holds, "NeedsExclusive", "t{} breaks the limit {}={}", task.id, name, numbers[name])
         if attempt is not None:
             part = min(needs.milli_gpus, WHOLE_GPU)
@@ -213,7 +221,7 @@ def _check_added_slots(node: Node) -> None:
     )
 
 
-def _check_place(tasks: Tasks, node: Node, slots: list[int], task_id: int) -> None:
+def _check_placement(tasks: Tasks, node: Node, slots: list[int], task_id: int) -> None:
     task = tasks.get(task_id)
     attempt = None if task is None else task.current
     _require(
@@ -231,7 +239,7 @@ def _check_place(tasks: Tasks, node: Node, slots: list[int], task_id: int) -> No
     )
 
 
-def _check_lines(tasks: Tasks, node: Node) -> list[int]:
+def _check_prefetch_queues(tasks: Tasks, node: Node) -> list[int]:
     """Check a node's prefetch queues and return the task ids in them."""
     if not node.reserved:
         return []
@@ -245,7 +253,7 @@ def _check_lines(tasks: Tasks, node: Node) -> list[int]:
             head_id is not None, "TablesPartition", "{} are reserved on a free slot of {}", line, node.name
         )
         for task_id in line:
-            _check_place(tasks, node, [slot], task_id)
+            _check_placement(tasks, node, [slot], task_id)
         attempts = [tasks[task_id].attempts[-1] for task_id in (head_id or 0, *line)]
         tokens = [attempt.token for attempt in attempts]
         _require(
@@ -364,14 +372,14 @@ def jobs_count(state: State, tasks: Tasks) -> None:
 
 def jobs_limited(state: State, tasks: Tasks) -> None:
     """JobsLimited: a job throttles tasks only while ``max_running`` others are unfinished."""
-    turns = Counter(
+    throttled = Counter(
         task.job_id
         for task in tasks.values()
         if task.state is TaskState.PENDING
         and any(one.job and one.target == task.job_id for one in task.after)
     )
     for job in state.jobs.values():
-        open_count, waiting = job.unfinished_count - turns[job.id], turns[job.id]
+        open_count, waiting = job.unfinished_count - throttled[job.id], throttled[job.id]
         if job.max_running:
             fits = open_count == job.max_running or (open_count < job.max_running and not waiting)
             _require(fits, "JobsLimited", "{} has {} tasks that wait for their turn", job, waiting)
@@ -423,14 +431,14 @@ def dependencies_unmet(state: State, tasks: Tasks) -> None:
         for one in task.after if task.state is TaskState.PENDING else ():
             if one.job:
                 job = state.jobs.get(one.target)
-                lasts = job is not None and bool(job.pending or job.running)
-                lasts |= any(
+                is_unfinished = job is not None and bool(job.pending or job.running)
+                is_unfinished |= any(
                     one.target in other.counts_in and not other.state.terminal for other in tasks.values()
                 )
             else:
                 target = tasks.get(one.target)
-                lasts = target is not None and not target.state.terminal
-            _require(lasts, "DependenciesUnmet", "t{} waits for {}, which has ended", task.id, one)
+                is_unfinished = target is not None and not target.state.terminal
+            _require(is_unfinished, "DependenciesUnmet", "t{} waits for {}, which has ended", task.id, one)
         wanted = {(one.job, one.target) for one in task.after}
         _require(
             len(wanted) == len(task.after), "DependenciesUnmet", "t{} waits twice: {}", task.id, task.after
@@ -441,26 +449,28 @@ def retries_counted(state: State, tasks: Tasks) -> None:
     """RetriesCounted: a retry replaces one unsuccessful task, and jobs count these retries."""
     replaced = [task for task in tasks.values() if task.replaced_by is not None]
     for task in replaced:
-        is_right = task.state in (TaskState.FAILED, TaskState.CANCELLED) and not task.revivable
-        _require(is_right, "RetriesCounted", "{} was replaced", task)
+        is_valid = task.state in (TaskState.FAILED, TaskState.CANCELLED) and not task.revivable
+        _require(is_valid, "RetriesCounted", "{} was replaced", task)
     is_once = len({task.replaced_by for task in replaced}) == len(replaced)
     _require(is_once, "RetriesCounted", "a retry has replaced two of {}", replaced)
     retrying = Counter(
         job_id for task in tasks.values() if not task.state.terminal for job_id in task.counts_in
     )
     for job in state.jobs.values():
-        is_right = (
+        is_valid = (
             job.retrying == retrying[job.id]
             and job.unsuccessful_count >= job.cancelled + job.more_cancelled >= 0
         )
-        _require(is_right, "RetriesCounted", "{} has {} retries", job, retrying[job.id])
+        _require(is_valid, "RetriesCounted", "{} has {} retries", job, retrying[job.id])
         if job.last_retry_id or job.reused:
-            shown = with_retries(state, job)
-            found = Counter(
+            public_job = with_retries(state, job)
+            state_counts = Counter(
                 tasks[one].state.public_state for one in current_task_ids(state, job) if one in tasks
             )
-            is_right = all(count <= getattr(shown, one.name.lower()) for one, count in found.items())
-            _require(is_right, "RetriesCounted", "{} has {}", shown, found)
+            is_valid = all(
+                count <= getattr(public_job, one.name.lower()) for one, count in state_counts.items()
+            )
+            _require(is_valid, "RetriesCounted", "{} has {}", public_job, state_counts)
 
 
 def expiry_derived(state: State, tasks: Tasks) -> None:
@@ -520,17 +530,17 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         "unready",
         "evictable",
     ):
-        _same(name, getattr(kept, name), getattr(fresh, name))
+        _require_same_index(name, getattr(kept, name), getattr(fresh, name))
     for ended_state, ended in fresh.finished.items():
-        _same(f"ended, {ended_state.name}", kept.finished[ended_state], ended)
+        _require_same_index(f"ended, {ended_state.name}", kept.finished[ended_state], ended)
     for mine, theirs, name in ((kept.queue, fresh.queue, "queue"),):
         _require(mine.keys() == theirs.keys(), "IndexesDerived", "{}: {}", name, list(mine))
         for wanted, keys in mine.items():
-            _same(f"{name} of {wanted}", keys, theirs[wanted])
+            _require_same_index(f"{name} of {wanted}", keys, theirs[wanted])
     _require(kept.classes == fresh.classes, "IndexesDerived", "classes: {}", kept.classes)
     _require(sorted(kept.free) == sorted(fresh.free), "IndexesDerived", "free: {}", sorted(kept.free))
     for kinds, ranked in kept.free.items():
-        _same(f"free {kinds}", ranked, fresh.free[kinds])
+        _require_same_index(f"free {kinds}", ranked, fresh.free[kinds])
     sizes = [(one.inputs.memory_bytes, one.inputs.blob_bytes, one.inputs.digests) for one in (kept, fresh)]
     _require(sizes[0] == sizes[1], "IndexesDerived", "inputs: {}", sizes)
     ended_bytes = kept.finished_sizes.by_owner
@@ -538,7 +548,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     users = Counter(key for task in tasks.values() for key in referenced_blobs(task))
     users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
     users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)
-    users.update(_payloads_of_uncreated(state))
+    users.update(_uncreated_payloads(state))
     _require(kept.blob_refcounts == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_refcounts)
     holders = sorted((key, names) for names, keys in kept.blobs_by_holders.items() for key in keys)
     recorded = sorted((key, record.holders) for key, record in state.blobs.items())
@@ -564,7 +574,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)
 
 
-def _payloads_of_uncreated(state: State) -> list[int]:
+def _uncreated_payloads(state: State) -> list[int]:
     refs = [one.spec.payload_ref for one in state.arrays.values() if state.jobs[one.job_id].uncreated]
     return [blob_key(ref.digest) for ref in refs if ref is not None]
 
@@ -576,7 +586,7 @@ def payloads_kept(state: State, tasks: Tasks) -> None:
         for task in tasks.values()
         if task.spec.payload_ref is not None and task.state is not TaskState.SUCCEEDED
     }
-    needed.update(_payloads_of_uncreated(state))
+    needed.update(_uncreated_payloads(state))
     _require(
         all(key in state.blobs for key in needed), "PayloadsKept", "the records of some payloads are missing"
     )
@@ -596,15 +606,18 @@ def members_unique(state: State) -> None:
             len(set(values)) == len(values), "MembersUnique", "two members have the same {}: {}", what, values
         )
     for member in state.members:
-        gone = member.store_id in state.removed_stores
-        _require(not gone, "MembersUnique", "{} was removed, but is a member", member.name)
+        is_removed = member.store_id in state.removed_stores
+        _require(not is_removed, "MembersUnique", "{} was removed, but is a member", member.name)
     for node in state.nodes.values():
-        gone = node.store_id in state.removed_stores
+        is_removed = node.store_id in state.removed_stores
         _require(
-            not gone or not node.is_available, "MembersUnique", "{} was removed, but accepts tasks", node.name
+            not is_removed or not node.is_available,
+            "MembersUnique",
+            "{} was removed, but accepts tasks",
+            node.name,
         )
         _require(
-            not gone or node.health is not Health.LOST,
+            not is_removed or node.health is not Health.LOST,
             "MembersUnique",
             "{} is not a member, but its record still exists",
             node.name,
@@ -664,17 +677,17 @@ def digest_of(snapshot: Iterable[bytes]) -> str:
     return digest.hexdigest()
 
 
-def _same(name: str, kept: Iterable[object], fresh: Iterable[object]) -> None:
+def _require_same_index(name: str, kept: Iterable[object], fresh: Iterable[object]) -> None:
     _require(list(kept) == list(fresh), "IndexesDerived", "{}: {} is not {}", name, list(kept), list(fresh))
 
 
-def _require(holds: bool, invariant: str, why: str, *about: object) -> None:
+def _require(holds: bool, invariant: str, template: str, *args: object) -> None:
     """Raise ``InvariantBroken`` unless the invariant holds.
 
     ``template`` is formatted with ``args`` only on failure, because formatting a record costs more than checking it.
     """
     if not holds:
-        raise InvariantBroken(f"{invariant}: {why.format(*about)}")
+        raise InvariantBroken(f"{invariant}: {template.format(*args)}")
 
 
 def request_records(table: RequestTable) -> list[RequestRecord]:

@@ -31,7 +31,7 @@ from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.histories import (
     Change,
     Historian,
-    founded,
+    bootstrap_machine,
     history_digest,
     lengths,
     play,
@@ -47,25 +47,25 @@ ROOT = Path(__file__).parents[3]
 @given(seeds, lengths)
 @settings(max_examples=75 * EFFORT)
 def test_every_invariant_holds_after_every_entry(seed: int, length: int) -> None:
-    machine, historian = founded(), Historian(seed)
+    machine, historian = bootstrap_machine(), Historian(seed)
     token = FencingToken(0, 0)
     for index in range(2, length + 2):
         entry = historian.entry(machine.state)
         removed = machine.state.removed_stores
-        running = tokens_of(machine.state, removed)
+        running = active_tokens(machine.state, removed)
         outcome = play(machine, index, entry)
         assert len(outcome.replies) == (len(entry.commands) if isinstance(entry, Batch) else 0)
         token = invariants.check_step(token, machine.state)
         invariants.never_overbooked(machine.state, outcome.effects)
         invariants.paused_stay(outcome.effects)
         assert removed <= machine.state.removed_stores
-        assert tokens_of(machine.state, removed) <= running, "a removed store gets no new attempts"
+        assert active_tokens(machine.state, removed) <= running, "a removed store gets no new attempts"
 
 
 @given(seeds, lengths)
 @settings(max_examples=40 * EFFORT)
 def test_no_task_expires_before_a_job_that_counts_it(seed: int, length: int) -> None:
-    machine, historian = founded(), Historian(seed)
+    machine, historian = bootstrap_machine(), Historian(seed)
     state = machine.state
     state.format = FORMAT
     for index in range(2, length + 2):
@@ -84,7 +84,7 @@ def test_no_task_expires_before_a_job_that_counts_it(seed: int, length: int) -> 
                 assert deleted.isdisjoint(current_task_ids(state, job))
 
 
-def tokens_of(state: State, stores: frozenset[int]) -> set[FencingToken]:
+def active_tokens(state: State, stores: frozenset[int]) -> set[FencingToken]:
     """Return the tokens of the attempts running or prefetched on these stores."""
     nodes = [node for node in state.nodes.values() if node.store_id in stores]
     return {state.tasks[task_id].attempts[-1].token for node in nodes for task_id in node.task_ids}
@@ -94,7 +94,7 @@ def tokens_of(state: State, stores: frozenset[int]) -> set[FencingToken]:
 @settings(max_examples=50 * EFFORT)
 @example(623, 53)  # A node with the highest possible incarnation registers again.
 def test_a_replica_that_decodes_the_entries_has_the_same_state(seed: int, length: int) -> None:
-    leader, follower, historian = founded(), founded(), Historian(seed)
+    leader, follower, historian = bootstrap_machine(), bootstrap_machine(), Historian(seed)
     for index in range(2, length + 2):
         entry = historian.entry(leader.state)
         stored = reread(entry)
@@ -106,7 +106,7 @@ def test_a_replica_that_decodes_the_entries_has_the_same_state(seed: int, length
 @given(seeds, lengths, lengths)
 @settings(max_examples=50 * EFFORT)
 def test_a_replica_that_starts_from_a_snapshot_has_the_same_state(seed: int, before: int, after: int) -> None:
-    old, historian = founded(), Historian(seed)
+    old, historian = bootstrap_machine(), Historian(seed)
     for index in range(2, before + 2):
         play(old, index, historian.entry(old.state))
     new = StateMachine(decode_snapshot(encode_snapshot(old.state.freeze())))
@@ -122,7 +122,7 @@ def test_a_replica_that_starts_from_a_snapshot_has_the_same_state(seed: int, bef
 @given(seeds, lengths)
 @settings(max_examples=30 * EFFORT)
 def test_a_frozen_state_does_not_change_when_entries_are_applied(seed: int, length: int) -> None:
-    machine, historian = founded(), Historian(seed)
+    machine, historian = bootstrap_machine(), Historian(seed)
     for index in range(2, length + 2):
         play(machine, index, historian.entry(machine.state))
     then = invariants.state_hash(machine.state)
@@ -152,7 +152,7 @@ def test_processes_with_different_hash_seeds_have_the_same_state() -> None:
 def test_histories_reach_every_state_and_every_kind_of_reply() -> None:
     replies, changes = set(), set()
     for seed in range(25):
-        machine, historian = founded(), Historian(seed)
+        machine, historian = bootstrap_machine(), Historian(seed)
         for index in range(2, 100):
             outcome = play(machine, index, historian.entry(machine.state))
             replies |= {getattr(reply, "code", type(reply).__name__) for reply in outcome.replies}
@@ -219,7 +219,7 @@ def test_histories_reach_every_case_of_a_reservation() -> None:
     }
     # The first seeds reach all cases. If a change of the histories makes them miss one, the others are tried.
     for seed in (1, 37, 49, 118, 122, 136, 265, 803, *range(2_000)):
-        machine, historian = founded(), Historian(seed)
+        machine, historian = bootstrap_machine(), Historian(seed)
         state = machine.state
         for index in range(2, 100):
             before = {task.id: task for task in state.tasks.values()}
@@ -243,7 +243,7 @@ def test_histories_reach_every_case_of_a_reservation() -> None:
 def test_histories_reach_every_case_of_a_membership_change() -> None:
     seen, refused = set[str](), set[str]()
     for seed in range(0, 60, 2):
-        machine, historian = founded(), Historian(seed)
+        machine, historian = bootstrap_machine(), Historian(seed)
         state, owners = machine.state, dict[str, int]()
         for index in range(2, 100):
             nodes = dict(state.nodes)
@@ -257,13 +257,13 @@ def test_histories_reach_every_case_of_a_membership_change() -> None:
             for effect in outcome.effects:
                 if isinstance(effect, MembersChanged) and effect.removed:
                     stores = frozenset(member.store_id for member in effect.removed)
-                    seen.add("removed at work" if tokens_of(state, stores) else "removed idle")
+                    seen.add("removed at work" if active_tokens(state, stores) else "removed idle")
             seen |= {"forgotten" for name in nodes if name not in state.nodes}
             if any(
                 owners.setdefault(member.name, member.store_id) != member.store_id for member in state.members
             ):
                 seen.add("name reused")
-        refused |= historian.refused
+        refused |= historian.rejection_codes
     assert seen == {
         "forgotten",
         "is leaving",
@@ -278,7 +278,7 @@ def test_histories_reach_every_case_of_a_membership_change() -> None:
 
 
 def test_an_entry_out_of_order_raises_an_exception() -> None:
-    machine = founded()
+    machine = bootstrap_machine()
     machine.apply_noop(2)
     for index in (1, 2, 4):
         with pytest.raises(OutOfOrder):
@@ -288,7 +288,7 @@ def test_an_entry_out_of_order_raises_an_exception() -> None:
 
 
 def test_a_decreasing_token_breaks_an_invariant() -> None:
-    machine = founded()
+    machine = bootstrap_machine()
     state = machine.state
     play(machine, 2, Historian(1).entry(state))
     state.token_counter -= 1

@@ -96,33 +96,33 @@ def registration(
     )
 
 
-def made_ms(request_id: str) -> int:
+def request_time_ms(request_id: str) -> int:
     """Return a request id's creation time: its optional prefix of 12 hex digits, in cluster time."""
-    made = re.match(r"([0-9a-f]{12})-.", request_id)
-    return int(made.group(1), 16) if made else 0
+    prefix = re.match(r"([0-9a-f]{12})-.", request_id)
+    return int(prefix.group(1), 16) if prefix else 0
 
 
 def submission(
     request_id: str, spec: TaskSpec, array: ArraySpec | None = None, after: tuple[Dependency, ...] = ()
 ) -> Submit:
     digest = request_ids.request_digest(spec, array, after)
-    return Submit(request_id, digest, made_ms(request_id), spec, array, after)
+    return Submit(request_id, digest, request_time_ms(request_id), spec, array, after)
 
 
 def graph(request_id: str, *tasks: GraphTask, max_failures: int = 0) -> SubmitGraph:
     digest = request_ids.graph_digest("graph", tasks, max_failures)
-    return SubmitGraph(request_id, digest, made_ms(request_id), "graph", tasks, max_failures)
+    return SubmitGraph(request_id, digest, request_time_ms(request_id), "graph", tasks, max_failures)
 
 
 def resubmission(request_id: str, task_id: int) -> Retry:
-    return Retry(task_id, request_id, request_ids.retry_digest(task_id), made_ms(request_id))
+    return Retry(task_id, request_id, request_ids.retry_digest(task_id), request_time_ms(request_id))
 
 
 def job_resubmission(
     request_id: str, job_id: int, *, failed_only: bool = False, memory_mib: int = 0
 ) -> Retry:
     digest = request_ids.retry_digest(0, job_id, failed_only, memory_mib)
-    return Retry(0, request_id, digest, made_ms(request_id), job_id, failed_only, memory_mib)
+    return Retry(0, request_id, digest, request_time_ms(request_id), job_id, failed_only, memory_mib)
 
 
 class SchedulerWorld:
@@ -166,7 +166,7 @@ class SchedulerWorld:
         """Apply an entry with one command, and return the reply."""
         return self.apply(command, random_u64=random_u64).replies[0]
 
-    def refused(self, command: Command) -> str:
+    def expect_rejection(self, command: Command) -> str:
         """Assert that a command is rejected without changing the state, and return the error code."""
         before = self.state.freeze()
         reply = self.do(command)
@@ -332,7 +332,7 @@ class SchedulerWorld:
     def attempt(self, task_id: int) -> Attempt:
         return self.task(task_id).attempts[-1]
 
-    def caused(self, kind: type[T]) -> list[T]:
+    def last_effects(self, kind: type[T]) -> list[T]:
         """Return the last entry's effects of this type."""
         return [effect for effect in self.effects if isinstance(effect, kind)]
 

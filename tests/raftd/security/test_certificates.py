@@ -77,11 +77,11 @@ def connect(client: Node, server: Node, name: str) -> tuple[CertificateSubject, 
             except ssl.SSLWantReadError:
                 pass  # it waits for the other end
     assert not waiting
-    client_seen, server_seen = (parse_subject(names_in(end.getpeercert())) for end in reversed(ends))
+    client_seen, server_seen = (parse_subject(alt_names(end.getpeercert())) for end in reversed(ends))
     return client_seen, server_seen
 
 
-def names_in(certificate: Any) -> list[bytes]:
+def alt_names(certificate: Any) -> list[bytes]:
     return [name.encode() for _, name in certificate["subjectAltName"]]
 
 
@@ -121,7 +121,7 @@ def test_the_signing_key_can_be_replaced(tmp_path: Path, new_first: bool) -> Non
     assert connect(after, before, store_name(0x1A)) == (WORKER, MEMBER)
 
 
-def together(*keys: Signer) -> Signer:
+def combine_signers(*keys: Signer) -> Signer:
     return Signer(b"".join(one.key for one in keys), b"".join(one.certificate for one in keys))
 
 
@@ -129,7 +129,7 @@ def test_a_member_follows_the_keys_in_the_log_and_never_goes_back() -> None:
     steps = [old := create_signer(CLUSTER)]
     for _ in range(2):
         new = create_signer(CLUSTER, old.certificate)
-        steps += [together(old, new), together(new, old), old := new]
+        steps += [combine_signers(old, new), combine_signers(new, old), old := new]
     for at, own in enumerate(steps):
         for earlier in steps[:at]:  # the member applies old entries, and even has their keys
             assert select_keys(list(earlier.keys), own, earlier) == own
@@ -142,7 +142,9 @@ def test_a_member_follows_the_keys_in_the_log_and_never_goes_back() -> None:
 def test_a_certificate_in_the_log_is_not_accepted_with_another_private_key() -> None:
     old = create_signer(CLUSTER)
     new = create_signer(CLUSTER, old.certificate)
-    assert select_keys(list(together(old, new).keys), old, Signer(create_key(), new.certificate)) == old
+    assert (
+        select_keys(list(combine_signers(old, new).keys), old, Signer(create_key(), new.certificate)) == old
+    )
 
 
 def test_only_the_signature_shows_which_key_has_made_a_certificate() -> None:

@@ -32,7 +32,7 @@ def settings(path: Path) -> NodeConfig:
     return load({}, {}, None, joined.node_settings(path), joined.nodes_dir)
 
 
-def refused(path: Path, text: str) -> ConfigError:
+def config_error(path: Path, text: str) -> ConfigError:
     path.write_text(text)
     with pytest.raises(ConfigError) as caught:
         read(path)
@@ -132,18 +132,18 @@ def test_damaged_files_are_refused(file: Path) -> None:
     text = file.read_text()
     lines = text.splitlines(keepends=True)
     for count in range(3, len(lines)):
-        assert "damaged" in refused(file, "".join(lines[:count])).message
+        assert "damaged" in config_error(file, "".join(lines[:count])).message
     for wrong in ("m9", "../m1"):
-        assert "damaged" in refused(file, text.replace('name = "m1"', f'name = "{wrong}"')).message
-    assert "allows" in refused(file, text.replace("allow = ", "allows = ")).message
+        assert "damaged" in config_error(file, text.replace('name = "m1"', f'name = "{wrong}"')).message
+    assert "allows" in config_error(file, text.replace("allow = ", "allows = ")).message
     file.write_bytes(b"\xff" + text.encode())
     with pytest.raises(ConfigError, match="damaged"):
         read(file)
 
 
 def test_other_files_are_refused(file: Path, tmp_path: Path) -> None:
-    assert "is not a join file" in refused(file, 'slots = 2\nallow = "shell"\n').message
-    assert "is not a join file" in refused(file, "").message
+    assert "is not a join file" in config_error(file, 'slots = 2\nallow = "shell"\n').message
+    assert "is not a join file" in config_error(file, "").message
     with pytest.raises(ConfigError, match="cannot read the join file"):
         read(tmp_path / "missing.join")
 
@@ -156,10 +156,10 @@ def test_files_of_other_formats_are_refused(file: Path, number: int) -> None:
 
 
 def test_a_name_of_a_cluster_is_a_part_of_a_path(file: Path) -> None:
-    assert "damaged" in refused(file, file.read_text().replace('"farm"', '"../../etc"')).message
+    assert "damaged" in config_error(file, file.read_text().replace('"farm"', '"../../etc"')).message
 
 
-def invited(path: Path, role: str, *addresses: str) -> Path:
+def write_invitation(path: Path, role: str, *addresses: str) -> Path:
     """Write an invitation's join file."""
     members = tuple(f"n{number}={number}@{address}" for number, address in enumerate(addresses, 1))
     content = JoinFile(
@@ -177,12 +177,12 @@ def invited(path: Path, role: str, *addresses: str) -> Path:
 
 def test_a_worker_is_named_after_its_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "node_7.example.org")
-    found = settings(invited(tmp_path, "worker", "127.0.0.1:7401", "127.0.0.1:7402"))
+    found = settings(write_invitation(tmp_path, "worker", "127.0.0.1:7401", "127.0.0.1:7402"))
     assert found.name == "node-7"
     assert found.data_dir.name == "node-7"
 
 
 def test_a_person_cannot_start_a_node(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="is for a person, not for a node: its role is viewer") as caught:
-        settings(invited(tmp_path, "viewer", "m1:7411"))
+        settings(write_invitation(tmp_path, "viewer", "m1:7411"))
     assert "raftctl --join-file" in caught.value.try_

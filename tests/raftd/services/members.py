@@ -41,15 +41,15 @@ from raftd.transport.member_client import GrpcMemberClient
 from raftd.transport.network import Network
 from raftd.transport.peer_client import PeerClient
 from tests.raftd.node.cluster import CLUSTER_ID, Member, MemberCluster
-from tests.raftd.services.servers import FakeBlobs, FakeStores, channel_of, channel_to, no_starts
-from tests.raftd.transport.partitions import OwnFaults
+from tests.raftd.services.servers import FakeBlobs, FakeStores, channel_to, empty_start_history, node_channel
+from tests.raftd.transport.partitions import LocalFaultTable
 from tests.support.certificates import member_file, member_node, worker_node
 from tests.support.ports import free_port
 
 STARTED_AT_MS = 1_700_000_000_000
 
 
-class RecordedLogs(OutputStore):
+class RecordingOutputStore(OutputStore):
     """An output store that only records confirmations and releases in ``calls``."""
 
     def __init__(self, path: Path, calls: list[tuple[object, ...]]) -> None:
@@ -63,7 +63,7 @@ class RecordedLogs(OutputStore):
         self._calls.append((task_id, attempt))
 
 
-class RecordedAttempts:
+class RecordingExecutor:
     """A stand-in for a node's executor that records its ``calls``."""
 
     incarnation = 4
@@ -72,7 +72,7 @@ class RecordedAttempts:
 
     def __init__(self, path: Path) -> None:
         self.calls: list[tuple[object, ...]] = []
-        self.logs = RecordedLogs(path, self.calls)
+        self.logs = RecordingOutputStore(path, self.calls)
         self.slots = self.attach = self
 
     def has_token(self, token: FencingToken, shown: str) -> bool:
@@ -111,14 +111,14 @@ class ServedMember:
     member: Member
     server: RpcServer
     caller: PeerClient
-    faults: OwnFaults
+    faults: LocalFaultTable
     stub: SchedulerStub
     admin: AdminStub
-    attempts: RecordedAttempts
+    attempts: RecordingExecutor
     backups: ScriptedBackups
     serving: ServingMember
     address: str
-    of_worker: SchedulerStub
+    worker_stub: SchedulerStub
     """A stub that authenticates with worker w9's certificate."""
 
 
@@ -155,11 +155,11 @@ class ServedCluster:
         """Start a server for a member."""
         local, address = member_node(CLUSTER_ID, member.store_id, member.name), f"127.0.0.1:{free_port()}"
         joined = member_file(CLUSTER_ID, member.name, ())
-        faults = OwnFaults(member.name, self._path / f"faults-{member.name}.json")
+        faults = LocalFaultTable(member.name, self._path / f"faults-{member.name}.json")
         caller = PeerClient(local, faults)
-        copies = ReplicaStore(self._path / f"copies-{member.name}")
-        copies.load()
-        attempts, backups = RecordedAttempts(self._path / f"output-{member.name}"), ScriptedBackups()
+        replicas = ReplicaStore(self._path / f"copies-{member.name}")
+        replicas.load()
+        attempts, backups = RecordingExecutor(self._path / f"output-{member.name}"), ScriptedBackups()
         members = member.parts.members
         serving = ServingMember(
             **vars(replace(member.parts, local=local)),
@@ -168,7 +168,8 @@ class ServedCluster:
             faults=faults,
             started_at_ms=STARTED_AT_MS,
             directory=cast(
-                "DataDirectory", SimpleNamespace(starts=no_starts(), recovered=member.directory.recovered)
+                "DataDirectory",
+                SimpleNamespace(starts=empty_start_history(), recovered=member.directory.recovered),
             ),
             storage=member.storage,
             registry=_registry(),
@@ -182,7 +183,7 @@ class ServedCluster:
             raft_events=RaftEventLog(members.name_of, is_first_start=False),
             change_feed=member.history,
             awaited=member.awaited,
-            output_replicas=copies,
+            output_replicas=replicas,
             signing_keys=SigningKeys(replace(member.parts, local=local), joined),
         )
         self.cluster.wire.reads[member.store_id] = GrpcMemberClient(caller, members.remote)
@@ -199,7 +200,7 @@ class ServedCluster:
         stack.push_async_callback(server.stop, 0)
         stack.push_async_callback(caller.close)
         channel = await stack.enter_async_context(channel_to(address))
-        of_worker = await stack.enter_async_context(channel_of(worker_node(CLUSTER_ID, 9, "w9"), address))
+        worker_stub = await stack.enter_async_context(node_channel(worker_node(CLUSTER_ID, 9, "w9"), address))
         self.served[member.store_id] = ServedMember(
             member,
             server,
@@ -211,7 +212,7 @@ class ServedCluster:
             backups,
             serving,
             address,
-            SchedulerStub(of_worker),
+            SchedulerStub(worker_stub),
         )
         self.cluster.wire.servers[member.store_id] = RemoteNode(member.name, member.store_id, address)
 

@@ -35,7 +35,7 @@ from raftd.services.forwarding import Forwarder
 from raftd.storage.start_history import StartHistory
 from raftd.transport.channels import LocalNode, RemoteNode, open_channel
 from raftd.transport.peer_client import PeerClient
-from tests.raftd.transport.partitions import OwnFaults
+from tests.raftd.transport.partitions import LocalFaultTable
 from tests.support.certificates import TOKEN, member_node, signer_of
 from tests.support.ports import free_port
 from tests.verification.sim.disk import SimulatedDisk
@@ -44,7 +44,7 @@ CLUSTER = 0xC1
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
-def no_starts(disk: SimulatedDisk | None = None) -> StartHistory:
+def empty_start_history(disk: SimulatedDisk | None = None) -> StartHistory:
     """Return an empty start history on a simulated disk."""
     disk = disk or SimulatedDisk()
     disk.mkdir("/data")
@@ -118,13 +118,13 @@ class FakeNode:
         await self._changed.wait()
 
 
-def empty_answers(name: str, servicer: type) -> Any:
+def empty_servicer(name: str, servicer: type) -> Any:
     """Return a servicer class that responds to every request, streamed or not, with an empty message."""
 
     def handler(method: MethodDescriptor) -> Callable[..., Any]:
         response = GetMessageClass(method.output_type)
 
-        async def answer(self: object, request: Any, context: Context) -> Message:
+        async def reply(self: object, request: Any, context: Context) -> Message:
             if method.client_streaming:
                 async for _ in request:
                     pass
@@ -137,13 +137,13 @@ def empty_answers(name: str, servicer: type) -> Any:
             async for _ in request:
                 yield response()
 
-        return stream if method.server_streaming else answer
+        return stream if method.server_streaming else reply
 
     service = descriptor_pool.Default().FindServiceByName(f"raftd.v1.{name}")
     return type(f"Empty{name}", (servicer,), {method.name: handler(method) for method in service.methods})
 
 
-class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ignore[misc]  # made at runtime
+class FakeScheduler(empty_servicer("Scheduler", SchedulerServicer)):  # type: ignore[misc]  # made at runtime
     """Responds through the forwarder, like the real service. ``fail`` injects errors on the leader."""
 
     def __init__(self, name: str, forwarder: Forwarder) -> None:
@@ -155,7 +155,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
         self.answered = 0
         self.remaining_s = 0.0
 
-    async def _answer(self, context: Context) -> None:
+    async def _respond(self, context: Context) -> None:
         self.remaining_s = remaining_s(context)
         await self.hold.wait()
         if (error := self.fail()) is not None:
@@ -165,7 +165,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
     @rpc_handler
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         async def local() -> pb.SubmitResponse:
-            await self._answer(context)
+            await self._respond(context)
             return pb.SubmitResponse(replies=[pb.SubmitReply(request_id=self._name)])
 
         return await self._forwarder.leader_or_forward(request, context, local)
@@ -173,7 +173,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
     @rpc_handler
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
         async def local() -> pb.StatusResponse:
-            await self._answer(context)
+            await self._respond(context)
             return pb.StatusResponse(read=pb.ReadInfo(answered_by=self._name))
 
         return await self._forwarder.leader_or_forward(request, context, local, idempotent=True)
@@ -192,11 +192,11 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
         return pb.GetResponse(read=pb.ReadInfo(answered_by=self._name))
 
 
-FakeAdmin = empty_answers("Admin", AdminServicer)
-FakeConsensus = empty_answers("Consensus", ConsensusServicer)
+FakeAdmin = empty_servicer("Admin", AdminServicer)
+FakeConsensus = empty_servicer("Consensus", ConsensusServicer)
 
 
-class FakeBlobs(empty_answers("Blobs", BlobsServicer)):  # type: ignore[misc]  # made at runtime
+class FakeBlobs(empty_servicer("Blobs", BlobsServicer)):  # type: ignore[misc]  # made at runtime
     """Counts the frames of blob uploads."""
 
     def __init__(self) -> None:
@@ -216,7 +216,7 @@ class Host:
 
     local: LocalNode
     node: FakeNode
-    faults: OwnFaults
+    faults: LocalFaultTable
     caller: PeerClient
     forwarder: Forwarder
     scheduler: FakeScheduler
@@ -253,14 +253,14 @@ def make_host(
         local or member_node(CLUSTER, number, f"n{number}"), address=listen or f"127.0.0.1:{free_port()}"
     )
     path.mkdir(exist_ok=True)
-    faults = OwnFaults(local.name, path / f"faults-{local.name}.json")
+    faults = LocalFaultTable(local.name, path / f"faults-{local.name}.json")
     caller = PeerClient(local, faults)
     node = FakeNode()
     stores = FakeStores()
     others = stores.others
     forwarder = Forwarder(cast("RaftNode", node), cast("MemberDirectory", stores), caller)
     served_scheduler = scheduler(local.name, forwarder)
-    node.confirm_read = lambda: served_scheduler._answer(local_context())
+    node.confirm_read = lambda: served_scheduler._respond(local_context())
     fake_blobs = FakeBlobs()
     served_blobs = fake_blobs if blobs is None else blobs(local, forwarder, caller, others)
     services = Services(
@@ -310,9 +310,9 @@ def channel_to(
     return channel
 
 
-def _method_with_token(token: str, make: Callable[..., Any], *args: Any, **named: Any) -> Callable[..., Any]:
+def _method_with_token(token: str, make: Callable[..., Any], *args: Any, **kwargs: Any) -> Callable[..., Any]:
     """Create a stub method that adds the token to RPCs that do not have one."""
-    method = make(*args, **named)
+    method = make(*args, **kwargs)
 
     def call(*request: Any, metadata: Sequence[tuple[str, str]] | None = None, **options: Any) -> Any:
         pairs = {"authorization": f"Bearer {token}", **dict(metadata or ())}
@@ -321,22 +321,22 @@ def _method_with_token(token: str, make: Callable[..., Any], *args: Any, **named
     return call
 
 
-def channel_of(node: LocalNode, address: str) -> grpc.aio.Channel:
+def node_channel(node: LocalNode, address: str) -> grpc.aio.Channel:
     """Open a node's channel to a member. Every RPC needs ``rpc_metadata``."""
     return open_channel(address, node.tls)
 
 
-async def failure_of(call: Awaitable[object]) -> tuple[grpc.StatusCode, dict[str, str]]:
+async def rpc_failure(call: Awaitable[object]) -> tuple[grpc.StatusCode, dict[str, str]]:
     """Assert that an RPC fails, and return its status code and ``raftd-`` trailing metadata."""
     try:
-        answer = await call
+        reply = await call
     except grpc.aio.AioRpcError as error:
         pairs = {str(key): str(value) for key, value in error.trailing_metadata() or ()}
         return error.code(), {key: value for key, value in pairs.items() if key.startswith("raftd-")}
-    raise AssertionError(f"the call did not fail: {answer}")
+    raise AssertionError(f"the call did not fail: {reply}")
 
 
-def once(error: RaftdError) -> Callable[[], Exception | None]:
+def fail_once(error: RaftdError) -> Callable[[], Exception | None]:
     """Return a `FakeScheduler.fail` hook that fails only the first RPC."""
-    left = [error]
-    return lambda: left.pop() if left else None
+    pending = [error]
+    return lambda: pending.pop() if pending else None

@@ -36,8 +36,8 @@ from raftd.transport.channels import LocalNode, RemoteNode, rpc_metadata
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 from raftd.transport.peer_client import PeerClient
 from raftd.wire.stream import Stream
-from tests.raftd.blobs.fakes import hold, local_blobs
-from tests.raftd.services.servers import Host, channel_of, channel_to, failure_of, make_host, serving
+from tests.raftd.blobs.fakes import local_blobs, store_replica
+from tests.raftd.services.servers import Host, channel_to, make_host, node_channel, rpc_failure, serving
 from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
@@ -158,7 +158,7 @@ def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> Blob
 
 
 @asynccontextmanager
-async def three(path: Path) -> AsyncIterator[tuple[BlobNode, BlobNode, BlobNode]]:
+async def three_nodes(path: Path) -> AsyncIterator[tuple[BlobNode, BlobNode, BlobNode]]:
     """Run three nodes; n1 is the leader."""
     committed: dict[str, BlobRecord] = {}
     n1, n2, n3 = (blob_node(path, number, committed) for number in (1, 2, 3))
@@ -220,7 +220,7 @@ async def stat(node: BlobNode, digest: str = DIGEST) -> pb.StatBlobResponse:
 
 @pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
 async def test_a_put_is_on_a_majority_and_in_the_directory(tmp_path: Path, asked: int) -> None:
-    async with three(tmp_path) as nodes:
+    async with three_nodes(tmp_path) as nodes:
         answer = await put(nodes[asked], requests())
         assert (answer.blob.digest, answer.blob.size_bytes) == (DIGEST, len(DATA))
         assert len(answer.holders) == 2
@@ -238,7 +238,7 @@ async def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
 ) -> None:
     file = tmp_path / "made"
     file.write_bytes(data)
-    async with three(tmp_path) as nodes:
+    async with three_nodes(tmp_path) as nodes:
         ref = await nodes[asked].cluster.put_file(file, 1)
         assert (ref.digest, ref.size_bytes) == (digest_of(data), len(data))
         holders = nodes[0].log.committed[ref.digest].holders
@@ -250,7 +250,7 @@ async def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
 
 @pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
 async def test_a_task_can_store_its_blob_again_if_the_leader_changes(tmp_path: Path, asked: int) -> None:
-    async with three(tmp_path) as nodes:
+    async with three_nodes(tmp_path) as nodes:
         nodes[0].log.error = errors.OutcomeUnknown("the leadership was lost")
         with pytest.raises(errors.RaftdError) as raised:
             await nodes[asked].cluster.put(DATA, 1)
@@ -258,7 +258,7 @@ async def test_a_task_can_store_its_blob_again_if_the_leader_changes(tmp_path: P
 
 
 async def test_a_task_can_store_only_regular_files(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, *_):
+    async with three_nodes(tmp_path) as (n1, *_):
         for path in (tmp_path, Path("/dev/zero")):
             with pytest.raises(OSError, match="not a regular file"):
                 await n1.cluster.put_file(path, 1)
@@ -267,7 +267,7 @@ async def test_a_task_can_store_only_regular_files(tmp_path: Path) -> None:
 
 
 async def test_any_node_returns_a_blob(tmp_path: Path) -> None:
-    async with three(tmp_path) as nodes:
+    async with three_nodes(tmp_path) as nodes:
         answer = await put(nodes[1], requests(digest=DIGEST, size_bytes=len(DATA)))
         for node in nodes:
             told = await stat(node)
@@ -278,7 +278,7 @@ async def test_any_node_returns_a_blob(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("size", [0, 1, FRAME_BYTES, FRAME_BYTES + 1])
 async def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) -> None:
-    async with three(tmp_path) as (n1, _, n3):
+    async with three_nodes(tmp_path) as (n1, _, n3):
         data = b"x" * size
         answer = await put(n1, requests(data, digest=digest_of(data)))
         assert (answer.blob.size_bytes, len(answer.holders)) == (size, 2)
@@ -290,8 +290,8 @@ async def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) ->
 async def test_copies_travel_between_nodes_without_a_change_of_the_directory(
     tmp_path: Path, group: list[bytes]
 ) -> None:
-    async with three(tmp_path) as (n1, n2, n3):
-        refs = [await hold(n1.blobs, data) for data in group]
+    async with three_nodes(tmp_path) as (n1, n2, n3):
+        refs = [await store_replica(n1.blobs, data) for data in group]
         await n1.push("n2", *(ref.digest for ref in refs))
         assert len(n2.files()) == 1
         assert not n1.log.committed
@@ -301,8 +301,8 @@ async def test_copies_travel_between_nodes_without_a_change_of_the_directory(
 
 
 async def test_a_large_copy_is_sent_again_only_if_it_is_damaged(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, n2, _):
-        await hold(n1.blobs, DATA)
+    async with three_nodes(tmp_path) as (n1, n2, _):
+        await store_replica(n1.blobs, DATA)
         await n1.push("n2", DIGEST)
         path = n2.path / "pinned" / DIGEST
         inode = path.stat().st_ino
@@ -314,15 +314,15 @@ async def test_a_large_copy_is_sent_again_only_if_it_is_damaged(tmp_path: Path) 
 
 
 async def test_small_blobs_without_an_end_do_not_fill_the_memory(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, _, _):
-        refs = [await hold(n1.blobs, bytes(FRAME_BYTES - number)) for number in range(12)]
+    async with three_nodes(tmp_path) as (n1, _, _):
+        refs = [await store_replica(n1.blobs, bytes(FRAME_BYTES - number)) for number in range(12)]
         with pytest.raises(errors.InvalidRequest):
             await n1.push("n2", *(ref.digest for ref in refs))
 
 
 async def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, n2, _):
-        ref = await hold(n1.blobs, DATA * 20)
+    async with three_nodes(tmp_path) as (n1, n2, _):
+        ref = await store_replica(n1.blobs, DATA * 20)
         n2.blobs.disk.max_blob_bytes = len(DATA)
         with pytest.raises(errors.PayloadTooLarge):
             await n1.push("n2", ref.digest)
@@ -358,8 +358,8 @@ async def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path:
 async def test_invalid_puts_are_refused_with_the_reason(
     tmp_path: Path, messages: list[pb.PutRequest], code: grpc.StatusCode, word: str
 ) -> None:
-    async with three(tmp_path) as nodes:
-        found, trailing = await failure_of(put(nodes[0], messages))
+    async with three_nodes(tmp_path) as nodes:
+        found, trailing = await rpc_failure(put(nodes[0], messages))
         assert (found, trailing["raftd-error"]) == (code, word)
         assert not nodes[0].log.committed
         for node in nodes[1:]:
@@ -367,7 +367,7 @@ async def test_invalid_puts_are_refused_with_the_reason(
 
 
 async def test_an_interrupted_put_leaves_no_files(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, _, _), channel_to(n1.host.address) as channel:
+    async with three_nodes(tmp_path) as (n1, _, _), channel_to(n1.host.address) as channel:
         call = BlobsStub(channel).Put()
         for message in requests()[:3]:
             await call.write(message)
@@ -378,15 +378,15 @@ async def test_an_interrupted_put_leaves_no_files(tmp_path: Path) -> None:
 
 
 async def test_without_a_majority_a_put_is_not_acknowledged(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, _, _):
+    async with three_nodes(tmp_path) as (n1, _, _):
         n1.host.faults.change([("n1", "n2"), ("n3", "n1")], [], heal=False)
-        code, trailing = await failure_of(put(n1, requests()))
+        code, trailing = await rpc_failure(put(n1, requests()))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
         assert not n1.log.committed
 
 
 async def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, n2, n3):
+    async with three_nodes(tmp_path) as (n1, n2, n3):
         for follower in (n2, n3):
             follower.log.lags = True
         holders = (await put(n1, requests())).holders
@@ -398,28 +398,28 @@ async def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) ->
 
 
 async def test_a_follower_that_lags_does_not_show_a_removed_blob(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, n2, _):
+    async with three_nodes(tmp_path) as (n1, n2, _):
         await put(n1, requests())
         assert n2.log.record(DIGEST) is not None
         n2.log.lags = True
         del n1.log.committed[DIGEST]
-        code, _ = await failure_of(stat(n2))
+        code, _ = await rpc_failure(stat(n2))
         assert code == Code.NOT_FOUND
 
 
 @pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
 async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path, asked: int) -> None:
-    async with three(tmp_path) as nodes:
+    async with three_nodes(tmp_path) as nodes:
         for ask in (get(nodes[asked]), stat(nodes[asked])):
-            code, trailing = await failure_of(ask)
+            code, trailing = await rpc_failure(ask)
             assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "blob_not_found")
         for ask in (get(nodes[asked], "../../etc"), stat(nodes[asked], "A" * 64)):
-            code, trailing = await failure_of(ask)
+            code, trailing = await rpc_failure(ask)
             assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_arguments")
 
 
 async def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, n2, n3), channel_of(n3.host.local, n2.host.address) as channel:
+    async with three_nodes(tmp_path) as (n1, n2, n3), node_channel(n3.host.local, n2.host.address) as channel:
         record = partial(BlobsStub(channel).Record, metadata=rpc_metadata(n3.host.local, n2.host.remote))
         blob = scheduler_pb2.BlobRef(digest=DIGEST, size_bytes=len(DATA))
         await record(pb.RecordBlobRequest(blob=blob, holders=["n1"]))
@@ -429,18 +429,18 @@ async def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
 
 
 async def test_a_client_can_keep_a_blob_but_cannot_name_holders(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
+    async with three_nodes(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
         stored, record = await put(n1, requests()), BlobsStub(channel).Record
         for request in (
             pb.RecordBlobRequest(blob=stored.blob, holders=["n3"]),
             pb.RecordBlobRequest(blob=stored.blob, task_id=1),
         ):
-            assert (await failure_of(record(request)))[0] == Code.INVALID_ARGUMENT
+            assert (await rpc_failure(record(request)))[0] == Code.INVALID_ARGUMENT
         assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).holders) == list(stored.holders)
 
 
 async def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> None:
-    async with three(tmp_path) as nodes:
+    async with three_nodes(tmp_path) as nodes:
         answer = await put(nodes[0], requests())
         victim = next(node for node in nodes[1:] if node.host.local.name in answer.holders)
         (victim.path / "pinned" / DIGEST).write_bytes(DATA[:-1] + b"?")
@@ -448,8 +448,8 @@ async def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> Non
 
 
 async def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, n2, _):
-        await hold(n1.blobs, DATA)
+    async with three_nodes(tmp_path) as (n1, n2, _):
+        await store_replica(n1.blobs, DATA)
         await n1.push("n2", DIGEST)
         for cut in (("n1", "n2"), ("n2", "n1")):
             n1.host.faults.change([cut], [], heal=True)
@@ -467,11 +467,11 @@ async def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
 
 
 async def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
-    async with three(tmp_path) as (n1, n2, n3):
+    async with three_nodes(tmp_path) as (n1, n2, n3):
         assert [piece async for piece in n1.peers.pull("n2", [DIGEST])] == []
         with pytest.raises(errors.PeerUnreachable, match="n7"):
             await n1.push("n7", DIGEST)
-        await hold(n1.blobs, DATA)
+        await store_replica(n1.blobs, DATA)
         await n2.host.server.stop(0)
         with pytest.raises(errors.PeerUnreachable, match="n2"):
             await n1.push("n2", DIGEST)
@@ -487,7 +487,7 @@ async def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) 
         yield {ref: frame}
         await asyncio.Event().wait()
 
-    async with three(tmp_path) as (n1, n2, _):
+    async with three_nodes(tmp_path) as (n1, n2, _):
         push = asyncio.create_task(n1.peers.push("n2", [ref], unfinished()))
         await eventually(n2.files, 10, "the upload has begun")
         push.cancel()
@@ -506,7 +506,7 @@ async def test_transfers_free_their_bytes_without_the_garbage_collector(
         kinds = (Blob, pb.Copies, pb.GetBlobResponse, pb.PutRequest)
         return {id(one) for one in gc.get_referents(*gc.get_objects()) if type(one) in kinds}
 
-    async with three(tmp_path) as nodes:
+    async with three_nodes(tmp_path) as nodes:
         gc.disable()
         request.addfinalizer(gc.enable)
         before = kept()

@@ -25,11 +25,11 @@ from tests.raftd.services.servers import (
     FakeNode,
     FakeStores,
     Host,
-    channel_of,
     channel_to,
-    failure_of,
+    fail_once,
     make_host,
-    once,
+    node_channel,
+    rpc_failure,
     serving,
 )
 from tests.support.certificates import member_node
@@ -38,7 +38,7 @@ from tests.support.waiting import eventually
 Code = grpc.StatusCode
 
 
-def three(path: Path) -> tuple[Host, Host, Host]:
+def three_hosts(path: Path) -> tuple[Host, Host, Host]:
     return make_host(path, 1), make_host(path, 2), make_host(path, 3)
 
 
@@ -49,7 +49,7 @@ def lead(leader: Host, *followers: Host) -> None:
 
 
 async def test_a_follower_forwards_a_call_to_the_leader(tmp_path: Path) -> None:
-    n1, n2, n3 = three(tmp_path)
+    n1, n2, n3 = three_hosts(tmp_path)
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         lead(n1, n2, n3)
         call = SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
@@ -60,11 +60,11 @@ async def test_a_follower_forwards_a_call_to_the_leader(tmp_path: Path) -> None:
 
 async def test_a_forwarded_call_is_not_forwarded_again(tmp_path: Path) -> None:
     """n2 has forwarded a call to n3, which is not the leader. n3 must refuse it and name the leader, n1."""
-    n1, n2, n3 = three(tmp_path)
-    async with serving(n1, n2, n3), channel_of(n2.local, n3.address) as channel:
+    n1, n2, n3 = three_hosts(tmp_path)
+    async with serving(n1, n2, n3), node_channel(n2.local, n3.address) as channel:
         lead(n1, n3)
         metadata = n2.caller.metadata(n3.remote, (FORWARDED_KEY, "n2"))
-        code, trailing = await failure_of(
+        code, trailing = await rpc_failure(
             SchedulerStub(channel).Submit(pb.SubmitRequest(), metadata=metadata)
         )
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "not_leader")
@@ -73,7 +73,7 @@ async def test_a_forwarded_call_is_not_forwarded_again(tmp_path: Path) -> None:
 
 
 async def test_a_call_waits_for_a_leader(tmp_path: Path) -> None:
-    n1, n2, _ = three(tmp_path)
+    n1, n2, _ = three_hosts(tmp_path)
     async with serving(n1, n2), channel_to(n2.address) as channel:
         call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
         lead(n1)
@@ -84,7 +84,7 @@ async def test_a_call_waits_for_a_leader(tmp_path: Path) -> None:
 
 
 async def test_a_node_that_becomes_the_leader_answers_a_waiting_call_itself(tmp_path: Path) -> None:
-    n1, n2, _ = three(tmp_path)
+    n1, n2, _ = three_hosts(tmp_path)
     async with serving(n1, n2), channel_to(n2.address) as channel:
         n2.node.follow(2)
         call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
@@ -116,9 +116,9 @@ async def test_without_a_leader_a_call_fails_before_its_deadline(
     monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 3_600)
     # The real margin before the deadline is too short for a busy machine.
     monkeypatch.setattr("raftd.services.forwarding.remaining_s", lambda _: 0.2)
-    n1, _, _ = three(tmp_path)
+    n1, _, _ = three_hosts(tmp_path)
     async with serving(n1), channel_to(n1.address) as channel:
-        code, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
+        code, trailing = await rpc_failure(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
 
@@ -139,16 +139,16 @@ async def test_a_removed_node_tells_callers_to_ask_another_node(tmp_path: Path) 
 
 @pytest.mark.parametrize("error", [errors.NotLeader("no"), errors.NoLeader("no"), errors.ShuttingDown("no")])
 async def test_a_call_without_effect_is_tried_again(tmp_path: Path, error: errors.RaftdError) -> None:
-    n1, n2, _ = three(tmp_path)
+    n1, n2, _ = three_hosts(tmp_path)
     async with serving(n1, n2), channel_to(n2.address) as channel:
         lead(n1, n2)
-        n1.scheduler.fail = once(error)
+        n1.scheduler.fail = fail_once(error)
         answer = await SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
         assert answer.replies[0].request_id == "n1"
 
 
 async def test_a_leader_that_cannot_be_reached_is_waited_for(tmp_path: Path) -> None:
-    n1, n2, n3 = three(tmp_path)
+    n1, n2, n3 = three_hosts(tmp_path)
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         lead(n1, n2, n3)
         n2.faults.change([("n2", "n1")], [], heal=False)
@@ -171,20 +171,20 @@ async def test_a_leader_that_cannot_be_reached_is_waited_for(tmp_path: Path) -> 
 async def test_an_answer_of_the_leader_is_final(
     tmp_path: Path, error: errors.RaftdError, code: Code, word: str
 ) -> None:
-    n1, n2, _ = three(tmp_path)
+    n1, n2, _ = three_hosts(tmp_path)
     async with serving(n1, n2), channel_to(n2.address) as channel:
         lead(n1, n2)
-        n1.scheduler.fail = once(error)
-        found, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
+        n1.scheduler.fail = fail_once(error)
+        found, trailing = await rpc_failure(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
         assert (found, trailing["raftd-error"]) == (code, word)
 
 
 async def test_a_write_whose_answer_is_lost_has_an_unknown_outcome(tmp_path: Path) -> None:
-    n1, n2, n3 = three(tmp_path)
+    n1, n2, n3 = three_hosts(tmp_path)
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         lead(n1, n2, n3)
         n1.faults.change([("n1", "n2")], [], heal=False)
-        code, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
+        code, trailing = await rpc_failure(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.ABORTED, "outcome_unknown")
         assert n1.scheduler.answered == 1
 
@@ -193,7 +193,7 @@ async def test_a_write_whose_answer_is_lost_has_an_unknown_outcome(tmp_path: Pat
 async def test_a_write_that_a_lost_leader_had_received_has_an_unknown_outcome(
     tmp_path: Path, hangs: bool
 ) -> None:
-    n1, n2, n3 = three(tmp_path)
+    n1, n2, n3 = three_hosts(tmp_path)
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         lead(n1, n2, n3)
         n1.scheduler.hold.clear()
@@ -202,7 +202,7 @@ async def test_a_write_that_a_lost_leader_had_received_has_an_unknown_outcome(
         if not hangs:
             await n1.server.stop(0)
         lead(n3, n2)
-        code, trailing = await failure_of(call)
+        code, trailing = await rpc_failure(call)
         assert (code, trailing["raftd-error"]) == (Code.ABORTED, "outcome_unknown")
         assert n3.scheduler.answered == 0
 
@@ -211,7 +211,7 @@ async def test_a_write_that_a_lost_leader_had_received_has_an_unknown_outcome(
 async def test_a_read_that_a_lost_leader_had_received_is_sent_to_the_next_leader(
     tmp_path: Path, hangs: bool
 ) -> None:
-    n1, n2, n3 = three(tmp_path)
+    n1, n2, n3 = three_hosts(tmp_path)
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         lead(n1, n2, n3)
         n1.scheduler.hold.clear()
@@ -224,7 +224,7 @@ async def test_a_read_that_a_lost_leader_had_received_is_sent_to_the_next_leader
 
 
 async def test_a_call_is_forwarded_if_the_leadership_is_lost_before_the_append(tmp_path: Path) -> None:
-    n1, n2, _ = three(tmp_path)
+    n1, n2, _ = three_hosts(tmp_path)
     async with serving(n1, n2), channel_to(n1.address) as channel:
         n1.node.follow(1, leads=True)
 
@@ -260,10 +260,10 @@ async def test_a_read_that_waits_for_a_frozen_leader_continues_with_the_next_one
     [errors.NotLeader("no"), errors.NoLeader("no"), errors.PeerUnreachable("no"), errors.ShuttingDown("no")],
 )
 async def test_a_read_that_is_not_confirmed_is_tried_again(tmp_path: Path, error: errors.RaftdError) -> None:
-    n1, n2, _ = three(tmp_path)
+    n1, n2, _ = three_hosts(tmp_path)
     async with serving(n1, n2), channel_to(n2.address) as channel:
         lead(n1, n2)
-        n2.scheduler.fail = once(error)
+        n2.scheduler.fail = fail_once(error)
         assert (await SchedulerStub(channel).Get(pb.GetRequest(), timeout=30)).read.answered_by == "n2"
         assert n1.scheduler.answered == 0, "it is never forwarded"
 
@@ -275,5 +275,5 @@ async def test_a_read_without_a_leader_fails_instead_of_returning_old_data(
     n2 = make_host(tmp_path, 2)
     async with serving(n2), channel_to(n2.address) as channel:
         n2.scheduler.fail = lambda: errors.NoLeader("nobody leads")
-        code, trailing = await failure_of(SchedulerStub(channel).Get(pb.GetRequest(), timeout=30))
+        code, trailing = await rpc_failure(SchedulerStub(channel).Get(pb.GetRequest(), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")

@@ -19,7 +19,7 @@ from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.scheduler.world import INVITE_WORKERS
 from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import STALE, make_task, ready, submit
-from tests.raftd.services.servers import failure_of
+from tests.raftd.services.servers import rpc_failure
 from tests.support.certificates import worker_node
 from tests.support.waiting import eventually
 
@@ -50,7 +50,7 @@ async def test_an_executor_with_invalid_messages_gets_an_error(
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         stream = await attach(leader, *messages)
-        found, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
+        found, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
         assert (found, trailing["raftd-error"]) == (code, word)
         assert leader.member.sessions.session("w9") is None
 
@@ -59,7 +59,7 @@ async def attach(node: ServedMember, *messages: pb.AttachUp) -> Stream[pb.Attach
     """Open an Attach stream as the worker w9, and send these messages."""
     node.member.state.invitations = (Invitation("workers", "worker", INVITE_WORKERS.token_digest),)
     worker = worker_node(CLUSTER_ID, 9, "w9")
-    stream = Stream(node.of_worker.Attach(metadata=rpc_metadata(worker, RemoteNode("", 0, node.address))))
+    stream = Stream(node.worker_stub.Attach(metadata=rpc_metadata(worker, RemoteNode("", 0, node.address))))
     for message in messages:
         await stream.write(message)
     return stream
@@ -85,14 +85,14 @@ async def test_an_executor_that_does_not_read_gets_the_error_when_it_reads(tmp_p
         assert (await stream.read()).HasField("welcome")
         session.close(NoLeader("this node does not lead any more"))
         await eventually(lambda: sessions.session("w9") is None, 10, "the end of the session")
-        code, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
+        code, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
 
 async def test_a_follower_refuses_executors(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         stream = await attach(await served.follower(), HELLO)
-        code, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
+        code, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
 
@@ -103,11 +103,11 @@ async def test_an_isolated_leader_gives_no_wrong_answers_and_later_forwards_call
         served.cluster.wire.isolate(old.member.store_id)
         last_index = old.member.node.status().last_index
         write = asyncio.ensure_future(
-            failure_of(old.stub.Submit(pb.SubmitRequest(submissions=[make_task("lost")]), timeout=20))
+            rpc_failure(old.stub.Submit(pb.SubmitRequest(submissions=[make_task("lost")]), timeout=20))
         )
-        read = asyncio.ensure_future(failure_of(old.stub.Status(pb.StatusRequest(), timeout=1)))
+        read = asyncio.ensure_future(rpc_failure(old.stub.Status(pb.StatusRequest(), timeout=1)))
         await eventually(lambda: old.member.node.status().last_index > last_index, 10, "the entry")
-        new = served.served[(await served.cluster.leader(but=old.member.store_id)).store_id]
+        new = served.served[(await served.cluster.leader(exclude=old.member.store_id)).store_id]
         (reply,) = await submit(new, make_task("after"))
         assert reply.accepted.task_id == "t2"
         assert (await write)[1]["raftd-error"] == "outcome_unknown"

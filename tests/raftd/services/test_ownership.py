@@ -56,7 +56,7 @@ async def connections_to(cluster: ThreadedCluster) -> AsyncIterator[Connect]:
         await asyncio.gather(*(one.close() for one in channels))
 
 
-def token_of_attempt(cluster: ThreadedCluster, task_id: str, on: str = "") -> str:
+def attempt_token(cluster: ThreadedCluster, task_id: str, on: str = "") -> str:
     return cluster.start(task_id, on).credentials["RAFTCTL_TOKEN"]
 
 
@@ -88,7 +88,7 @@ async def open_run(stub: Any, **fields: Any) -> Any:
     return stream
 
 
-async def end_on(stream: Any) -> pb.TaskEnd:
+async def read_task_end(stream: Any) -> pb.TaskEnd:
     while not (ended := (await stream.read()).ended):
         pass
     end: pb.TaskEnd = ended[0]
@@ -99,7 +99,7 @@ async def read_all(stream: AsyncIterator[Any]) -> list[Any]:
     return [one async for one in stream]
 
 
-async def error_of(call: Awaitable[object]) -> str:
+async def error_code(call: Awaitable[object]) -> str:
     with pytest.raises(grpc.aio.AioRpcError) as raised:
         await call
     return str(raised.value.trailing_metadata()["raftd-error"])
@@ -112,7 +112,7 @@ async def test_the_owner_comes_from_the_token(cluster: ThreadedCluster) -> None:
         await submit(anna, owner="bob", array=pb.Array(last_index=1))
         await submit_graph(anna, owner="bob")
         await open_run(anna, owner="bob", request_id="run")
-        attempt = connect(token_of_attempt(cluster, "t1"))
+        attempt = connect(attempt_token(cluster, "t1"))
         await submit(attempt, owner="bob")
         cluster.end("t2")
         await retry(connect("olga"), task_id="t2")
@@ -135,10 +135,10 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
         cluster.write("t1", b"output")
         cluster.end("t2", files={"model": b"weights"})
         before = cluster.tasks
-        for who in ("bob", token_of_attempt(cluster, "t3"), None):
+        for who in ("bob", attempt_token(cluster, "t3"), None):
             if who is None:
                 cluster.end("t3")
-            stub = connect(who or token_of_attempt(cluster, "t4"))  # t4 has no owner
+            stub = connect(who or attempt_token(cluster, "t4"))  # t4 has no owner
             for ids, code in ((["t1", "1", "j1"], "refused"), (["t9"], "task_not_found")):
                 replies = [*(await stub.Cancel(pb.CancelRequest(ids=ids))).replies]
                 replies += (await stub.SetPriority(pb.SetPriorityRequest(ids=ids, priority=9))).replies
@@ -156,13 +156,13 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
                 read_all(stub.Logs(pb.LogsRequest(task_id="t1"))),
                 read_all(stub.Logs(pb.LogsRequest(task_id="t1", attempt=1, local_only=True))),
             ):
-                assert await error_of(call) == "refused"
+                assert await error_code(call) == "refused"
             stream = stub.Run()
             await stream.write(pb.RunRequest(wait_for=["t1"]))
-            assert await error_of(stream.read()) == "refused"
+            assert await error_code(stream.read()) == "refused"
         assert [cluster.tasks[name] for name in ("t1", "t2")] == [before["t1"], before["t2"]]
 
-        for who in ("anna", "vera", "olga", token_of_attempt(cluster, "t1")):
+        for who in ("anna", "vera", "olga", attempt_token(cluster, "t1")):
             assert (await read_all(connect(who).Logs(pb.LogsRequest(task_id="t1"))))[0].data == b"output"
         anna = connect("anna")
         assert (await submit(connect("bob"), after=[pb.Dependency(id="t1")])).HasField("accepted")
@@ -183,21 +183,21 @@ async def test_output_is_not_found_beside_the_check(cluster: ThreadedCluster) ->
         cluster.submit(owner="anna")
         cluster.start("t1", "w1")
         cluster.write("t1", b"output")
-        at_worker = connect(token_of_attempt(cluster, "t2", "w1"), "w1")
+        at_worker = connect(attempt_token(cluster, "t2", "w1"), "w1")
         for call in (
             read_all(at_worker.Logs(pb.LogsRequest(task_id="t1", attempt=1))),
             at_worker.EndInterpreters(pb.EndInterpretersRequest(program="p")),
             at_worker.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
             at_worker.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
         ):
-            assert await error_of(call) == "not_leader"
+            assert await error_code(call) == "not_leader"
         assert (await read_all(connect("anna").Logs(pb.LogsRequest(task_id="t1"))))[0].data == b"output"
 
         cluster.write("t3", b"output")
         cluster.end("t3")
         cluster.propose(commands.Purge((3,)))
         of_deleted = pb.LogsRequest(task_id="t3", attempt=1, local_only=True)
-        assert await error_of(read_all(connect("bob", "n1").Logs(of_deleted))) == "task_not_found"
+        assert await error_code(read_all(connect("bob", "n1").Logs(of_deleted))) == "task_not_found"
 
 
 async def test_an_id_is_refused_before_another_owner_gets_it(cluster: ThreadedCluster) -> None:
@@ -223,7 +223,7 @@ async def test_each_owner_has_its_own_request_ids_and_programs(cluster: Threaded
         assert renewed == [cluster.spec("t2").client] != [cluster.spec("t1").client]
         for name, stream in zip(("t1", "t2"), streams, strict=True):
             cluster.end(name, inline=name.encode())
-            end = await end_on(stream)
+            end = await read_task_end(stream)
             assert (end.request_id, end.inline) == (same["request_id"], name.encode())
         again = await submit(connect("bob"), owner="another login", **same)
         assert (again.accepted.task_id, again.accepted.duplicate) == ("t2", True)
@@ -233,7 +233,7 @@ async def test_each_owner_has_its_own_request_ids_and_programs(cluster: Threaded
         assert (await submit(connect("anna"), request_id="y")).accepted.task_id == "t4"
 
 
-async def everything_about(stub: Any, last_index: int) -> list[Message]:
+async def all_read_responses(stub: Any, last_index: int) -> list[Message]:
     """Return the responses of all RPCs that read tasks and jobs."""
     return [
         await stub.List(pb.ListRequest()),
@@ -267,11 +267,11 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
         secrets = [SECRET, digest, *(digest_of(data) for data in (b"result", b"file"))]
 
         for who in ("anna", "vera", "olga"):
-            text = str(await everything_about(connect(who), cluster.index))
+            text = str(await all_read_responses(connect(who), cluster.index))
             assert all(one in text for one in secrets)
             assert ("hidden" in text) == (who == "anna")
-        for who in ("bob", token_of_attempt(cluster, "t5")):
-            answers = await everything_about(connect(who), cluster.index)
+        for who in ("bob", attempt_token(cluster, "t5")):
+            answers = await all_read_responses(connect(who), cluster.index)
             assert [one for one in secrets if one[:12] in str(answers)] == []
         *others, own = (await connect("bob").List(pb.ListRequest())).tasks
         assert [(one.owner, one.title, one.hidden) for one in (others[1], own)] == [
@@ -319,7 +319,7 @@ async def test_a_submission_that_waits_does_not_outlive_its_invitation(cluster: 
             await asyncio.to_thread(waiting.wait, 30)
             cluster.propose(commands.Uninvite("anna"))
             withdrawn.set()
-            assert await error_of(submitting) == "unauthenticated"
+            assert await error_code(submitting) == "unauthenticated"
         assert not cluster.tasks
 
 

@@ -16,8 +16,8 @@ from raftd.tasks.surroundings import Surroundings, encode_modules, encrypt
 from tests.raftd.executor.fakes import Rig, assignment
 
 
-def call(counter: int, function: Callable[..., Any], *args: Any, **named: Any) -> Assignment:
-    payload = cloudpickle.dumps((function, args, named))
+def call(counter: int, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Assignment:
+    payload = cloudpickle.dumps((function, args, kwargs))
     return assignment(counter, "python", VERSION, payload=payload)
 
 
@@ -26,12 +26,12 @@ def rig(directory: Path, **settings: Any) -> Rig:
 
 
 def with_runtime_env(
-    rig: Rig, task: Assignment, found: Surroundings, modules: Mapping[str, bytes] = {}
+    rig: Rig, task: Assignment, runtime_env: Surroundings, modules: Mapping[str, bytes] = {}
 ) -> Assignment:
     """Store a runtime environment and its modules as blobs, and attach them to an assignment."""
     if modules:
-        found.modules = rig.store.add(encode_modules(modules))
-    key, blob = encrypt(found)
+        runtime_env.modules = rig.store.add(encode_modules(modules))
+    key, blob = encrypt(runtime_env)
     files = {**task.files, SURROUNDINGS: rig.store.add(blob)}
     return replace(task, files=files, env={**task.env, SURROUNDINGS_VARIABLE: key})
 

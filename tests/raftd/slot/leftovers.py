@@ -11,7 +11,7 @@ from typing import Any
 KEPT: list[object] = []  # keeps objects alive in the interpreter
 
 
-def leaves() -> set[int]:
+def leak_thread_and_daemon() -> set[int]:
     """Leak a thread and a daemon. Return the pids of the interpreter and the daemon."""
     threading.Thread(target=signal.pause).start()
     daemon = subprocess.check_output(["sh", "-c", "sleep 1000 >/dev/null & echo $!"], start_new_session=True)

@@ -18,21 +18,23 @@ from tests.raftd.slot.assignments import call
 class Node(Rig):
     """A node with two slots and 500 MiB."""
 
-    def __init__(self, directory: Path, **more: Any) -> None:
-        super().__init__(directory, slots=2, kinds=("python", "shell"), task_env=dict(os.environ), **more)
+    def __init__(self, directory: Path, **overrides: Any) -> None:
+        super().__init__(
+            directory, slots=2, kinds=("python", "shell"), task_env=dict(os.environ), **overrides
+        )
         self._count = 0
 
-    def next(self, one: Assignment, mib: int = 0, **more: Any) -> Assignment:
+    def next(self, task: Assignment, mib: int = 0, **overrides: Any) -> Assignment:
         """Return the assignment with the next fencing token and these overrides."""
         self._count += 1
         memory = {"memory_bytes": mib * MIB, "node_memory_bytes": 500 * MIB}
-        return replace(one, task_id=self._count, token=token(self._count), **memory, **more)
+        return replace(task, task_id=self._count, token=token(self._count), **memory, **overrides)
 
-    async def result(self, one: Assignment, **more: Any) -> Any:
-        end = await self.run(self.next(one, **more))
+    async def result(self, task: Assignment, **overrides: Any) -> Any:
+        end = await self.run(self.next(task, **overrides))
         assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
         assert isinstance(end.result, bytes)
-        return cloudpickle.loads(end.result) if one.kind == "python" else end.result.decode().split()
+        return cloudpickle.loads(end.result) if task.kind == "python" else end.result.decode().split()
 
 
 def function(code: str) -> Assignment:

@@ -28,9 +28,9 @@ from tests.raftd.executor.slot_processes import (
     PYTHON,
     TIDY,
     keeps_first_interpreter,
-    running_on_slot,
     shell,
     slot_pid,
+    wait_until_started,
     with_test_kinds,
 )
 from tests.raftd.slot.assignments import call, rig, with_runtime_env
@@ -63,7 +63,7 @@ async def test_any_progress_of_a_task_can_be_sent(tmp_path: Path) -> None:
         assert told.fraction == 0.25
         assert told.message.encode().startswith(b"x? of many!!")
         one.leader.stop(token(1))
-        assert (await one.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
 
 
 class Unspeakable(Exception):
@@ -202,7 +202,7 @@ async def test_process_without_its_first_thread_is_killed_with_its_attempt(
         (pid,) = await asyncio.to_thread(family.read)
         assert pid in find_marked(process_mark(one.config))
         one.leader.stop(token(1))
-        end = await one.leader.end_of(token(1))
+        end = await one.leader.wait_for_end(token(1))
         assert end.outcome is AttemptOutcome.CANCELLED
         assert "SIGTERM" in end.reason
         assert not family.alive()
@@ -226,7 +226,7 @@ async def test_working_directory_is_removed_if_the_slot_dies(tmp_path: Path) -> 
         assert not list(work.rglob("large"))
 
 
-def leave_work_of_any_supervisor(work: Path) -> None:
+def create_stale_workdirs(work: Path) -> None:
     """Create stale work directories from an earlier run.
 
     Their names contain the supervisor's pid, which can be reused, so create one for each pid that the next supervisor
@@ -238,7 +238,7 @@ def leave_work_of_any_supervisor(work: Path) -> None:
 
 
 async def test_directories_of_an_earlier_run_are_removed_despite_equal_process_ids(tmp_path: Path) -> None:
-    leave_work_of_any_supervisor(tmp_path / "work")
+    create_stale_workdirs(tmp_path / "work")
     async with rig(tmp_path):
         assert not list((tmp_path / "work").rglob("1.1"))
 
@@ -362,13 +362,13 @@ async def test_attempt_that_is_sent_to_a_dead_slot_runs_in_the_next_process(tmp_
         wait_until(lambda: pid not in process_table(), WAIT_S, "the slot to be dead")
         one.executor.slots.assign(assignment(1))
         os.kill(one.executor.supervisor.pid, signal.SIGCONT)
-        assert (await one.leader.end_of(token(1))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_isolated_kind_ends_despite_its_threads_and_the_slot_is_kept(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-isolated",), task_env=with_test_kinds()) as one:
         before = slot_pid(one)
-        one.leader.patience_s = 10
+        one.leader.timeout_s = 10
         for counter in (1, 2):
             end = await one.run(assignment(counter, "test-isolated", "thread"))
             assert end.outcome is AttemptOutcome.SUCCEEDED
@@ -380,7 +380,7 @@ async def test_program_ended_by_the_sigterm_of_a_node_stop_is_returned(tmp_path:
     async with Rig(tmp_path, slots=2) as one:
         for slot, code in enumerate((TIDY, "import signal; print('up', flush=True); signal.pause()")):
             one.leader.start(assignment(slot + 1, "shell", PYTHON, "-S", "-c", code, slot=slot))
-            await running_on_slot(one, slot + 1)
+            await wait_until_started(one, slot + 1)
         await eventually(lambda: one.output(1) == one.output(2) == b"up\n", WAIT_S, "the programs to be up")
         slots = {slot_pid(one, 0), slot_pid(one, 1)}
         programs = descendants(slots, process_table())
@@ -470,10 +470,10 @@ async def test_stop_while_the_result_is_stored_ends_only_that_attempt(tmp_path: 
         return bytes(100_000)
 
     async with rig(tmp_path, stop_grace_ms=100) as one:
-        one.store.refusals = [Unavailable("no majority")] * 1000
+        one.store.pending_errors = [Unavailable("no majority")] * 1000
         one.leader.start(call(1, leaves))
         await eventually(lambda: one.store.puts, WAIT_S, "the store to be asked")
         assert (await one.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
         one.leader.stop(token(1), StopReason.CANCELLED)
-        assert (await one.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
-        assert one.store.refusals, "the store still refuses"
+        assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert one.store.pending_errors, "the store still refuses"

@@ -29,7 +29,7 @@ from tests.raftd.slot.assignments import call, result, rig, with_runtime_env
 from tests.support.waiting import eventually
 
 
-def disturbs() -> int:
+def pollute_process() -> int:
     """Modify every kind of process-global state."""
     import json
     import locale
@@ -47,7 +47,7 @@ def disturbs() -> int:
     return os.getpid()
 
 
-def looks() -> dict[str, Any]:
+def inspect_process() -> dict[str, Any]:
     """Return the state that ``pollute_process`` modifies."""
     import json
 
@@ -66,13 +66,13 @@ def looks() -> dict[str, Any]:
 
 async def test_a_program_sees_nothing_of_another_one(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
-        before = await result(one, call(1, looks), "first")
-        await result(one, call(2, disturbs), "second")
-        after = await result(one, call(3, looks), "third")
+        before = await result(one, call(1, inspect_process), "first")
+        await result(one, call(2, pollute_process), "second")
+        after = await result(one, call(3, inspect_process), "third")
         assert before.pop("random") != after.pop("random")
         assert before == after
         assert (after["status"], after["interrupt"], after["json"]) == (1, True, "1")
-        await result(one, call(4, disturbs), "second")
+        await result(one, call(4, pollute_process), "second")
         end = await one.run(assignment(5, "shell", "sh", "-c", "umask; ulimit -n; false; echo $?"))
         assert isinstance(end.result, bytes)
         umask, files, status = end.result.split()
@@ -142,7 +142,7 @@ async def test_a_slot_keeps_only_some_idle_interpreters(tmp_path: Path) -> None:
         assert interpreters(one) <= set(pids[1:])
 
 
-def words_of_program(seed: str, options: tuple[str, ...]) -> str:
+def program_flags(seed: str, options: tuple[str, ...]) -> str:
     """Return the leading values of ``interpreter_flags``, as printed by a program with these options."""
     code = "import sys; print((hash('ant'), __debug__, tuple(sys.warnoptions)))"
     own = [one for one in options if one != "-I"]  # with this option, Python ignores the hash seed
@@ -151,7 +151,7 @@ def words_of_program(seed: str, options: tuple[str, ...]) -> str:
     return subprocess.run(command, env=env, capture_output=True, text=True, check=True).stdout.strip()
 
 
-def words() -> tuple[int, bool, tuple[str, ...], str | None]:
+def interpreter_flags() -> tuple[int, bool, tuple[str, ...], str | None]:
     return hash("ant"), __debug__, tuple(sys.warnoptions), os.environ.get("PYTHONHASHSEED")
 
 
@@ -167,30 +167,30 @@ async def test_functions_see_the_hash_seed_and_the_options_of_their_program(
         env[b"PYTHONHASHSEED"] = seed.encode()
     main = MainProgram(options=options, hash_seed=seed)
     async with rig(tmp_path, slots=2) as one:
-        task = with_runtime_env(one, call(1, words), Surroundings(env=env, main=main))
+        task = with_runtime_env(one, call(1, interpreter_flags), Surroundings(env=env, main=main))
         first = await result(one, task)
         second = await result(one, replace(task, task_id=2, token=replace(task.token, counter=2), slot=1))
     assert first == second
-    assert str(first[:3]) == words_of_program(seed, options)
+    assert str(first[:3]) == program_flags(seed, options)
     assert first[3] == (seed or None)
 
 
 async def test_functions_start_programs_with_the_interpreter_of_their_program(tmp_path: Path) -> None:
-    def looks() -> tuple[str, bool]:
+    def inspect_process() -> tuple[str, bool]:
         return sys.executable, sys.dont_write_bytecode
 
     own = tmp_path / "python"
     own.symlink_to(sys.executable)
     async with rig(tmp_path) as one:
         main = MainProgram(executable=str(own), options=("-B",))
-        task = with_runtime_env(one, call(1, looks), Surroundings(env=dict(os.environb), main=main))
+        task = with_runtime_env(one, call(1, inspect_process), Surroundings(env=dict(os.environb), main=main))
         assert await result(one, task) == (str(own), True)
 
 
 async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> None:
     """Its environment has another raftd, a package with a name of the standard library, and no pytest."""
 
-    def looks() -> tuple[str, list[str], bool, bool, str]:
+    def inspect_process() -> tuple[str, list[str], bool, bool, str]:
         import colorsys
         import importlib.util
 
@@ -212,7 +212,7 @@ async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> N
         main=MainProgram(executable=python),
     )
     async with rig(tmp_path) as one:
-        seen = await result(one, with_runtime_env(one, call(1, looks), found))
+        seen = await result(one, with_runtime_env(one, call(1, inspect_process), found))
     assert seen == (str(prefix), list(found.path), False, True, "of the program")
 
 
@@ -240,16 +240,18 @@ async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path,
 async def test_task_gets_the_umask_and_the_resource_limits_of_its_submitter(
     tmp_path: Path, kind: str
 ) -> None:
-    def looks() -> str:
+    def inspect_process() -> str:
         return f"{os.umask(0):04o} {resource.getrlimit(resource.RLIMIT_NOFILE)[0]}"
 
     limits = {"RLIMIT_NOFILE": (321, resource.getrlimit(resource.RLIMIT_NOFILE)[1]), "RLIMIT_UNKNOWN": (1, 1)}
     found = Surroundings(env=dict(os.environb), umask=0o027, limits=limits)
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         if kind == "python":
-            assert await result(one, with_runtime_env(one, call(1, looks), found)) == "0027 321"
+            assert await result(one, with_runtime_env(one, call(1, inspect_process), found)) == "0027 321"
             usual = Surroundings(env=dict(os.environb), umask=0o022)
-            assert (await result(one, with_runtime_env(one, call(2, looks), usual))).startswith("0022")
+            assert (await result(one, with_runtime_env(one, call(2, inspect_process), usual))).startswith(
+                "0022"
+            )
         else:
             program = assignment(1, "shell", "sh", "-c", "echo $(umask) $(ulimit -n)")
             end = await one.run(with_runtime_env(one, program, found))
@@ -279,7 +281,7 @@ def test_numeric_libraries_get_a_number_of_threads_unless_the_user_has_chosen_on
     assert env.get(b"OMP_NUM_THREADS") == (threads and threads.encode())
 
 
-def name_of(pid: int) -> str:
+def process_name(pid: int) -> str:
     """Return the short name of a process, as ps shows it."""
     return Path(f"/proc/{pid}/comm").read_text().strip()
 
@@ -287,7 +289,7 @@ def name_of(pid: int) -> str:
 async def test_slots_of_all_nodes_are_counted(tmp_path: Path) -> None:
     async with Rig(tmp_path / "one", slots=2) as one, Rig(tmp_path / "two") as two:
         for pid in (slot_pid(one, 0), slot_pid(one, 1), slot_pid(two)):
-            assert name_of(pid) == syscalls.SLOT_NAME
+            assert process_name(pid) == syscalls.SLOT_NAME
         assert syscalls.count_slots() >= 3
 
 

@@ -20,9 +20,9 @@ from raftd.slot.syscalls import process_table
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.slot_processes import running_on_slot, slot_pid
+from tests.raftd.executor.slot_processes import slot_pid, wait_until_started
 from tests.raftd.slot.assignments import call, result, rig, with_runtime_env
-from tests.raftd.slot.leftovers import leaves, uses_shared_memory
+from tests.raftd.slot.leftovers import leak_thread_and_daemon, uses_shared_memory
 from tests.support.waiting import eventually, wait_until
 
 SHM = Path("/dev/shm")
@@ -35,25 +35,25 @@ def alive(pids: set[int]) -> set[int]:
 @pytest.mark.ci
 @pytest.mark.parametrize("meanwhile", ["nothing", "function", "program"])
 async def test_threads_and_children_stay_until_their_program_ends(
-    tmp_path: Path, program: subprocess.Popen[bytes], meanwhile: str
+    tmp_path: Path, program: subprocess.Popen[bytes], on_retract: str
 ) -> None:
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         name, found = f"name.{program.pid}", Surroundings(env=dict(os.environb))
-        pids = await result(one, with_runtime_env(one, call(1, leaves), found), name)
+        pids = await result(one, with_runtime_env(one, call(1, leak_thread_and_daemon), found), name)
         failed = await one.run(replace(call(2, int, "no number"), program=name))
         assert failed.outcome is AttemptOutcome.FAILED
         await result(one, call(3, os.getpid), "another")
         assert await result(one, call(4, threading.active_count), name) == 2
         assert alive(pids) == pids
-        if meanwhile != "nothing":
-            is_function = meanwhile == "function"
+        if on_retract != "nothing":
+            is_function = on_retract == "function"
             one.leader.start(
                 call(5, time.sleep, 1000) if is_function else assignment(5, "shell", "sleep", "1000")
             )
-            await running_on_slot(one, 5)
+            await wait_until_started(one, 5)
         program.kill()
         await eventually(lambda: not alive(pids), WAIT_S, "the interpreter and the daemon to end")
-        assert bool(one.executor.slots.tokens()) == (meanwhile != "nothing")
+        assert bool(one.executor.slots.tokens()) == (on_retract != "nothing")
 
 
 @pytest.mark.parametrize("how", ["stopped", "retried"])
@@ -61,7 +61,7 @@ async def test_nothing_is_left_when_a_call_is_reported_that_may_run_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     async with rig(tmp_path) as one:
-        pids = await result(one, call(1, leaves))
+        pids = await result(one, call(1, leak_thread_and_daemon))
         tell = one.executor.attach.on_ended
         left: list[set[int]] = []
 
@@ -72,24 +72,24 @@ async def test_nothing_is_left_when_a_call_is_reported_that_may_run_again(
         monkeypatch.setattr(one.executor.attach, "on_ended", told)
         if how == "stopped":
             one.leader.start(call(2, time.sleep, 1000))
-            await running_on_slot(one, 2)
+            await wait_until_started(one, 2)
             one.leader.stop(token(2))
         else:
             one.leader.start(replace(call(2, int, "no number"), is_last=False))
-        await one.leader.end_of(token(2))
+        await one.leader.wait_for_end(token(2))
         assert left == [set()]
 
 
 async def test_nothing_stays_if_a_call_may_run_again_because_of_its_output(tmp_path: Path) -> None:
     async with rig(tmp_path, task_output_bytes=10) as one:
-        assert alive(await result(one, call(1, leaves)))
-        assert not alive(await result(one, replace(call(2, leaves), is_last=False)))
+        assert alive(await result(one, call(1, leak_thread_and_daemon)))
+        assert not alive(await result(one, replace(call(2, leak_thread_and_daemon), is_last=False)))
 
 
 async def test_threads_and_children_do_not_stay_on_a_node_with_limits(tmp_path: Path) -> None:
     async with rig(tmp_path, limits=ResourceLimits(cpu_ms=60_000)) as one:
         pid = await result(one, call(1, os.getpid))
-        pids = await result(one, call(2, leaves))
+        pids = await result(one, call(2, leak_thread_and_daemon))
         assert pid in pids
         assert not alive(pids)
 
@@ -128,7 +128,7 @@ async def test_output_of_a_child_reaches_no_other_program_and_does_not_block_it(
             for number in range(4, 12)
         ]
         one.leader.start(*calls)
-        await one.leader.end_of(token(11))
+        await one.leader.wait_for_end(token(11))
         assert {one.output(number) for number in range(5, 12, 2)} == {b"own\n"}
 
 

@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 FOR_EVER_MS = 600_000
 
 
-def leaving(counter: int, script: str, status: int = 0) -> Assignment:
+def orphaning_program(counter: int, script: str, status: int = 0) -> Assignment:
     """Return a program that exits immediately, leaving an orphan that then runs the script."""
     line = f"(while kill -0 $$ 2>/dev/null; do sleep 0.01; done; {script}) & exit {status}"
     return assignment(counter, "shell", "sh", "-c", line)
@@ -38,10 +38,10 @@ async def test_output_and_files_are_collected_when_all_processes_have_ended(tmp_
     script = "sleep 0.1; echo late | tee file"
     async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS) as rig:
         await rig.run(assignment(1))  # its interpreter stays, and the slot must not wait for it
-        end = await rig.run(replace(leaving(2, script), outputs=("file",)))
+        end = await rig.run(replace(orphaning_program(2, script), outputs=("file",)))
         assert (end.outcome, end.reason, end.result) == (AttemptOutcome.SUCCEEDED, "", b"late\n")
-        assert rig.store.kept[dict(end.output_files)["file"].digest] == b"late\n"
-        end = await rig.run(leaving(3, script, status=3))
+        assert rig.store.blobs[dict(end.output_files)["file"].digest] == b"late\n"
+        end = await rig.run(orphaning_program(3, script, status=3))
         assert (end.reason, rig.output(3)) == ("exit status 3", b"late\n")
 
 
@@ -49,11 +49,11 @@ async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_
     async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS, limits=ResourceLimits(processes=5)) as rig:
 
         async def outcome_after(counter: int, cut: Callable[[], object]) -> AttemptOutcome:
-            rig.leader.start(leaving(counter, "exec sh -c 'echo $$; exec sleep 600'"))
+            rig.leader.start(orphaning_program(counter, "exec sh -c 'echo $$; exec sleep 600'"))
             await eventually(lambda: rig.find_running(token(counter)), WAIT_S, "the attempt")
             pid = int(await eventually(lambda: rig.output(counter), WAIT_S, "the end of the program"))
             cut()
-            end = await rig.leader.end_of(token(counter))
+            end = await rig.leader.wait_for_end(token(counter))
             assert pid not in process_table()
             assert f"(pid {pid})" in end.reason
             assert f"(pid {pid})" in rig.output(counter, "stderr").decode()
@@ -64,7 +64,7 @@ async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_
         assert outcome is AttemptOutcome.TIMED_OUT
         outcome = await outcome_after(3, lambda: rig.executor.slots.signal(token(3), signal.SIGINT))
         assert outcome is AttemptOutcome.FAILED
-        end = await rig.run(leaving(4, "for n in 1 2 3 4 5 6; do sleep 600 & done"))
+        end = await rig.run(orphaning_program(4, "for n in 1 2 3 4 5 6; do sleep 600 & done"))
         assert (end.outcome, "task_processes" in end.reason) == (AttemptOutcome.FAILED, True)
 
 

@@ -21,7 +21,7 @@ from tests.raftd.slot.assignments import call, rig
 from tests.support.waiting import eventually
 
 
-def error_of(end: AttemptEnded) -> tuple[BaseException, str]:
+def decode_error(end: AttemptEnded) -> tuple[BaseException, str]:
     assert end.outcome is AttemptOutcome.FAILED
     assert isinstance(end.result, bytes)
     error, text = cloudpickle.loads(end.result)
@@ -44,7 +44,7 @@ async def test_a_function_gets_its_arguments_and_returns_its_value(tmp_path: Pat
         assert cloudpickle.loads(end.result) == {"scaled": 15}
         end = await one.run(call(3, bytes, 100_000))
         assert isinstance(end.result, BlobRef)
-        assert cloudpickle.loads(one.store.kept[end.result.digest]) == bytes(100_000)
+        assert cloudpickle.loads(one.store.blobs[end.result.digest]) == bytes(100_000)
         assert keeps_first_interpreter(one)
 
 
@@ -59,15 +59,15 @@ async def test_large_call_is_passed_as_a_blob(tmp_path: Path) -> None:
 async def test_call_without_its_input_is_not_started(tmp_path: Path) -> None:
     async with rig(tmp_path, fetch_timeout_ms=2_000) as one:
         ref = await one.store.put(cloudpickle.dumps((len, ("xyz",), {})))
-        one.store.refusals = [PeerUnreachable("n2 is down"), NoLeader("nobody leads")]
+        one.store.pending_errors = [PeerUnreachable("n2 is down"), NoLeader("nobody leads")]
         end = await one.run(replace(assignment(1, "python", VERSION), files={STDIN: ref.digest}))
         assert end.outcome is AttemptOutcome.SUCCEEDED, "the fetch is retried"
-        one.store.refusals = [PeerUnreachable("n2 is down")] * 100
+        one.store.pending_errors = [PeerUnreachable("n2 is down")] * 100
         end = await one.run(replace(assignment(2, "python", VERSION), files={STDIN: ref.digest}))
         assert end.outcome is AttemptOutcome.NOT_STARTED, "so the task is queued again and keeps its retries"
         assert end.reason == f"the input cannot be fetched: blob {ref.digest}: n2 is down"
-        one.store.refusals = [BlobNotFound("there is no such blob")]
-        error, _ = error_of(
+        one.store.pending_errors = [BlobNotFound("there is no such blob")]
+        error, _ = decode_error(
             await one.run(replace(assignment(3, "python", VERSION), files={STDIN: ref.digest}))
         )
         assert isinstance(error, OSError), "a retry would not help, so the caller gets the error"
@@ -101,29 +101,29 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
 
     async with rig(tmp_path) as one:
         end = await one.run(call(1, divide, 0))
-        error, text = error_of(end)
+        error, text = decode_error(end)
         assert (type(error), str(error)) == (ZeroDivisionError, "division by zero")
         assert end.reason == "ZeroDivisionError: division by zero"
         assert "return 1 / value" in text or "in divide" in text
         assert "pickled.py" not in text
         assert one.output(1, "stderr").decode() == text
-        error, _ = error_of(await one.run(call(2, exits)))
+        error, _ = decode_error(await one.run(call(2, exits)))
         assert isinstance(error, SystemExit)
-        error, text = error_of(await one.run(call(3, odd)))
+        error, text = decode_error(await one.run(call(3, odd)))
         assert isinstance(error, RemoteError)
         assert error.name.endswith("Odd")
         assert str(error).endswith("Odd: 1 and 2")
         assert "1 and 2" in text
-        error, _ = error_of(await one.run(call(4, unpicklable)))
+        error, _ = decode_error(await one.run(call(4, unpicklable)))
         assert "pickle" in str(error)
-        error, _ = error_of(await one.run(call(5, holds_a_lock)))
+        error, _ = decode_error(await one.run(call(5, holds_a_lock)))
         assert isinstance(error, RemoteError)
         assert "ValueError: ('with a lock'" in str(error)
 
 
 async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
     async with rig(tmp_path) as one:
-        error, _ = error_of(await one.run(assignment(1, "python", VERSION, payload=b"no pickle")))
+        error, _ = decode_error(await one.run(assignment(1, "python", VERSION, payload=b"no pickle")))
         assert isinstance(error, Exception)
         end = await one.run(assignment(2, "python", "2.7", payload=b""))
         assert end.reason.startswith("InvalidArguments: the function was pickled by Python 2.7")
@@ -158,7 +158,7 @@ async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path)
             "its progress",
         )
         one.leader.stop(token(1))
-        assert (await one.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
         assert one.output(1, "stderr") == b"up\n"
     with pytest.raises(RuntimeError, match="no attempt"):
         current_context()

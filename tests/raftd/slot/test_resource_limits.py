@@ -13,9 +13,9 @@ from tests.raftd.executor.fakes import Rig, assignment, token
 from tests.raftd.executor.slot_processes import (
     interpreters,
     keeps_first_interpreter,
-    running_on_slot,
     shell,
     slot_pid,
+    wait_until_started,
     with_test_kinds,
 )
 
@@ -25,7 +25,7 @@ MIB = 1024 * 1024
 
 def rig(directory: Path, limits: ResourceLimits = NO_LIMITS, **more: Any) -> Rig:
     made = Rig(directory, kinds=KINDS, task_env=with_test_kinds(), limits=limits, **more)
-    made.leader.patience_s = 80  # reaching a CPU limit takes long on a busy machine
+    made.leader.timeout_s = 80  # reaching a CPU limit takes long on a busy machine
     return made
 
 
@@ -93,7 +93,7 @@ async def test_file_limit_does_not_apply_to_results_and_blobs(tmp_path: Path) ->
         assert end.result.size_bytes == 50_000
         end = await one.run(assignment(2, "test-greedy", "put", "50000"))
         assert isinstance(end.result, bytes)
-        assert len(one.store.kept[end.result.decode()]) == 50_000
+        assert len(one.store.blobs[end.result.decode()]) == 50_000
 
 
 BURN = "while True: sum(range(1000))"
@@ -169,9 +169,9 @@ async def test_too_much_output_fails_also_if_the_task_has_ended(tmp_path: Path) 
 async def test_stop_decides_the_outcome_also_over_a_limit(tmp_path: Path) -> None:
     async with rig(tmp_path, ResourceLimits(cpu_ms=100), stop_grace_ms=100) as one:
         one.leader.start(assignment(1, "test-greedy", "deaf", "0"))
-        await running_on_slot(one, 1)
+        await wait_until_started(one, 1)
         one.leader.stop(token(1))
-        assert (await one.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
 
 
 def test_limit_is_named_for_the_exit_status_of_a_shell() -> None:

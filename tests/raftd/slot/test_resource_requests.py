@@ -60,7 +60,7 @@ async def test_interpreters_that_share_a_gpu_stay_until_one_gets_all_of_it(tmp_p
     async with Node(tmp_path) as node:
         node.leader.start(node.next(call(0, fifo.read_text), **half))
         await node.result(call(0, fifo.write_text, ""), **half, slot=1)
-        assert (await node.leader.end_of(token(1))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await node.leader.wait_for_end(token(1))).outcome is AttemptOutcome.SUCCEEDED
         pids = [await node.result(PID, **half, slot=slot) for slot in (0, 1, 0, 1)]
         assert pids[:2] == pids[2:]
         assert await node.result(PID, gpus=("0",)) == pids[0]
@@ -141,7 +141,7 @@ async def test_the_child_of_a_shell_gets_the_grace_period(tmp_path: Path) -> Non
         node.leader.start(node.next(one, grace_ms=60_000))
         await eventually(lambda: node.find_running(token(1)) and node.output(1), WAIT_S, "the child to start")
         node.leader.stop(token(1))
-        assert (await node.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert (await node.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
         assert node.output(1) == b"up\nsaved\n"
 
 

@@ -16,7 +16,7 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import Decoder, FetchBlob, SlotReady, StopRequest, encode
 from raftd.tasks.context import current_context
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.slot_processes import interpreters, running_on_slot, slot_pid, with_test_kinds
+from tests.raftd.executor.slot_processes import interpreters, slot_pid, wait_until_started, with_test_kinds
 from tests.raftd.slot.assignments import call, rig
 from tests.support.waiting import eventually
 
@@ -131,12 +131,12 @@ async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
         assert end.outcome is AttemptOutcome.FAILED
         assert "closed" in end.reason
         one.leader.start(call(2, waits))
-        await running_on_slot(one, 2)
+        await wait_until_started(one, 2)
         await eventually(
             lambda: list((tmp_path / "work").glob("*/*/closed")), WAIT_S, "the descriptors to be closed"
         )
         one.leader.stop(token(2), StopReason.CANCELLED)
-        end = await one.leader.end_of(token(2))
+        end = await one.leader.wait_for_end(token(2))
         assert (end.outcome, "TaskCancelled" in end.reason) == (AttemptOutcome.CANCELLED, True)
 
 

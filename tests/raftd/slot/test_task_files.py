@@ -31,7 +31,7 @@ async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
         assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
         assert end.result == b"a dir\nall.txt\nplots\n"
         (name, ref), (directory, archive) = end.output_files
-        assert (name, rig.store.kept[ref.digest], ref.size_bytes) == ("all.txt", b"inputstdin", 10)
+        assert (name, rig.store.blobs[ref.digest], ref.size_bytes) == ("all.txt", b"inputstdin", 10)
         assert directory == "plots/"
         assert isinstance(archive, BlobRef)
 
@@ -81,7 +81,7 @@ async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(
             with_runtime_env(rig, replace(task, files={"input": digest}, outputs=("da*",)), found)
         )
         assert (end.outcome, cloudpickle.loads(end.result)) == (AttemptOutcome.SUCCEEDED, "input")
-        assert [(name, rig.store.kept[ref.digest]) for name, ref in end.output_files] == [
+        assert [(name, rig.store.blobs[ref.digest]) for name, ref in end.output_files] == [
             ("added", b"written"),
             ("data", b"written"),
         ]

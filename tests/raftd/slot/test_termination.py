@@ -117,7 +117,7 @@ async def test_stop_decides_the_outcome(tmp_path: Path, reason: StopReason, outc
         for counter, reaction in enumerate([*reactions(), "isolated exit", "isolated _exit"], 1):
             await start(rig, make_task(counter, reaction))
             rig.leader.stop(token(counter), reason)
-            end = await rig.leader.end_of(token(counter))
+            end = await rig.leader.wait_for_end(token(counter))
             if (end.outcome, end.result) != (outcome, None):
                 wrong.append(f"{reaction}: {end.outcome.name}")
     assert not wrong, ", ".join(wrong)

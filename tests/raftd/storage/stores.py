@@ -38,16 +38,16 @@ class Model:
         return base.after(None, entries)
 
     def matches(self, directory: DataDirectory) -> bool:
-        found = directory.recovered
+        recovered = directory.recovered
         newest = directory.snapshots.newest
         covered = 0 if newest is None else newest.index
-        mine = [item for index, item in self.entries if index > found.base_index]
+        expected = [item for index, item in self.entries if index > recovered.base_index]
         return (
-            found.hard_state == self.hard_state
-            and (found.last_index, found.term(found.last_index)) == self.last
-            and found.base_index <= covered
+            recovered.hard_state == self.hard_state
+            and (recovered.last_index, recovered.term(recovered.last_index)) == self.last
+            and recovered.base_index <= covered
             and covered >= self.snapshot
-            and found.entries == mine
+            and recovered.entries == expected
         )
 
 
@@ -61,7 +61,7 @@ class Store:
         """The expected content after the current step."""
         self.halfway: Model | None = None
         """The expected content if ``receive`` crashes after storing the snapshot but before replacing the log."""
-        self.directory = opened(disk, kept_entries)
+        self.directory = open_store(disk, kept_entries)
 
     def append(self, hard_state: HardState | None, *entries: Entry) -> None:
         self.next = self.acknowledged.after(hard_state, entries)
@@ -70,7 +70,7 @@ class Store:
         self.directory.log.preallocate_step()
 
     def take(self, index: int, term: int, keep: int = 1) -> None:
-        writer = written(self.directory, index, term)
+        writer = write_snapshot(self.directory, index, term)
         self.next = replace(self.acknowledged, snapshot=index)
         self.directory.snapshots.publish(writer)
         self._done()
@@ -80,7 +80,7 @@ class Store:
         self, index: int, term: int, hard_state: HardState, *entries: Entry, full: bool = False
     ) -> None:
         """Replace the log by a received snapshot. If ``full``, the disk is full until the old log is removed."""
-        writer = written(self.directory, index, term, received=True)
+        writer = write_snapshot(self.directory, index, term, received=True)
         self.next = self.acknowledged.replaced(writer.snapshot, hard_state, entries)
         old = self.acknowledged.hard_state
         at_least = HardState(max(old.term, term), old.vote if old.term >= term else 0, max(old.commit, index))
@@ -96,7 +96,7 @@ class Store:
         self.disk.free_bytes = None
         self._done()
 
-    def came_back(self, directory: DataDirectory) -> Model | None:
+    def matching_model(self, directory: DataDirectory) -> Model | None:
         """Return the allowed model that the directory matches after a crash, or None."""
         allowed = (self.acknowledged, self.next, self.halfway)
         return next((model for model in allowed if model is not None and model.matches(directory)), None)
@@ -106,7 +106,9 @@ class Store:
         self.acknowledged, self.next, self.halfway = self.next, None, None
 
 
-def written(directory: DataDirectory, index: int, term: int, *, received: bool = False) -> SnapshotWriter:
+def write_snapshot(
+    directory: DataDirectory, index: int, term: int, *, received: bool = False
+) -> SnapshotWriter:
     writer = directory.snapshots.begin(index, term, VOTERS, received=received)
     for start in range(0, len(BODY), 3000):
         writer.write(BODY[start : start + 3000])
@@ -114,7 +116,7 @@ def written(directory: DataDirectory, index: int, term: int, *, received: bool =
     return writer
 
 
-def opened(disk: SimulatedDisk, kept_entries: int | None = None) -> DataDirectory:
+def open_store(disk: SimulatedDisk, kept_entries: int | None = None) -> DataDirectory:
     return DataDirectory.open("/data", fs=disk, segment_bytes=SEGMENT_BYTES, kept_entries=kept_entries)
 
 
@@ -126,6 +128,6 @@ def new_disk() -> SimulatedDisk:
     return disk
 
 
-def opened_again(disk: SimulatedDisk) -> DataDirectory:
+def reopen_store(disk: SimulatedDisk) -> DataDirectory:
     disk.power_off()
-    return opened(disk)
+    return open_store(disk)

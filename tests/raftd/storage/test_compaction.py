@@ -16,7 +16,7 @@ from raftd.storage.identity import Identity
 from raftd.storage.writer_thread import LogStore
 from tests.raftd.storage.crashes import surviving_sectors
 from tests.raftd.storage.logs import CLUSTER, GENESIS, entry
-from tests.raftd.storage.stores import BODY, VOTERS, Store, new_disk, opened, opened_again, written
+from tests.raftd.storage.stores import BODY, VOTERS, Store, new_disk, open_store, reopen_store, write_snapshot
 from tests.support import EFFORT
 from tests.verification.sim.disk import Choose, SimulatedCrash, SimulatedDisk
 
@@ -55,7 +55,7 @@ def full_workload(store: Store) -> None:
 Workload = Callable[[Store], None]
 
 
-def crashed(step: int | None, work: Workload) -> tuple[SimulatedDisk, Store | None, int]:
+def run_until_crash(step: int | None, work: Workload) -> tuple[SimulatedDisk, Store | None, int]:
     disk = new_disk()
     first = disk.step_count
     disk.crash_at = step
@@ -71,46 +71,46 @@ def crashed(step: int | None, work: Workload) -> tuple[SimulatedDisk, Store | No
 @pytest.mark.ci
 @pytest.mark.parametrize("work", [workload, full_workload])
 def test_a_crash_at_any_step_keeps_everything_acknowledged(work: Workload) -> None:
-    finished, _, first = crashed(None, work)
+    finished, _, first = run_until_crash(None, work)
     purged = 0
     for step in range(first, finished.step_count + 1):
-        pending = crashed(step, work)[0].pending_sectors()
+        pending = run_until_crash(step, work)[0].pending_sectors()
         tries: list[tuple[Choose, Callable[[int], int]]] = [
             (choose, names)
             for choose in list(surviving_sectors(pending, step))[: 4 * EFFORT]
             for names in (lambda _: 0, lambda count: count // 2, lambda count: count)
         ]
         for choose, names in tries if EFFORT > 1 else tries[step % 2 :: 2]:
-            disk, store, _ = crashed(step, work)
+            disk, store, _ = run_until_crash(step, work)
             if store is None:
                 continue
             trace = disk.trace[-3:]
             disk.power_off(choose, names)
-            directory = opened_when_there_is_room(disk)
-            assert store.came_back(directory), (step, trace, directory.recovered)
+            directory = open_despite_full_disk(disk)
+            assert store.matching_model(directory), (step, trace, directory.recovered)
             purged += directory.recovered.base_index > 0
-            goes_on(disk, directory)
+            assert_usable(disk, directory)
     assert purged > 100, "too few crashes happened after a compaction"
 
 
-def opened_when_there_is_room(disk: SimulatedDisk) -> DataDirectory:
+def open_despite_full_disk(disk: SimulatedDisk) -> DataDirectory:
     """Open the store, allowing startup to fail only because the disk is full."""
     if disk.free_bytes is not None:
         with suppress(StorageFailed):
-            opened(disk).log.close()
+            open_store(disk).log.close()
         disk.kill_process()
         disk.free_bytes = None
-    return opened(disk)
+    return open_store(disk)
 
 
-def goes_on(disk: SimulatedDisk, directory: DataDirectory) -> None:
+def assert_usable(disk: SimulatedDisk, directory: DataDirectory) -> None:
     """Assert that the store can be appended to and reopened."""
     found = directory.recovered
     more = entry(found.last_index + 1, 9, b"more")
     hard_state = HardState(9, 1, found.hard_state.commit)
     directory.log.append(hard_state, (more,), sync=True)
     disk.power_off()
-    again = opened(disk).recovered
+    again = open_store(disk).recovered
     assert again.hard_state == hard_state
     assert again.entries == [*found.entries, more]
     assert (again.base_index, again.base_term) == (found.base_index, found.base_term)
@@ -122,7 +122,7 @@ def test_a_snapshot_keeps_its_content_and_configuration() -> None:
     store.append(HardState(2, 0, 1), entry(2, 2), entry(3, 2))
     store.take(3, 2)
     disk.power_off()
-    snapshots = opened(disk).snapshots
+    snapshots = open_store(disk).snapshots
     assert snapshots.newest == Snapshot(3, 2, VOTERS, len(BODY))
     reader = snapshots.open(snapshots.newest)
     assert b"".join(iter(lambda: reader.read(700), b"")) == BODY
@@ -146,7 +146,7 @@ def test_an_open_snapshot_stays_readable_after_its_removal() -> None:
 def test_an_older_snapshot_cannot_replace_a_newer_one() -> None:
     store = Store(new_disk())
     store.append(HardState(2, 0, 1), entry(2, 2), entry(3, 2))
-    late = written(store.directory, 2, 2)
+    late = write_snapshot(store.directory, 2, 2)
     store.take(3, 2)
     with pytest.raises(ValueError, match="there is one up to 3"):
         store.directory.snapshots.publish(late)
@@ -160,7 +160,7 @@ def test_the_next_start_removes_an_unfinished_snapshot() -> None:
     store = Store(disk)
     store.directory.snapshots.begin(1, 1, VOTERS, received=True).write(b"half")
     disk.kill_process()
-    assert opened(disk).snapshots.newest is None
+    assert open_store(disk).snapshots.newest is None
     assert disk.listdir("/data/snapshots") == []
 
 
@@ -183,11 +183,11 @@ def test_every_flipped_bit_of_a_snapshot_is_damage() -> None:
     for bit in range(0, len(disk.read(path)) * 8, 101):
         disk.flip_bit(path, bit)
         with pytest.raises(CorruptStore) as raised:
-            opened(disk)
+            open_store(disk)
         assert raised.value.file == path
         disk.kill_process()
         disk.flip_bit(path, bit)
-    assert opened(disk).recovered.last_index == 23
+    assert open_store(disk).recovered.last_index == 23
 
 
 def cuts(length: int) -> Iterator[int]:
@@ -203,7 +203,7 @@ def test_a_snapshot_that_is_too_short_or_too_long_is_damage() -> None:
     for wrong in (*(whole[:length] for length in cuts(len(whole))), whole + b"\0"):
         disk.put(path, wrong)
         with pytest.raises(CorruptStore):
-            opened(disk)
+            open_store(disk)
         disk.kill_process()
 
 
@@ -211,41 +211,41 @@ def test_missing_entries_that_no_snapshot_covers_are_damage() -> None:
     disk = finished()
     disk.remove(snapshot_path(disk))
     with pytest.raises(CorruptStore, match="no snapshot covers that entry"):
-        opened(disk)
+        open_store(disk)
 
 
 def test_a_log_that_ends_before_its_own_snapshot_is_damage() -> None:
     disk = new_disk()
     store = Store(disk)
     store.append(HardState(2, 0, 1), entry(2, 2))
-    writer = written(store.directory, 9, 2)
+    writer = write_snapshot(store.directory, 9, 2)
     store.directory.snapshots.publish(writer)
     disk.power_off()
     with pytest.raises(CorruptStore, match="the last entry of the log is 2"):
-        opened(disk)
+        open_store(disk)
 
 
 def test_a_received_snapshot_replaces_a_different_log() -> None:
     disk = new_disk()
     store = Store(disk)
     store.append(HardState(3, 5, 1), entry(2, 2), entry(3, 2), entry(4, 2))
-    store.directory.snapshots.publish(written(store.directory, 3, 3, received=True))
+    store.directory.snapshots.publish(write_snapshot(store.directory, 3, 3, received=True))
     disk.power_off()
-    directory = opened(disk)
+    directory = open_store(disk)
     assert (directory.recovered.base_index, directory.recovered.base_term) == (3, 3)
     assert directory.recovered.entries == []
     assert directory.recovered.hard_state == HardState(3, 5, 3)
-    assert opened_again(disk).recovered == replace(directory.recovered, torn_tail=None)
+    assert reopen_store(disk).recovered == replace(directory.recovered, torn_tail=None)
 
 
 def test_a_store_that_will_join_starts_with_an_empty_log() -> None:
     disk = SimulatedDisk()
     init_directory("/data", Identity(CLUSTER, 6, "n6"), HardState(0, 0, 0), (), fs=disk)
-    directory = opened(disk)
+    directory = open_store(disk)
     assert directory.recovered.entries == []
     assert directory.recovered.last_index == 0
     directory.log.append(HardState(2, 0, 0), (GENESIS, entry(2, 2)), sync=True)
-    assert opened_again(disk).recovered.last_index == 2
+    assert reopen_store(disk).recovered.last_index == 2
 
 
 def test_the_current_segment_is_never_removed() -> None:
@@ -253,14 +253,14 @@ def test_the_current_segment_is_never_removed() -> None:
     store.append(HardState(2, 0, 1), *(entry(index, 2) for index in range(2, 9)))
     store.take(8, 2)
     assert len([name for name in store.disk.listdir("/data/log") if name.endswith(".wal")]) == 1
-    assert opened_again(store.disk).recovered.base_index == 0
+    assert reopen_store(store.disk).recovered.base_index == 0
 
 
 def test_after_a_full_disk_the_same_call_can_be_repeated() -> None:
     store = Store(new_disk())
     store.append(HardState(2, 0, 1), entry(2, 2, b"x" * 1200))
     # A log that was just opened has no preallocated segment. So the next large entry needs free space on the disk.
-    store.directory = opened_again(store.disk)
+    store.directory = reopen_store(store.disk)
     store.disk.free_bytes = 100
     large = entry(3, 2, b"y" * 3000)
     for _ in range(2):
@@ -275,7 +275,7 @@ def test_after_a_full_disk_the_same_call_can_be_repeated() -> None:
     store.disk.free_bytes = None
     store.directory.log.preallocate()
     store.append(None, large)
-    assert store.acknowledged.matches(opened_again(store.disk))
+    assert store.acknowledged.matches(reopen_store(store.disk))
 
 
 def test_a_snapshot_without_room_does_not_affect_the_log() -> None:

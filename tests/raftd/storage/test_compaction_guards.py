@@ -21,7 +21,7 @@ from raftd.storage.segment import RecordKind, WalRecord
 from raftd.storage.snapshot_files import SnapshotStore, open_snapshots
 from raftd.storage.wal import Wal, open_log
 from tests.raftd.storage.logs import CLUSTER, FIRST, GENESIS, SEGMENT_BYTES, STORE, entry, make_log, reopen
-from tests.raftd.storage.stores import BODY, VOTERS, Store, new_disk, opened, opened_again, written
+from tests.raftd.storage.stores import BODY, VOTERS, Store, new_disk, open_store, reopen_store, write_snapshot
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
 SNAPSHOT = Snapshot(20, 4, Configuration((1,)))
@@ -129,11 +129,11 @@ def test_a_snapshot_that_contradicts_a_committed_entry_is_damage(received: bool)
     disk = new_disk()
     store = Store(disk)
     store.append(HardState(3, 5, 4), entry(2, 2), entry(3, 2), entry(4, 2))
-    store.directory.snapshots.publish(written(store.directory, 3, 3, received=received))
+    store.directory.snapshots.publish(write_snapshot(store.directory, 3, 3, received=received))
     disk.power_off()
     for _ in range(2):
         with pytest.raises(CorruptStore):
-            opened(disk)
+            open_store(disk)
         disk.power_off()
     _, untouched = open_log(
         disk, "/data/log", cluster_id=CLUSTER, store_id=STORE, segment_bytes=SEGMENT_BYTES
@@ -154,11 +154,11 @@ def test_a_damaged_snapshot_stops_the_start_before_the_older_one_is_removed() ->
     disk.put(f"/data/snapshots/{older}", whole)
     disk.flip_bit(f"/data/snapshots/{newer}", 8000)
     with pytest.raises(CorruptStore, match=newer):
-        opened(disk)
+        open_store(disk)
     assert disk.listdir("/data/snapshots") == sorted([older, newer])
     disk.power_off()
     disk.flip_bit(f"/data/snapshots/{newer}", 8000)
-    assert opened(disk).snapshots.newest == Snapshot(3, 2, VOTERS, 10240)
+    assert open_store(disk).snapshots.newest == Snapshot(3, 2, VOTERS, 10240)
     assert disk.listdir("/data/snapshots") == [newer]
 
 
@@ -173,21 +173,21 @@ def test_only_a_finished_snapshot_can_be_published() -> None:
     with pytest.raises(RuntimeError, match="not finished"):
         store.directory.snapshots.publish(writer)
     assert store.directory.snapshots.newest is None
-    assert opened_again(store.disk).snapshots.newest is None
+    assert reopen_store(store.disk).snapshots.newest is None
 
 
 def test_a_full_disk_is_not_fatal_until_a_received_snapshot_is_renamed() -> None:
     disk = new_disk()
     store = Store(disk)
-    writer = written(store.directory, 20, 4, received=True)
+    writer = write_snapshot(store.directory, 20, 4, received=True)
     disk.fail_at = {disk.step_count: errno.ENOSPC}
     with pytest.raises(StorageFull, match="no room for the snapshot of entry 20"):
         writer.publish()
     assert store.directory.snapshots.newest is None
     assert writer.publish().index == 20
-    assert opened_again(disk).snapshots.newest == writer.snapshot
+    assert reopen_store(disk).snapshots.newest == writer.snapshot
 
-    later = written(store.directory, 30, 4, received=True)
+    later = write_snapshot(store.directory, 30, 4, received=True)
     disk.fail_at = {disk.step_count + 1: errno.ENOSPC}
     with pytest.raises(StorageFailed):
         later.publish()
@@ -199,7 +199,7 @@ def test_a_full_disk_is_not_fatal_while_a_segment_is_prepared(what: str, code: i
     disk = SimulatedDisk()
     wal = full_segment(disk)
     more = entry(4, 2, b"c" * 2400)
-    steps = [step for step, _ in steps_of(more)]
+    steps = [step for step, _ in rollover_steps(more)]
     made = [number for number, step in enumerate(steps[: steps.index("rename") + 1]) if step == what]
     assert made
     for number in made:
@@ -218,13 +218,13 @@ def test_a_full_disk_is_fatal_after_a_segment_was_renamed() -> None:
     more = entry(4, 2, b"c" * 2400)
     disk = SimulatedDisk()
     wal = full_segment(disk)
-    number = [step for step, _ in steps_of(more)].index("fsync_dir")
+    number = [step for step, _ in rollover_steps(more)].index("fsync_dir")
     disk.fail_at = {disk.step_count + number: errno.ENOSPC}
     with pytest.raises(StorageFailed):
         wal.append(None, [more], sync=True)
 
 
-def steps_of(more: Entry) -> list[tuple[str, str]]:
+def rollover_steps(more: Entry) -> list[tuple[str, str]]:
     """Return the disk operations of an append that rolls over to a new segment."""
     disk = SimulatedDisk()
     wal = full_segment(disk)
@@ -246,7 +246,7 @@ def test_a_snapshot_of_another_cluster_or_with_another_name_is_damage() -> None:
     disk.kill_process()
     disk.put(other, whole)
     with pytest.raises(CorruptStore, match="has the name of another one") as raised:
-        opened(disk)
+        open_store(disk)
     assert raised.value.file == other
 
 
@@ -254,14 +254,14 @@ def test_a_start_without_room_to_install_a_snapshot_can_be_repeated() -> None:
     disk = new_disk()
     store = Store(disk)
     store.append(HardState(3, 5, 1), entry(2, 2))
-    store.directory.snapshots.publish(written(store.directory, 9, 3, received=True))
+    store.directory.snapshots.publish(write_snapshot(store.directory, 9, 3, received=True))
     disk.power_off()
     disk.free_bytes = 1000
     with pytest.raises(StorageFailed, match="No space left") as raised:
-        opened(disk)
+        open_store(disk)
     assert "start the node again" in raised.value.try_
     disk.free_bytes = None
-    assert opened(disk).recovered.base_index == 9
+    assert open_store(disk).recovered.base_index == 9
 
 
 def test_a_snapshot_can_replace_a_log_that_fills_the_disk() -> None:
@@ -270,11 +270,11 @@ def test_a_snapshot_can_replace_a_log_that_fills_the_disk() -> None:
     for index in range(2, 10):
         store.append(HardState(2, 7, 1), entry(index, 2, b"d" * 1500))
     disk.free_bytes = 11_000  # this is enough for the snapshot's file
-    snapshot = written(store.directory, 20, 4, received=True).publish()
+    snapshot = write_snapshot(store.directory, 20, 4, received=True).publish()
     # This entry does not fit into the preallocated segment.
     store.directory.log.install(snapshot, HardState(4, 0, 20), [entry(21, 4, b"e" * 5000)])
     assert len(log_files(disk)) == 1
-    assert opened_again(disk).recovered.entries == [entry(21, 4, b"e" * 5000)]
+    assert reopen_store(disk).recovered.entries == [entry(21, 4, b"e" * 5000)]
 
 
 def test_a_start_compacts_the_log_that_fills_its_disk_and_keeps_the_tail() -> None:
@@ -282,18 +282,18 @@ def test_a_start_compacts_the_log_that_fills_its_disk_and_keeps_the_tail() -> No
     store = Store(disk)
     for index in range(2, 20):
         store.append(HardState(2, 7, index), entry(index, 2, b"d" * 1500))
-    store.directory.snapshots.publish(written(store.directory, 18, 2))
+    store.directory.snapshots.publish(write_snapshot(store.directory, 18, 2))
     before = len(log_files(disk))
     store.directory.log.close()
     disk.power_off()
     disk.free_bytes = 0
     with pytest.raises(StorageFailed, match="No space left"):
-        opened(disk)
+        open_store(disk)
     disk.kill_process()
-    directory = opened(disk, kept_entries=4)
+    directory = open_store(disk, kept_entries=4)
     assert len(log_files(disk)) < before - 3
     directory.log.append(None, [entry(20, 2, b"d" * 3000)], sync=True)
-    found = opened_again(disk).recovered
+    found = reopen_store(disk).recovered
     assert 10 < found.base_index <= 14
     assert (found.last_index, found.hard_state) == (20, HardState(2, 7, 19))
 
@@ -347,7 +347,7 @@ def test_a_refused_start_closes_all_files(tmp_path: Path) -> None:
     path = str(tmp_path / "n1")
     init_directory(path, Identity(CLUSTER, STORE, "n1"), FIRST, [GENESIS], segment_bytes=SEGMENT_BYTES)
     directory = DataDirectory.open(path, segment_bytes=SEGMENT_BYTES)
-    directory.snapshots.publish(written(directory, 9, 2))
+    directory.snapshots.publish(write_snapshot(directory, 9, 2))
     directory.log.close()
     directory.close()
     before = len(os.listdir("/dev/fd"))
@@ -363,11 +363,11 @@ def test_a_compacted_store_on_a_real_file_system(tmp_path: Path) -> None:
     for index in range(2, 30):
         directory.log.append(HardState(2, 7, index), [entry(index, 2, b"d" * 700)], sync=True)
     before = len(os.listdir(f"{path}/log"))
-    snapshot = directory.snapshots.publish(written(directory, 25, 2))
+    snapshot = directory.snapshots.publish(write_snapshot(directory, 25, 2))
     directory.log.compact(20)
     assert len(os.listdir(f"{path}/log")) < before - 3
     reader = directory.snapshots.open(snapshot)
-    assert directory.snapshots.publish(written(directory, 26, 2)).index == 26
+    assert directory.snapshots.publish(write_snapshot(directory, 26, 2)).index == 26
     assert b"".join(iter(lambda: reader.read(1000), b"")) == BODY
     reader.close()
     directory.log.close()
@@ -376,7 +376,7 @@ def test_a_compacted_store_on_a_real_file_system(tmp_path: Path) -> None:
     assert 10 < directory.recovered.base_index <= 20
     assert directory.recovered.last_index == 29
     assert directory.recovered.hard_state == HardState(2, 7, 29)
-    writer = written(directory, 40, 3, received=True)
+    writer = write_snapshot(directory, 40, 3, received=True)
     directory.log.install(writer.publish(), HardState(3, 0, 40), [entry(41, 3)])
     assert len([name for name in os.listdir(f"{path}/log") if name.endswith(".wal")]) == 1
     directory.log.close()
@@ -400,12 +400,12 @@ def test_a_start_removes_segments_that_a_snapshot_replaced() -> None:
         store.append(HardState(2, 0, 1), entry(index, 2, b"d" * 1500))
     assert len(log_files(disk)) > 2
     disk.fail_on = lambda what, _: errno.EIO if what == "unlink" else 0
-    snapshot = written(store.directory, 20, 3, received=True).publish()
+    snapshot = write_snapshot(store.directory, 20, 3, received=True).publish()
     with pytest.raises(StorageFailed):
         store.directory.log.install(snapshot, HardState(3, 0, 20), ())
     assert len(log_files(disk)) > 2
     disk.power_off()
-    directory = opened(disk)
+    directory = open_store(disk)
     assert len(log_files(disk)) == 1
     assert (directory.recovered.base_index, directory.recovered.last_index) == (20, 20)
 
@@ -426,20 +426,20 @@ def test_the_term_of_the_base_survives_the_removal_of_its_segment() -> None:
     assert len(log_files(disk)) == 2
     store.directory.log.compact(20)
     assert len(log_files(disk)) == 1
-    found = opened_again(disk).recovered
+    found = reopen_store(disk).recovered
     assert (found.base_index, found.base_term, found.last_index) == (20, 4, 21)
 
 
 def test_a_snapshot_found_at_startup_has_a_durable_name_before_the_log_relies_on_it() -> None:
     disk = new_disk()
     store = Store(disk)
-    writer = written(store.directory, 20, 4, received=True)
+    writer = write_snapshot(store.directory, 20, 4, received=True)
     disk.crash_at = disk.step_count + 1
     with pytest.raises(SimulatedCrash, match="fsync_dir"):
         writer.publish()
     disk.kill_process()
-    assert opened(disk).recovered.base_index == 20
-    assert opened_again(disk).recovered.base_index == 20
+    assert open_store(disk).recovered.base_index == 20
+    assert reopen_store(disk).recovered.base_index == 20
 
 
 def test_a_snapshot_that_ends_before_the_log_begins_is_damage() -> None:
@@ -455,15 +455,15 @@ def test_a_snapshot_that_ends_before_the_log_begins_is_damage() -> None:
     disk.put(f"/data/snapshots/{older}", whole)
     disk.remove(f"/data/snapshots/{newer}")
     with pytest.raises(CorruptStore, match="after entry 20"):
-        opened(disk)
+        open_store(disk)
 
 
 def test_installing_a_snapshot_of_a_later_term_at_startup_clears_the_vote() -> None:
     disk = new_disk()
     store = Store(disk)
     store.append(HardState(3, 5, 1), entry(2, 2))
-    store.directory.snapshots.publish(written(store.directory, 9, 4, received=True))
-    assert opened_again(disk).recovered.hard_state == HardState(4, 0, 9)
+    store.directory.snapshots.publish(write_snapshot(store.directory, 9, 4, received=True))
+    assert reopen_store(disk).recovered.hard_state == HardState(4, 0, 9)
 
 
 def record(hard_state: HardState | None, *entries: Entry) -> WalRecord:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from raftd.raft.types import Entry, HardState
 from raftd.storage.errors import StorageFailed
 from tests.raftd.storage.logs import entry
-from tests.raftd.storage.stores import Model, Store, new_disk, opened
+from tests.raftd.storage.stores import Model, Store, new_disk, open_store
 from tests.support import EFFORT
 from tests.verification.sim.disk import SimulatedCrash
 
@@ -31,7 +31,7 @@ class Move:
     keep: int
     crash: int | None
     """The disk operation to crash before, or None."""
-    luck: int
+    crash_seed: int
     """Seed for choosing the unsynced sectors that survive the crash."""
 
 
@@ -42,7 +42,7 @@ MOVES = st.builds(
     sizes=st.lists(st.sampled_from([0, 10, 600, 1500, 2600, 5000]), max_size=4).map(tuple),
     keep=st.integers(0, 4),
     crash=st.one_of(st.none(), st.none(), st.integers(0, 30)),
-    luck=st.integers(0, 999),
+    crash_seed=st.integers(0, 999),
 )
 
 
@@ -65,14 +65,14 @@ class History:
             getattr(self, move.what)(move)
         except SimulatedCrash:
             event(f"crash in {move.what}")
-            self.crash(move.luck)
+            self.crash(move.crash_seed)
         self.disk.crash_at = None
         self.purged |= self.store.directory.recovered.base_index > 0
 
-    def crash(self, luck: int) -> None:
+    def crash(self, crash_seed: int) -> None:
         """Crash the machine, and restart it until startup succeeds."""
         self.crashes += 1
-        source = random.Random(luck)
+        source = random.Random(crash_seed)
         before = self.store
         while True:
             self.power_off(source)
@@ -89,7 +89,7 @@ class History:
                 self.disk.free_bytes = None
         self.disk.free_bytes = None
         self.disk.crash_at = None
-        found = before.came_back(self.store.directory)
+        found = before.matching_model(self.store.directory)
         assert found is not None, (before.acknowledged, before.next, self.store.directory.recovered)
         self.store.acknowledged = found
 
@@ -138,7 +138,7 @@ class History:
         term = old.term + 1
         entries = self.entries(index + 1, term, move)
         hard_state = HardState(term, 0, index + move.keep % (len(entries) + 1))
-        self.store.receive(index, term, hard_state, *entries, full=move.luck % 2 == 0)
+        self.store.receive(index, term, hard_state, *entries, full=move.crash_seed % 2 == 0)
 
     def restart(self, move: Move) -> None:
         if move.depth % 2:
@@ -149,7 +149,7 @@ class History:
             found.acknowledged = self.model
             self.store = found
         else:
-            self.crash(move.luck)
+            self.crash(move.crash_seed)
 
     @staticmethod
     def entries(first: int, term: int, move: Move) -> list[Entry]:
@@ -166,4 +166,4 @@ def test_no_history_loses_anything_acknowledged(moves: list[Move]) -> None:
     event(f"purged: {history.purged}")
     event(f"crashes: {min(history.crashes, 3)}")
     history.disk.power_off()
-    assert history.model.matches(opened(history.disk))
+    assert history.model.matches(open_store(history.disk))

@@ -54,7 +54,9 @@ def init(path: Path | str, fs: SimulatedDisk | None = None, identity: Identity =
     init_directory(str(path), identity, FIRST, [GENESIS], fs=fs, segment_bytes=SEGMENT_BYTES)
 
 
-def open_it(path: Path | str, fs: SimulatedDisk | None = None, *, moved: bool = False) -> DataDirectory:
+def open_directory(
+    path: Path | str, fs: SimulatedDisk | None = None, *, moved: bool = False
+) -> DataDirectory:
     return DataDirectory.open(str(path), fs=fs, segment_bytes=SEGMENT_BYTES, moved=moved)
 
 
@@ -70,7 +72,7 @@ def test_a_store_keeps_its_content_when_it_is_reopened(tmp_path: Path) -> None:
     assert first.next_incarnation() == 2
     first.log.close()
     first.close()
-    second = open_it(path)
+    second = open_directory(path)
     assert second.incarnation == 3
     assert [one.index for one in second.recovered.entries] == list(range(1, 40))
     assert second.recovered.hard_state.commit == 39
@@ -107,7 +109,7 @@ def test_a_second_process_gets_an_error_with_the_pid_of_the_first(tmp_path: Path
         assert holder.stdout is not None
         assert holder.stdout.readline() == "open\n"
         with pytest.raises(DataDirectoryLocked) as raised:
-            open_it(path)
+            open_directory(path)
         assert raised.value.pid == holder.pid
         assert str(holder.pid) in raised.value.message
         with pytest.raises(AlreadyInitialised):
@@ -115,7 +117,7 @@ def test_a_second_process_gets_an_error_with_the_pid_of_the_first(tmp_path: Path
     finally:
         holder.kill()
         holder.communicate()
-    opened = open_it(path)
+    opened = open_directory(path)
     assert opened.incarnation == 2, "the killed process has used an incarnation but holds no lock"
     opened.log.close()
     opened.close()
@@ -123,9 +125,9 @@ def test_a_second_process_gets_an_error_with_the_pid_of_the_first(tmp_path: Path
 
 def test_the_same_process_cannot_open_a_directory_twice(tmp_path: Path) -> None:
     init(tmp_path / "n1")
-    first = open_it(tmp_path / "n1")
+    first = open_directory(tmp_path / "n1")
     with pytest.raises(DataDirectoryLocked):
-        open_it(tmp_path / "n1")
+        open_directory(tmp_path / "n1")
     first.log.close()
     first.close()
 
@@ -148,7 +150,7 @@ def test_a_directory_without_a_store_is_refused(tmp_path: Path, there: bool) -> 
     if there:
         (tmp_path / "n1").mkdir()
     with pytest.raises(NotInitialised) as raised:
-        open_it(tmp_path / "n1")
+        open_directory(tmp_path / "n1")
     assert "raftctl node replace" in raised.value.try_
 
 
@@ -168,7 +170,7 @@ def test_a_store_without_its_identity_file_is_neither_opened_nor_overwritten(tmp
     init(tmp_path / "n1")
     (tmp_path / "n1" / "identity.json").unlink()
     with pytest.raises(NotInitialised, match=r"no identity\.json"):
-        open_it(tmp_path / "n1")
+        open_directory(tmp_path / "n1")
     with pytest.raises(AlreadyInitialised):
         init(tmp_path / "n1")
 
@@ -181,7 +183,7 @@ def test_the_directory_of_another_node_or_cluster_is_refused(
     with pytest.raises(WrongIdentity) as raised:
         DataDirectory.open(str(tmp_path / "n1"), name=name, cluster_id=cluster_id)
     assert "n1" in raised.value.message
-    open_it(tmp_path / "n1").close()
+    open_directory(tmp_path / "n1").close()
 
 
 def copied(path: Path) -> Path:
@@ -210,32 +212,32 @@ def test_only_a_copy_of_a_stopped_store_can_replace_the_original(
     tmp_path: Path, copy: Callable[[Path], Path], stopped: bool
 ) -> None:
     init(tmp_path / "n1")
-    opened = open_it(tmp_path / "n1")
+    opened = open_directory(tmp_path / "n1")
     opened.log.close()
     if stopped:
         opened.mark_stopped()
     opened.close()
     path = copy(tmp_path / "n1")
     with pytest.raises(CopiedDirectory, match="is a copy of the data directory of node n1") as raised:
-        open_it(path)
+        open_directory(path)
     assert "raftctl node replace" in raised.value.try_
     assert ("--moved" in raised.value.try_) == stopped
     if not stopped:
         with pytest.raises(CopiedDirectory, match="votes may be missing"):
-            open_it(path, moved=True)
+            open_directory(path, moved=True)
         return
-    moved = open_it(path, moved=True)
+    moved = open_directory(path, moved=True)
     assert (moved.is_unconfirmed, moved.incarnation) == (True, 1)
     moved.close()
     with pytest.raises(CopiedDirectory):
-        open_it(path)  # nothing was recorded, so the copy must still be confirmed
-    moved = open_it(path, moved=True)
+        open_directory(path)  # nothing was recorded, so the copy must still be confirmed
+    moved = open_directory(path, moved=True)
     moved.record_start()
     assert (moved.is_unconfirmed, moved.incarnation) == (False, 2)
     moved.close()
-    open_it(path).close()  # the first start records the directory's path
+    open_directory(path).close()  # the first start records the directory's path
     with pytest.raises(CopiedDirectory, match="votes may be missing"):
-        open_it(shutil.copytree(path, tmp_path / "again"), moved=True)
+        open_directory(shutil.copytree(path, tmp_path / "again"), moved=True)
 
 
 @pytest.mark.parametrize("stopped", [True, False])
@@ -243,7 +245,7 @@ def test_a_copy_that_is_written_over_the_original_is_noticed(tmp_path: Path, sto
     """As with ``cp -a copy/. n1``. The directory and its identity file keep their inodes."""
     path = tmp_path / "n1"
     init(path)
-    opened = open_it(path)
+    opened = open_directory(path)
     opened.log.close()
     if stopped:
         opened.mark_stopped()
@@ -251,12 +253,12 @@ def test_a_copy_that_is_written_over_the_original_is_noticed(tmp_path: Path, sto
     # Keep the file, so that a file system without versions of inodes cannot use its number again.
     (tmp_path / "kept").hardlink_to(path / "incarnation.json")
     opened.close()
-    later = open_it(path)
+    later = open_directory(path)
     later.log.close()
     later.close()
     shutil.copytree(copy, path, dirs_exist_ok=True)
     with pytest.raises(CopiedDirectory) as raised:
-        open_it(path)
+        open_directory(path)
     assert ("--moved" in raised.value.try_) == stopped
 
 
@@ -267,28 +269,28 @@ def test_a_file_system_that_computes_inodes_from_paths_has_no_copies() -> None:
 
     disk = ByPath()
     init("/n1", disk)
-    open_it("/n1", disk).close()
-    assert open_it("/n1", disk).incarnation == 2
+    open_directory("/n1", disk).close()
+    assert open_directory("/n1", disk).incarnation == 2
 
 
 def test_a_renamed_directory_is_not_a_copy(tmp_path: Path) -> None:
     init(tmp_path / "n1")
-    open_it(tmp_path / "n1").close()
-    open_it((tmp_path / "n1").rename(tmp_path / "n2")).close()
+    open_directory(tmp_path / "n1").close()
+    open_directory((tmp_path / "n1").rename(tmp_path / "n2")).close()
 
 
 @pytest.mark.parametrize("file", ["identity.json", "incarnation.json", "starts.json", "own-starts.json"])
 def test_every_flipped_bit_of_the_small_files_is_noticed(file: str) -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    open_it("/n1", disk).starts.record(2, Start(5, 77))
+    open_directory("/n1", disk).starts.record(2, Start(5, 77))
     for bit in range(len(disk.read(f"/n1/{file}")) * 8):
         if disk.read(f"/n1/{file}")[bit // 8] == ord("\n"):
             continue
         disk.flip_bit(f"/n1/{file}", bit)
         disk.kill_process()
         with pytest.raises(CorruptStore, match=file):
-            open_it("/n1", disk)
+            open_directory("/n1", disk)
         disk.flip_bit(f"/n1/{file}", bit)
 
 
@@ -298,10 +300,10 @@ def test_a_missing_or_wrong_incarnation_file_is_damage(tmp_path: Path) -> None:
     counter = tmp_path / "n1" / "incarnation.json"
     counter.write_bytes((tmp_path / "n2" / "incarnation.json").read_bytes())
     with pytest.raises(CorruptStore, match="belongs to another store"):
-        open_it(tmp_path / "n1")
+        open_directory(tmp_path / "n1")
     counter.unlink()
     with pytest.raises(CorruptStore, match="missing"):
-        open_it(tmp_path / "n1")
+        open_directory(tmp_path / "n1")
 
 
 def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
@@ -315,7 +317,7 @@ def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
     with pytest.raises(
         UnknownFormat, match=r"identity.json has format 99 of raftd 12\.3\.4; this is raftd 0"
     ):
-        open_it(tmp_path / "n1")
+        open_directory(tmp_path / "n1")
 
 
 @pytest.mark.parametrize("survivors", ["none", "half", "all"])
@@ -334,13 +336,13 @@ def test_a_crash_during_init_leaves_no_store_or_a_complete_one(survivors: str) -
         names = {"none": lambda n: 0, "half": lambda n: n // 2, "all": lambda n: n}[survivors]
         disk.power_off(lambda n: n % 2 == 0, names)
         try:
-            opened = open_it("/data/n1", disk)
+            opened = open_directory("/data/n1", disk)
         except NotInitialised:
             outcomes.add("none")
             assert not finished
             init("/data/n1", disk, Identity(CLUSTER, STORE + 1, "n1"))
             disk.power_off()
-            assert open_it("/data/n1", disk).identity.store_id == STORE + 1
+            assert open_directory("/data/n1", disk).identity.store_id == STORE + 1
         else:
             outcomes.add("whole")
             assert (opened.identity, content(opened.recovered)) == (IDENTITY, GENESIS_CONTENT)
@@ -359,7 +361,7 @@ def test_no_crash_repeats_an_incarnation() -> None:
     for steps in range(90):
         disk.crash_at = disk.step_count + steps % 30
         try:
-            opened = open_it("/n1", disk)
+            opened = open_directory("/n1", disk)
             given.append(opened.incarnation)
             given.append(opened.next_incarnation())
         except SimulatedCrash:
@@ -377,12 +379,12 @@ def test_a_crash_at_any_step_of_a_start_loses_no_start_that_was_sent(kept: int) 
     for steps in itertools.count():
         disk.crash_at = disk.step_count + steps
         with suppress(SimulatedCrash):
-            opened = open_it("/n1", disk)
+            opened = open_directory("/n1", disk)
             sent.append(Start(opened.incarnation, opened.start))
             opened.mark_stopped()
             break
         disk.power_off(lambda n: n % 2 == 0, lambda count: min(count, kept))
-        again = open_it("/n1", disk)
+        again = open_directory("/n1", disk)
         assert all(one.nonce in again.starts.own_nonces for one in sent)
         sent.append(Start(again.incarnation, again.start))
         disk.power_off()
@@ -393,7 +395,7 @@ def test_starts_that_are_newer_than_the_other_files_do_not_count() -> None:
     """``cp`` leaves the file with the starts in place if the copy is from a version without it."""
     disk = SimulatedDisk()
     init("/n1", disk)
-    later = open_it("/n1", disk)
+    later = open_directory("/n1", disk)
     assert not StartHistory(disk, "/n1", 1).predates(Start(0, later.start))
     assert StartHistory(disk, "/n1", 0).predates(Start(0, later.start))
 
@@ -401,7 +403,7 @@ def test_starts_that_are_newer_than_the_other_files_do_not_count() -> None:
 def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    copy = open_it("/n1", disk)
+    copy = open_directory("/n1", disk)
     disk.free_bytes = 0
     copy.condemn("two processes use this store")
     disk.free_bytes = 0  # the first call has deleted a file, and another program has used that space
@@ -413,14 +415,14 @@ def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
     for end in (disk.kill_process, disk.power_off):
         end()
         with pytest.raises(CorruptStore, match="so that the node does not start again") as refused:
-            open_it("/n1", disk)
+            open_directory("/n1", disk)
         assert "with a new, empty data directory" in refused.value.try_
 
 
 def test_writing_an_incarnation_does_not_undo_a_concurrent_condemnation() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    copy = open_it("/n1", disk)
+    copy = open_directory("/n1", disk)
     condemning = threading.Thread(target=copy.condemn, args=("two processes use this store",))
 
     def meanwhile(what: str, path: str) -> int:
@@ -434,19 +436,19 @@ def test_writing_an_incarnation_does_not_undo_a_concurrent_condemnation() -> Non
     condemning.join()
     disk.kill_process()
     with pytest.raises(CorruptStore, match="missing"):
-        open_it("/n1", disk)
+        open_directory("/n1", disk)
 
 
 def test_the_lock_is_held_while_an_incarnation_is_being_written() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    old = open_it("/n1", disk)
+    old = open_directory("/n1", disk)
 
     def meanwhile(what: str, path: str) -> int:
         if (what, path) == ("rename", "/n1/incarnation.json"):
             old.close()
             with pytest.raises(DataDirectoryLocked):
-                open_it("/n1", disk)
+                open_directory("/n1", disk)
         return 0
 
     disk.fail_on = meanwhile
@@ -456,9 +458,9 @@ def test_the_lock_is_held_while_an_incarnation_is_being_written() -> None:
 def test_a_closed_directory_has_no_next_incarnation() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    old = open_it("/n1", disk)
+    old = open_directory("/n1", disk)
     old.close()
-    assert open_it("/n1", disk).incarnation == 2
+    assert open_directory("/n1", disk).incarnation == 2
     with pytest.raises(StorageFailed, match="the directory is closed"):
         old.next_incarnation()
 

@@ -34,7 +34,7 @@ CHAIN = 0xDEADBEEF
 OFFSET = 1024
 
 
-def record_of(*entries: Entry) -> bytes:
+def make_record(*entries: Entry) -> bytes:
     return encode_record(
         RecordKind.ITEMS, *encode_items(None, entries), number=1, offset=OFFSET, chain=CHAIN
     )[0]
@@ -68,13 +68,13 @@ def test_invalid_items_raise_value_error(body: bytes, count: int) -> None:
 
 @given(entries_of_any_kind.filter(bool))
 def test_no_sector_of_a_record_is_ever_zero(entries: list[Entry]) -> None:
-    record = record_of(*entries)
+    record = make_record(*entries)
     sectors = [record[start : start + SECTOR_BYTES] for start in range(0, len(record), SECTOR_BYTES)]
     assert all(any(sector) for sector in sectors)
 
 
 def test_a_record_of_zeros_is_torn_only_if_a_sector_is_missing() -> None:
-    record = record_of(entry(2, 1, bytes(2000)))
+    record = make_record(entry(2, 1, bytes(2000)))
     sectors = [record[start : start + SECTOR_BYTES] for start in range(0, len(record), SECTOR_BYTES)]
     assert len(sectors) == 5
     for written in product((True, False), repeat=len(sectors)):
@@ -92,14 +92,14 @@ def test_a_record_of_zeros_is_torn_only_if_a_sector_is_missing() -> None:
 
 
 def test_a_missing_sector_before_later_data_is_damage() -> None:
-    record = bytearray(record_of(entry(2, 1, b"d" * 2000)))
+    record = bytearray(make_record(entry(2, 1, b"d" * 2000)))
     record[512:1024] = bytes(512)
     assert isinstance(scan(bytes(record)), TornWrite)
     assert isinstance(scan(bytes(record), bytes(1024) + b"\1" + bytes(1023)), Corruption)
 
 
 def test_a_missing_first_sector_before_a_later_record_is_damage() -> None:
-    record = record_of(entry(2, 1, b"d" * 600))
+    record = make_record(entry(2, 1, b"d" * 600))
     later, _ = encode_record(
         RecordKind.ITEMS,
         *encode_items(None, [entry(3)]),
@@ -118,7 +118,7 @@ def test_a_flipped_bit_is_damage_and_never_a_torn_record() -> None:
     If the record seemed longer, it would include some of the zeros after it. Then it would look like a torn record, in
     which some sectors are still zero.
     """
-    record = record_of(entry(2, 1, bytes(600)))
+    record = make_record(entry(2, 1, bytes(600)))
     for bit in range(len(record) * 8):
         flipped = bytearray(record)
         flipped[bit // 8] ^= 1 << (bit % 8)
@@ -127,17 +127,17 @@ def test_a_flipped_bit_is_damage_and_never_a_torn_record() -> None:
 
 @pytest.mark.parametrize("shift", [-512, 512, 1024])
 def test_a_record_in_another_place_is_damage(shift: int) -> None:
-    record = record_of(entry(2, 1, b"d" * 600))
+    record = make_record(entry(2, 1, b"d" * 600))
     raw = bytes(OFFSET + shift) + record + bytes(2048)
     assert isinstance(scan_record(raw, OFFSET + min(shift, 0), number=1, chain=CHAIN), Corruption)
 
 
 def test_a_record_with_another_chain_is_damage() -> None:
-    raw = bytes(OFFSET) + record_of(entry(2))
+    raw = bytes(OFFSET) + make_record(entry(2))
     assert isinstance(scan_record(raw, OFFSET, number=1, chain=CHAIN + 1), Corruption)
     assert isinstance(scan_record(raw, OFFSET, number=2, chain=CHAIN), Corruption)
 
 
 def test_a_record_that_does_not_fit_its_segment_is_damage() -> None:
-    record = record_of(entry(2, 1, b"d" * 600))
+    record = make_record(entry(2, 1, b"d" * 600))
     assert isinstance(scan_record(bytes(OFFSET) + record[:512], OFFSET, number=1, chain=CHAIN), Corruption)

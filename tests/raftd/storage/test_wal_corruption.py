@@ -44,7 +44,7 @@ def segments(disk: SimulatedDisk) -> list[str]:
     return [f"/log/{name}" for name in disk.listdir("/log") if name.endswith(".wal")]
 
 
-def damage(disk: SimulatedDisk) -> CorruptStore:
+def corruption_error(disk: SimulatedDisk) -> CorruptStore:
     with pytest.raises(CorruptStore) as raised:
         reopen(disk)
     return raised.value
@@ -77,7 +77,7 @@ def test_a_flipped_bit_anywhere_is_damage_or_changes_nothing() -> None:
 def test_a_zeroed_sector_is_damage_except_in_the_last_record_where_it_is_torn() -> None:
     disk, expected = finished_log()
     last = segments(disk)[-1]
-    last_record_at = tail_of(disk, last)
+    last_record_at = last_record_offset(disk, last)
     torn = 0
     for path in segments(disk):
         raw = disk.read(path)
@@ -93,7 +93,7 @@ def test_a_zeroed_sector_is_damage_except_in_the_last_record_where_it_is_torn() 
                 torn += 1
                 disk.overwrite(path, raw, 0)
             else:
-                damage(disk)
+                corruption_error(disk)
                 disk.overwrite(path, sector, start)
     assert torn >= 1
     assert content(reopen(disk)[1]) == expected
@@ -106,7 +106,7 @@ def without_last_step() -> Content:
     return result
 
 
-def tail_of(disk: SimulatedDisk, path: str) -> int:
+def last_record_offset(disk: SimulatedDisk, path: str) -> int:
     """Return the offset of the last record, which fits into one sector."""
     return (len(disk.read(path).rstrip(b"\0")) - 1) // SECTOR_BYTES * SECTOR_BYTES
 
@@ -116,7 +116,7 @@ def test_a_torn_record_in_a_segment_that_is_not_the_last_is_damage() -> None:
     second = segments(disk)[1]
     length = len(disk.read(second))
     disk.overwrite(second, bytes(length - 2 * SECTOR_BYTES), 2 * SECTOR_BYTES)
-    found = damage(disk)
+    found = corruption_error(disk)
     assert (found.file, found.offset) == (second, SECTOR_BYTES)
     assert "unfinished" in found.detail
 
@@ -125,7 +125,7 @@ def test_any_missing_segment_is_damage() -> None:
     for number in range(1, len(segments(finished_log()[0]))):
         disk, _ = finished_log()
         disk.remove(segments(disk)[number])
-        damage(disk)
+        corruption_error(disk)
 
 
 def test_a_log_without_its_first_segment_reports_its_base() -> None:
@@ -144,7 +144,7 @@ def test_no_segment_at_all_is_damage() -> None:
     disk, _ = finished_log()
     for path in segments(disk):
         disk.remove(path)
-    assert "no segment" in damage(disk).detail
+    assert "no segment" in corruption_error(disk).detail
 
 
 def test_swapped_segments_are_damage() -> None:
@@ -153,21 +153,21 @@ def test_swapped_segments_are_damage() -> None:
     one_raw, two_raw = disk.read(one), disk.read(two)
     disk.put(one, two_raw)
     disk.put(two, one_raw)
-    assert "another segment's name" in damage(disk).detail
+    assert "another segment's name" in corruption_error(disk).detail
 
 
 def test_a_duplicated_segment_is_damage() -> None:
     disk, _ = finished_log()
     one = segments(disk)[1]
     disk.put(one.replace("-0", "-1", 1), disk.read(one))
-    assert "duplicated" in damage(disk).detail
+    assert "duplicated" in corruption_error(disk).detail
 
 
 def test_a_copy_of_a_segment_at_the_end_is_damage() -> None:
     disk, _ = finished_log()
     paths = segments(disk)
     disk.put(f"/log/{len(paths) + 1:016x}-{12:016x}.wal", disk.read(paths[-1]))
-    assert "another segment's name" in damage(disk).detail
+    assert "another segment's name" in corruption_error(disk).detail
 
 
 def test_the_error_for_another_stores_segment_names_both_stores() -> None:
@@ -175,7 +175,7 @@ def test_the_error_for_another_stores_segment_names_both_stores() -> None:
     other, _ = finished_log(store_id=0x99)
     path = segments(disk)[1]
     disk.put(path, other.read(path))
-    found = damage(disk)
+    found = corruption_error(disk)
     assert f"{0x99:016x}" in found.detail
     assert f"{STORE:016x}" in found.detail
 
@@ -194,7 +194,7 @@ def test_a_segment_with_another_history_is_damage() -> None:
     assert segments(other) == segments(disk)
     path = segments(disk)[1]
     disk.put(path, other.read(path))
-    assert "does not continue the previous one" in damage(disk).detail
+    assert "does not continue the previous one" in corruption_error(disk).detail
 
 
 def test_a_shortened_segment_is_damage() -> None:
@@ -202,7 +202,7 @@ def test_a_shortened_segment_is_damage() -> None:
     for path in segments(disk):
         raw = disk.read(path)
         disk.put(path, raw[:-SECTOR_BYTES])
-        damage(disk)
+        corruption_error(disk)
         disk.put(path, raw)
 
 
@@ -211,11 +211,11 @@ def test_a_misdirected_write_is_damage(target: str) -> None:
     disk, _ = finished_log()
     last = segments(disk)[-1]
     raw = disk.read(last)
-    end = tail_of(disk, last) + SECTOR_BYTES
+    end = last_record_offset(disk, last) + SECTOR_BYTES
     record = raw[end - SECTOR_BYTES : end]
     disk.overwrite(last, bytes(SECTOR_BYTES), end - SECTOR_BYTES)
     disk.overwrite(last, record, SECTOR_BYTES if target == "elsewhere in the log" else end + SECTOR_BYTES)
-    assert damage(disk).file == last
+    assert corruption_error(disk).file == last
 
 
 def test_other_files_are_ignored() -> None:
@@ -229,14 +229,14 @@ def test_the_error_names_the_place_and_the_next_step() -> None:
     disk, _ = finished_log()
     path = segments(disk)[0]
     disk.flip_bit(path, SECTOR_BYTES * 8 + 100)
-    found = damage(disk)
+    found = corruption_error(disk)
     assert (found.file, found.offset) == (path, SECTOR_BYTES)
     assert path in found.message
     assert str(SECTOR_BYTES) in found.message
     assert "do not start a node on this directory" in found.try_
 
 
-def forged(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDisk:
+def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDisk:
     """Create a log whose records are valid but whose history breaks a rule of Raft."""
     disk = SimulatedDisk()
     make_log(disk)
@@ -259,12 +259,12 @@ def forged(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDisk:
 def test_a_history_that_breaks_a_rule_of_raft_is_damage(
     steps: list[tuple[HardState | None, tuple[Entry, ...]]], found: str
 ) -> None:
-    assert found in damage(forged(*steps)).detail
+    assert found in corruption_error(forge_log(*steps)).detail
 
 
 def test_an_entry_of_a_lower_term_may_replace_an_uncommitted_one() -> None:
     """Figure 7 of the paper: a new leader's entries can replace a follower's entries of a later term."""
-    disk = forged((HardState(3, 0, 1), (entry(2, 3),)), (HardState(4, 0, 1), (entry(2, 2), entry(3, 4))))
+    disk = forge_log((HardState(3, 0, 1), (entry(2, 3),)), (HardState(4, 0, 1), (entry(2, 2), entry(3, 4))))
     assert [one.term for one in reopen(disk)[1].entries] == [1, 2, 4]
 
 
@@ -327,13 +327,13 @@ def test_the_next_segment_needs_no_new_file_descriptor() -> None:
     assert len(reopen(disk)[1].entries) == 3
 
 
-def refuse(what: str) -> Callable[[str, str], int]:
+def fail_operation(what: str) -> Callable[[str, str], int]:
     return lambda step, _: errno.EIO if step == what else 0
 
 
 @pytest.mark.parametrize("what", ["write", "sync", "fsync_dir"])
 def test_a_disk_error_at_startup_is_not_reported_as_damage(what: str) -> None:
     disk, _ = finished_log()
-    disk.fail_on = refuse(what)
+    disk.fail_on = fail_operation(what)
     with pytest.raises(StorageFailed):
         reopen(disk)

@@ -12,14 +12,14 @@ def install(target: Path) -> Path:
     """Copy the package's modules and write its metadata. The caller must add ``target`` to the import path."""
     settings = tomllib.loads((PACKAGE / "pyproject.toml").read_text(encoding="utf-8"))
     project = settings["project"]
-    about = target / f"{project['name'].replace('-', '_')}-{project['version']}.dist-info"
-    about.mkdir(parents=True)
+    dist_info = target / f"{project['name'].replace('-', '_')}-{project['version']}.dist-info"
+    dist_info.mkdir(parents=True)
     for module in settings["tool"]["setuptools"]["py-modules"]:
         shutil.copy(PACKAGE / f"{module}.py", target)
     metadata = {"Metadata-Version": "2.1", "Name": project["name"], "Version": project["version"]}
-    (about / "METADATA").write_text("".join(f"{key}: {value}\n" for key, value in metadata.items()))
+    (dist_info / "METADATA").write_text("".join(f"{key}: {value}\n" for key, value in metadata.items()))
     lines = []
     for group, points in project["entry-points"].items():
         lines += [f"[{group}]", *(f"{name} = {value}" for name, value in points.items())]
-    (about / "entry_points.txt").write_text("\n".join(lines) + "\n")
+    (dist_info / "entry_points.txt").write_text("\n".join(lines) + "\n")
     return target

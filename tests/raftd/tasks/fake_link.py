@@ -5,15 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 
-class NoLink:
+class FakeLink:
     """Records progress, and provides files and a working directory. Implements ``context.Link``."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.heard: list[float] = []
+        self.fractions: list[float] = []
 
     def progress(self, fraction: float, message: str) -> None:
-        self.heard.append(fraction)
+        self.fractions.append(fraction)
 
     def fetch_blob(self, digest: str) -> Path:
         return self.directory / digest

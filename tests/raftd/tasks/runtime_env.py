@@ -10,10 +10,10 @@ from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings, read
 
 
-def decoded(variable: str, blob: bytes) -> Surroundings:
+def decode_runtime_env(variable: str, blob: bytes) -> Surroundings:
     """Decrypt a task's runtime environment as a slot would."""
     with NamedTemporaryFile() as file:
         Path(file.name).write_bytes(blob)
-        found = read({SURROUNDINGS_VARIABLE: variable}, digest_of(blob), lambda _: Path(file.name))
-    assert found is not None
-    return found
+        runtime_env = read({SURROUNDINGS_VARIABLE: variable}, digest_of(blob), lambda _: Path(file.name))
+    assert runtime_env is not None
+    return runtime_env

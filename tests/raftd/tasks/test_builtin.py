@@ -13,14 +13,14 @@ from raftd.errors import ConfigError, InvalidArguments, UnknownKind
 from raftd.tasks import builtin, registry
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.context import TaskContext
-from tests.raftd.tasks.fake_link import NoLink
+from tests.raftd.tasks.fake_link import FakeLink
 
 REGISTRY = registry.load()
 ROOT = Path(__file__).parents[3]
 
 
 def context(directory: Path) -> TaskContext:
-    return TaskContext(NoLink(directory), task_id="t17", attempt=1, fencing_token="1.57")
+    return TaskContext(FakeLink(directory), task_id="t17", attempt=1, fencing_token="1.57")
 
 
 def test_render_tile_refuses_environment_variables() -> None:
@@ -129,10 +129,10 @@ def test_only_an_existing_opt_in_kind_can_be_allowed(kind: str) -> None:
 
 def test_sleep_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(builtin, "PROGRESS_INTERVAL_S", 0.01)
-    link = NoLink(tmp_path)
+    link = FakeLink(tmp_path)
     builtin.sleep(TaskContext(link, task_id="t1", attempt=1, fencing_token="1.1"), ("0.03",))
-    assert link.heard == sorted(link.heard)
-    assert link.heard[-1] == 1.0
+    assert link.fractions == sorted(link.fractions)
+    assert link.fractions[-1] == 1.0
 
 
 def test_noop_does_nothing(tmp_path: Path) -> None:

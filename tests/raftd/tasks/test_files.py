@@ -164,7 +164,7 @@ def test_an_input_file_is_not_written_through_a_link_of_an_input_directory(tmp_p
     (source / "link").symlink_to("a")
     pack(list_files(source), tmp_path / "archive")
     inputs = {"./": tmp_path / "archive", "link": source / "b"}
-    files_of(LocalSlot(tmp_path / "slot"), inputs).write_to(tmp_path / "task")
+    make_task_files(LocalSlot(tmp_path / "slot"), inputs).write_to(tmp_path / "task")
     assert [(tmp_path / "task" / name).read_text() for name in ("a", "link")] == ["a", "b"]
 
 
@@ -177,7 +177,7 @@ def test_the_times_of_input_directories_do_not_change_the_archive(tmp_path: Path
     assert (tmp_path / "1").read_bytes() == (tmp_path / "2").read_bytes()
 
 
-def files_of(slot: LocalSlot, files: dict[str, Path]) -> TaskFiles:
+def make_task_files(slot: LocalSlot, files: dict[str, Path]) -> TaskFiles:
     """Return ``TaskFiles`` with these inputs."""
     digests = {name: slot.store_blob(path) for name, path in files.items()}
     return TaskContext(slot, task_id="t1", attempt=1, fencing_token="1.1", files=digests).files
@@ -187,7 +187,7 @@ def test_inputs_are_copies_that_can_be_executed(tmp_path: Path) -> None:
     source = fill(tmp_path / "source", "one", "two")
     pack(list_files(source), tmp_path / "archive")
     archive, one = tmp_path / "archive", source / "one"
-    files = files_of(
+    files = make_task_files(
         LocalSlot(tmp_path / "slot"),
         {"a dir/run.sh": one, "data/": archive, "./": archive, "-": one, "blob:12": one},
     )
@@ -226,13 +226,13 @@ def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
 def test_a_task_cannot_return_a_pipe(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(InvalidArguments, match="pipe is a named pipe"):
-        files_of(LocalSlot(tmp_path / "slot"), {}).add(tmp_path / "pipe")
+        make_task_files(LocalSlot(tmp_path / "slot"), {}).add(tmp_path / "pipe")
 
 
 def test_many_outputs_are_one_archive(tmp_path: Path) -> None:
     names = [f"frame_{number:03}" for number in range(101)]
     task = fill(tmp_path / "task", *names, "parts/a")
-    files = files_of(slot := LocalSlot(tmp_path / "slot"), {})
+    files = make_task_files(slot := LocalSlot(tmp_path / "slot"), {})
     (task / "empty").mkdir()
     files.add_matching(["frame_*", "parts", "empty"], task)
     [(name, (digest, size_bytes, *_))] = files.outputs.items()
@@ -251,7 +251,7 @@ def test_only_files_that_the_task_has_written_or_changed_are_returned(tmp_path: 
     task = tmp_path / "task"
 
     def outputs(*patterns: str) -> list[str]:
-        files = files_of(
+        files = make_task_files(
             LocalSlot(tmp_path / "slot"), {"./": tmp_path / "archive", "model": source / "model"}
         )
         shutil.rmtree(task, ignore_errors=True)

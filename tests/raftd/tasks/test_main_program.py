@@ -40,7 +40,7 @@ print(repr(function(*args, **named)))
 """
 
 
-def result_of(directory: Path, program: str, *words: str) -> Any:
+def run_function(directory: Path, program: str, *words: str) -> Any:
     """Run a program with these arguments and return the result of its ``function``."""
     (directory / "program.py").write_text(
         program + "\nif __name__ == '__main__':" + CLIENT.replace("\n", "\n    ")
@@ -67,7 +67,7 @@ def function():
     return sys.argv[1:], __file__, __main__.__file__, __name__
 """
     file = str(tmp_path / "program.py")
-    assert result_of(tmp_path, program, "--rate", "a b") == (["--rate", "a b"], file, file, "__main__")
+    assert run_function(tmp_path, program, "--rate", "a b") == (["--rate", "a b"], file, file, "__main__")
 
 
 NAMES = """
@@ -109,7 +109,7 @@ def function():
 
 
 def test_everything_that_the_program_defines_is_an_attribute_of_main(tmp_path: Path) -> None:
-    assert result_of(tmp_path, NAMES) == (7, ["Point", "helper"])
+    assert run_function(tmp_path, NAMES) == (7, ["Point", "helper"])
 
 
 def test_definitions_are_loaded_only_when_they_are_needed(tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ def function():
     before = "slow" in sys.modules
     return before, __main__.unused() is sys.modules["slow"]
 """
-    assert result_of(tmp_path, program) == (False, True)
+    assert run_function(tmp_path, program) == (False, True)
 
 
 def test_functions_can_look_up_global_variables_by_name(tmp_path: Path) -> None:
@@ -134,7 +134,7 @@ def cat():
 def function():
     return globals()["cat"](), eval("cat()"), [globals()[name]() for name in ["cat"]]
 """
-    assert result_of(tmp_path, program) == ("meow", "meow", ["meow"])
+    assert run_function(tmp_path, program) == ("meow", "meow", ["meow"])
 
 
 SETTINGS = """
@@ -162,7 +162,7 @@ def function():
 
 
 def test_functions_find_the_types_locks_and_settings_of_their_program(tmp_path: Path) -> None:
-    assert result_of(tmp_path, SETTINGS) == (["Path"], 3000, "0.3333")
+    assert run_function(tmp_path, SETTINGS) == (["Path"], 3000, "0.3333")
 
 
 @pytest.mark.ci
@@ -179,7 +179,7 @@ def function():
     with multiprocessing.get_context("{method}").Pool(1) as pool:
         return [point.x for point in pool.map(square, map(Point, range(4)))]
 """
-    assert result_of(tmp_path, program) == [0, 1, 4, 9]
+    assert run_function(tmp_path, program) == [0, 1, 4, 9]
 
 
 def test_a_module_that_ends_the_process_fails_the_call(

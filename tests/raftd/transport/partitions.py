@@ -7,7 +7,7 @@ from pathlib import Path
 from raftd.transport.partitions import Cut, FaultTable
 
 
-class OwnFaults(FaultTable):
+class LocalFaultTable(FaultTable):
     """A fault table with a private file, so that a test can partition just one end of a connection."""
 
     def __init__(self, local: str, file: Path) -> None:

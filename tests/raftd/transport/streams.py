@@ -30,8 +30,8 @@ from raftd.services.consensus import ConsensusService
 from raftd.transport.channels import RemoteNode, open_channel, rpc_metadata
 from raftd.transport.network import Network
 from raftd.wire.stream import Stream
-from tests.raftd.services.servers import FakeStores, no_starts
-from tests.raftd.transport.partitions import OwnFaults
+from tests.raftd.services.servers import FakeStores, empty_start_history
+from tests.raftd.transport.partitions import LocalFaultTable
 from tests.support.certificates import member_node
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
@@ -50,17 +50,17 @@ def append(term: int, data: bytes, sender: int = 1, receiver: int = 2) -> Append
     return AppendEntries(sender, receiver, term, 0, 0, (Entry(term, 1, EntryType.NORMAL, data),), 0)
 
 
-class CountingFaults(OwnFaults):
+class CountingFaultTable(LocalFaultTable):
     """A fault table that counts how often the receiver checks whether to drop a message."""
 
-    asked_count = 0
+    check_count = 0
 
     def drops_from(self, peer: str) -> bool:
-        self.asked_count += 1
+        self.check_count += 1
         return super().drops_from(peer)
 
 
-class HeldIntake:
+class FakeIncomingSnapshot:
     """A fake ``raftd.node.snapshots.IncomingSnapshot`` that records its data and outcome.
 
     `on_chunk` is called before each chunk is accepted. Clearing `may_continue` pauses the transfer.
@@ -71,7 +71,7 @@ class HeldIntake:
         self.data = b""
         self.sizes: list[int] = []
         self.finished = self.aborted = False
-        self.damage: RaftdError | None = None
+        self.corruption: RaftdError | None = None
         self.may_continue = asyncio.Event()
         self.may_continue.set()
         self._on_chunk = on_chunk
@@ -85,8 +85,8 @@ class HeldIntake:
     async def finish(self) -> None:
         self._on_chunk(len(self.sizes))
         await self.may_continue.wait()
-        if self.damage is not None:
-            raise self.damage
+        if self.corruption is not None:
+            raise self.corruption
         self.finished = True
 
     async def abort(self) -> None:
@@ -97,7 +97,7 @@ def _is_past(at_s: float) -> bool:
     return time.monotonic() >= at_s
 
 
-class Detour:
+class TcpProxy:
     """A TCP proxy that can blackhole its open connections without affecting later ones.
 
     Args:
@@ -109,22 +109,22 @@ class Detour:
         self.port = 0
         self.connections_count = 0
         self._to_port = 0
-        self._passing: asyncio.Event | None = None
+        self._blackholed: asyncio.Event | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
 
     async def start(self, to_port: int) -> None:
         """Start forwarding to this port."""
         self._to_port = to_port
-        self._passing = asyncio.Event()
+        self._blackholed = asyncio.Event()
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         self.port = self._server.sockets[0].getsockname()[1]
 
-    def fall_silent(self) -> None:
+    def blackhole(self) -> None:
         """Stop forwarding on all open connections, without closing them."""
-        assert self._passing is not None
-        self._passing.set()
-        self._passing = asyncio.Event()
+        assert self._blackholed is not None
+        self._blackholed.set()
+        self._blackholed = asyncio.Event()
 
     async def stop(self) -> None:
         """Close all connections."""
@@ -138,23 +138,24 @@ class Detour:
         self.connections_count += 1
         task = asyncio.current_task()
         assert task is not None
-        assert self._passing is not None
+        assert self._blackholed is not None
         self._tasks.add(task)
-        silent = self._passing
-        there_reader, there_writer = await asyncio.open_connection("127.0.0.1", self._to_port)
+        blackholed = self._blackholed
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", self._to_port)
         try:
             await asyncio.gather(
-                self._pass(reader, there_writer, silent), self._pass(there_reader, writer, silent)
+                self._forward(reader, upstream_writer, blackholed),
+                self._forward(upstream_reader, writer, blackholed),
             )
         finally:
             writer.close()
-            there_writer.close()
+            upstream_writer.close()
 
-    async def _pass(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, silent: asyncio.Event
+    async def _forward(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, blackholed: asyncio.Event
     ) -> None:
         while data := await reader.read(16 * 1024):
-            if not silent.is_set():
+            if not blackholed.is_set():
                 writer.write(data)
                 await writer.drain()
                 free_at_s = time.monotonic() + len(data) / self._bytes_per_s
@@ -176,20 +177,20 @@ class Receiver:
     ):
         path.mkdir(exist_ok=True)
         self.local = replace(member_node(CLUSTER, store_id, "n2"), cluster_id=cluster)
-        self.faults = CountingFaults("n2", path / "cuts-n2.json")
+        self.faults = CountingFaultTable("n2", path / "cuts-n2.json")
         self.stores = FakeStores(members, removed)
         self.disk = SimulatedDisk()
-        self.starts = no_starts(self.disk)
+        self.starts = empty_start_history(self.disk)
         self.learned: list[RemoteNode] = []
-        self.intakes: list[HeldIntake] = []
+        self.intakes: list[FakeIncomingSnapshot] = []
         self.on_chunk: Callable[[int], None] = lambda _: None
-        self.taking_none: RaftdError | None = None
+        self.begin_error: RaftdError | None = None
         self.batches: list[Sequence[Message]] = []
         self.busy = asyncio.Lock()  # hold this to stop the node from reading batches
         self._server: grpc.aio.Server | None = None
         self.ended: list[int] = []
         self.port = free_port()
-        self.at_port = 0  # overrides `port` in this node's address
+        self.advertised_port = 0  # overrides `port` in this node's address
         self.loop = self
 
     def deliver(self, messages: Sequence[Message]) -> None:
@@ -197,13 +198,13 @@ class Receiver:
 
     # Stand-ins for the Consensus service's snapshot manager, node and consistency checker.
 
-    def begin(self, announcement: InstallSnapshot) -> HeldIntake:
-        if self.taking_none is not None:
-            raise self.taking_none
-        self.intakes.append(HeldIntake(announcement, self._tell_chunk))
+    def begin(self, announcement: InstallSnapshot) -> FakeIncomingSnapshot:
+        if self.begin_error is not None:
+            raise self.begin_error
+        self.intakes.append(FakeIncomingSnapshot(announcement, self._notify_chunk))
         return self.intakes[-1]
 
-    def _tell_chunk(self, number: int) -> None:
+    def _notify_chunk(self, number: int) -> None:
         self.on_chunk(number)  # a test may have replaced `on_chunk` since the last chunk
 
     async def read_index(self, *, timeout: float, reader: int) -> int:
@@ -225,7 +226,7 @@ class Receiver:
     @property
     def remote(self) -> RemoteNode:
         """This node as n1 addresses it."""
-        return RemoteNode("n2", 2, f"127.0.0.1:{self.at_port or self.port}")
+        return RemoteNode("n2", 2, f"127.0.0.1:{self.advertised_port or self.port}")
 
     async def start(self) -> None:
         """Start the server, reusing its port after a restart."""
@@ -262,10 +263,10 @@ class Receiver:
 
         await serve(held(), context)
 
-    async def reach_by(self, detour: Detour) -> None:
+    async def route_through(self, proxy: TcpProxy) -> None:
         """Start a proxy in front of this node and advertise its address in `remote`."""
-        await detour.start(node_port(self.port))
-        self.at_port = detour.port - node_port(0)
+        await proxy.start(node_port(self.port))
+        self.advertised_port = proxy.port - node_port(0)
 
     async def stop(self) -> None:
         """Stop the server."""
@@ -292,7 +293,7 @@ class Sender:
         encryption: TlsConfig | None = None,
     ) -> None:
         path.mkdir(exist_ok=True)
-        self.faults = OwnFaults(name, path / f"cuts-{name}.json")
+        self.faults = LocalFaultTable(name, path / f"cuts-{name}.json")
         self.local = replace(
             member_node(CLUSTER, store_id, name),
             cluster_id=cluster,
@@ -306,8 +307,8 @@ class Sender:
         self.network = Network(self.local, lambda: self.incarnation, self.faults, linger_s)
         self.unreachable: list[int] = []
         self.network.on_unreachable = self.unreachable.append
-        self.refusals: list[RaftdError] = []
-        self.network.on_rejected = lambda _, error: self.refusals.append(error)
+        self.rejections: list[RaftdError] = []
+        self.network.on_rejected = lambda _, error: self.rejections.append(error)
 
 
 @asynccontextmanager

@@ -59,7 +59,7 @@ async def attach(executor: Host, leader: Host) -> GrpcAttachStream:
     return await GrpcAttachTransport(executor.caller).connect("n2", leader.address)
 
 
-async def renewed(stream: GrpcAttachStream, sequence: int) -> None:
+async def assert_renews(stream: GrpcAttachStream, sequence: int) -> None:
     await stream.send(beat(sequence))
     assert (await stream.receive()).renewal == Renewal(sequence)
 
@@ -69,7 +69,7 @@ async def test_messages_pass_in_both_directions_until_the_stream_is_closed(tmp_p
     async with serving(executor, leader):
         stream = await attach(executor, leader)
         for sequence in range(3):
-            await renewed(stream, sequence)
+            await assert_renews(stream, sequence)
         assert not service.leaving
         await stream.send(AttachUp(leaving=True))
         await eventually(lambda: service.leaving, 10, "the leader learns that the executor leaves")
@@ -84,7 +84,7 @@ async def test_cancelling_a_reader_raises_cancelled_error(tmp_path: Path) -> Non
     executor, leader, _ = hosts(tmp_path)
     async with serving(executor, leader):
         stream = await attach(executor, leader)
-        await renewed(stream, 1)
+        await assert_renews(stream, 1)
         receiving = asyncio.create_task(stream.receive())
         await asyncio.sleep(0)
         receiving.cancel()

@@ -50,11 +50,11 @@ async def test_a_copy_of_a_data_directory_is_detected(
 
         def settled() -> bool:
             again.network.send([vote(2)])
-            return 2 in receiver.terms or bool(again.refusals)
+            return 2 in receiver.terms or bool(again.rejections)
 
         await eventually(settled, 20, "the message is accepted or refused")
         assert (2 not in receiver.terms) is (refused is not None)
-        assert {type(error) for error in again.refusals} == ({refused} if refused else set())
+        assert {type(error) for error in again.rejections} == ({refused} if refused else set())
         on_disk = StartHistory(receiver.disk, "/data", 0).latest(1)
         assert on_disk == (Start(1, 11) if refused else Start(again.incarnation, again.local.start))
         await again.network.close()
@@ -72,11 +72,11 @@ async def test_a_sender_older_than_its_registration_is_refused_after_a_restart(t
 
         def refused() -> bool:
             copy.network.send([vote(1)])
-            return bool(copy.refusals)
+            return bool(copy.rejections)
 
         await eventually(refused, 20, "the refusal")
-        assert isinstance(copy.refusals[0], OldCopy)
-        assert "(incarnation 3)" in copy.refusals[0].message
+        assert isinstance(copy.rejections[0], OldCopy)
+        assert "(incarnation 3)" in copy.rejections[0].message
         assert receiver.terms == []
 
 
@@ -92,10 +92,10 @@ async def test_the_original_is_refused_after_its_copy_was_heard(tmp_path: Path) 
 
         def refused() -> bool:
             first.network.send([vote(3)])
-            return bool(first.refusals)
+            return bool(first.rejections)
 
         await eventually(refused, 20, "the refusal")
-        (error,) = {type(error): error for error in first.refusals}.values()
+        (error,) = {type(error): error for error in first.rejections}.values()
         assert isinstance(error, OldCopy)
         assert "at n1:1 is an old copy" in error.message
         assert "stop every raftd that uses this data directory" in error.try_
@@ -112,7 +112,7 @@ async def test_an_open_stream_of_an_old_copy_ends(tmp_path: Path) -> None:
 
         def refused() -> bool:
             copy.network.send([vote(2)])
-            return bool(copy.refusals)
+            return bool(copy.rejections)
 
         await eventually(refused, 20, "the refusal")
         assert receiver.terms == [1]
@@ -150,7 +150,7 @@ async def test_two_starts_that_connect_at_once_are_not_taken_for_copies(tmp_path
         assert receiver.terms == [first]
     await senders[13].network.set_members([receiver.remote])
     await eventually(lambda: receiver.starts.latest(1) == Start(3, 13), 10, "the later start")
-    assert not senders[13].refusals
+    assert not senders[13].rejections
     await senders[13].network.close()
     await receiver.stop()
 
@@ -163,14 +163,16 @@ async def test_a_start_counts_only_after_it_was_recorded(tmp_path: Path) -> None
 
         def refused() -> list[RaftdError]:
             sender.network.send([vote(1)])
-            return sender.refusals
+            return sender.rejections
 
         def arrived() -> list[int]:
             sender.network.send([vote(1)])
             return receiver.terms
 
         await eventually(refused, 20, "a refusal")
-        assert {type(error) for error in sender.refusals} == {PeerUnreachable}, "others would end the sender"
+        assert {type(error) for error in sender.rejections} == {PeerUnreachable}, (
+            "others would end the sender"
+        )
         assert receiver.terms == []
         receiver.disk.free_bytes = None
         await eventually(arrived, 20, "the message to arrive")

@@ -11,7 +11,7 @@ import grpc
 from raftd.rpc.server import server_options
 from raftd.transport.channels import open_channel
 from tests.raftd.services.servers import CLUSTER
-from tests.raftd.transport.streams import Detour, Receiver, Sender, connected, vote
+from tests.raftd.transport.streams import Receiver, Sender, TcpProxy, connected, vote
 from tests.support.certificates import client_encryption, member_node
 from tests.support.waiting import eventually
 
@@ -20,25 +20,25 @@ FRAME = bytes(256 * 1024)
 
 async def test_a_silent_connection_is_replaced_soon(tmp_path: Path) -> None:
     """Takes 15 s: gRPC sends a ping after 10 s and waits 5 s for the answer (by default a minute)."""
-    sender, receiver, detour = Sender(tmp_path), Receiver(tmp_path), Detour()
+    sender, receiver, proxy = Sender(tmp_path), Receiver(tmp_path), TcpProxy()
 
     def heartbeat_arrives() -> bool:
         sender.network.send([vote(2)])
         return 2 in receiver.terms
 
     async with connected(sender, receiver):
-        await receiver.reach_by(detour)
+        await receiver.route_through(proxy)
         try:
             await sender.network.set_members([receiver.remote])
             sender.network.send([vote(1)])
             await eventually(lambda: receiver.terms == [1], 10, "the first message")
-            detour.fall_silent()
+            proxy.blackhole()
             await eventually(heartbeat_arrives, 45, "a message on another connection")
         finally:
-            await detour.stop()
+            await proxy.stop()
 
 
-class Endless(grpc.GenericRpcHandler):
+class EndlessHandler(grpc.GenericRpcHandler):
     """Responds to every RPC with an endless stream."""
 
     def service(self, _: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[bytes, bytes]:
@@ -60,16 +60,16 @@ async def test_a_slow_connection_is_not_replaced() -> None:
                 pass
 
     server = grpc.aio.server(options=server_options())
-    server.add_generic_rpc_handlers((Endless(),))
-    detour = Detour(bytes_per_s=100_000)
+    server.add_generic_rpc_handlers((EndlessHandler(),))
+    proxy = TcpProxy(bytes_per_s=100_000)
     credentials = member_node(CLUSTER, 1, "n1").tls.server_credentials(for_nodes=False)
-    await detour.start(server.add_secure_port("127.0.0.1:0", credentials))
+    await proxy.start(server.add_secure_port("127.0.0.1:0", credentials))
     await server.start()
-    receiving = [asyncio.create_task(receive(f"127.0.0.1:{detour.port}", bulk)) for bulk in (False, True)]
+    receiving = [asyncio.create_task(receive(f"127.0.0.1:{proxy.port}", bulk)) for bulk in (False, True)]
     given_up, _ = await asyncio.wait(receiving, timeout=7, return_when=asyncio.FIRST_COMPLETED)
     for task in receiving:
         task.cancel()
     await asyncio.gather(*receiving, return_exceptions=True)
-    await detour.stop()
+    await proxy.stop()
     await server.stop(0)
     assert not given_up

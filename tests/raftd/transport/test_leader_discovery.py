@@ -49,7 +49,7 @@ class FakeSources:
         """The names of the members being watched."""
         return [self.up[address].name for address in self.reports_of if address in self.up]
 
-    def say(self, member: Member, leader: Member | None, term: int = 0, *members: Member) -> None:
+    def report(self, member: Member, leader: Member | None, term: int = 0, *members: Member) -> None:
         named = None if leader is None else (leader.name, leader.address)
         report = MemberReport(member.name, named, term, members or (A, B, C), frozenset({9}))
         self.latest[member.address] = report
@@ -87,7 +87,7 @@ class DiscoveryWorld:
 
 
 @asynccontextmanager
-async def searching(world: DiscoveryWorld) -> AsyncIterator[DiscoveryWorld]:
+async def running_discovery(world: DiscoveryWorld) -> AsyncIterator[DiscoveryWorld]:
     """Run leader discovery for the duration of the block."""
     search = asyncio.create_task(world.found.run())
     try:
@@ -98,15 +98,15 @@ async def searching(world: DiscoveryWorld) -> AsyncIterator[DiscoveryWorld]:
 
 
 @pytest.fixture
-def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the discovery timeout very short."""
     monkeypatch.setattr(leader_discovery, "NO_LEADER_TIMEOUT_S", 0.05)
 
 
 async def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_about() -> None:
-    async with searching(DiscoveryWorld(FakeSources(B), "h:9", "h:2")) as world:
+    async with running_discovery(DiscoveryWorld(FakeSources(B), "h:9", "h:2")) as world:
         await world.listening(B)
-        world.sources.say(B, A, 3)
+        world.sources.report(B, A, 3)
         await world.leads(A)
         assert world.found.leader_known
         assert (world.found.leader_name, world.found.term) == ("a", 3)
@@ -116,60 +116,60 @@ async def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_abou
         assert not world.found.is_removed(1)
         assert world.kept == [(A, B, C)]
         # Members that are already stored are not stored again.
-        world.sources.say(B, C, 4)
+        world.sources.report(B, C, 4)
         await world.leads(C)
         assert len(world.kept) == 1
 
 
 async def test_stored_members_are_asked_if_the_configured_ones_are_gone() -> None:
-    async with searching(DiscoveryWorld(FakeSources(C), "h:1", known=(A, C))) as world:
+    async with running_discovery(DiscoveryWorld(FakeSources(C), "h:1", known=(A, C))) as world:
         await world.listening(C)
-        world.sources.say(C, B, 7)
+        world.sources.report(C, B, 7)
         await world.leads(B)
 
 
 async def test_a_member_reports_a_new_leader_without_a_new_request() -> None:
-    async with searching(DiscoveryWorld(FakeSources(A, B, C), known=(A, B, C))) as world:
+    async with running_discovery(DiscoveryWorld(FakeSources(A, B, C), known=(A, B, C))) as world:
         guide = await world.listening(A, B, C)
-        world.sources.say(guide, A, 3)
+        world.sources.report(guide, A, 3)
         await world.leads(A)
         seen = world.found.leader()
         waiting = asyncio.create_task(world.found.changed(seen))
-        world.sources.say(guide, None, 0)
+        world.sources.report(guide, None, 0)
         await eventually(lambda: not world.found.leader_known, 20, "an election")
         assert world.found.leader() == seen, (
             "a term without a leader changes nothing: the former leader may lead again"
         )
-        world.sources.say(guide, B, 4)
+        world.sources.report(guide, B, 4)
         assert await asyncio.wait_for(waiting, 20) == ("b", B.address)
         assert len(world.sources.listened_to) == 1
 
 
 @pytest.mark.steady_time
-async def test_a_leader_of_an_older_term_is_ignored(hasty: None) -> None:
-    async with searching(DiscoveryWorld(FakeSources(A, B, C), known=(A, B, C))) as world:
+async def test_a_leader_of_an_older_term_is_ignored(short_timeout: None) -> None:
+    async with running_discovery(DiscoveryWorld(FakeSources(A, B, C), known=(A, B, C))) as world:
         first = await world.listening(A, B, C)
-        world.sources.say(first, B, 5)
+        world.sources.report(first, B, 5)
         await world.leads(B)
         world.sources.die(first)
         second = await world.listening(A, B, C, other_than=first.name)
-        world.sources.say(second, C, 4)
+        world.sources.report(second, C, 4)
         # The second member reports an older leader, perhaps because it is cut off. So a third member is asked.
         third = await world.listening(A, B, C, other_than=second.name)
         assert world.found.leader() == ("b", B.address)
-        world.sources.say(third, C, 6)
+        world.sources.report(third, C, 6)
         await world.leads(C)
 
 
 @pytest.mark.steady_time
-async def test_another_member_is_asked_if_the_reported_leader_does_not_work(hasty: None) -> None:
-    async with searching(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
+async def test_another_member_is_asked_if_the_reported_leader_does_not_work(short_timeout: None) -> None:
+    async with running_discovery(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
         first = await world.listening(A, B)
-        world.sources.say(first, C, 5)
+        world.sources.report(first, C, 5)
         await world.leads(C)
         world.found.report_failure(("c", C.address))
         second = await world.listening(A, B, other_than=first.name)
-        world.sources.say(second, C, 5)
+        world.sources.report(second, C, 5)
         await eventually(lambda: world.found.leader_known, 20, "the second member reports the same leader")
         # C does not respond, but then it renews the worker's lease, so it still leads. The failure of A does not
         # matter: A is not the leader.
@@ -180,19 +180,19 @@ async def test_another_member_is_asked_if_the_reported_leader_does_not_work(hast
 
 
 @pytest.mark.steady_time
-async def test_another_member_is_asked_if_the_current_one_knows_no_leader(hasty: None) -> None:
-    async with searching(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
+async def test_another_member_is_asked_if_the_current_one_knows_no_leader(short_timeout: None) -> None:
+    async with running_discovery(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
         first = await world.listening(A, B)
-        world.sources.say(first, None, 0)
+        world.sources.report(first, None, 0)
         second = await world.listening(A, B, other_than=first.name)
-        world.sources.say(second, C, 2)
+        world.sources.report(second, C, 2)
         await world.leads(C)
 
 
 async def test_added_members_are_asked_and_removed_ones_are_not() -> None:
-    async with searching(DiscoveryWorld(FakeSources(A), known=(A, B))) as world:
+    async with running_discovery(DiscoveryWorld(FakeSources(A), known=(A, B))) as world:
         await world.listening(A)
-        world.sources.say(A, A, 3, A, C)
+        world.sources.report(A, A, 3, A, C)
         await world.leads(A)
         assert list(world.found.voters()) == ["a", "c"]
         world.sources.up[C.address] = C
@@ -211,8 +211,8 @@ async def test_members_are_known_even_if_they_cannot_be_stored() -> None:
         def _refuse(self, _: Sequence[Member]) -> None:
             raise StorageError("no room")
 
-    async with searching(Full()) as world:
+    async with running_discovery(Full()) as world:
         await world.listening(A)
-        world.sources.say(A, A, 1)
+        world.sources.report(A, A, 1)
         await world.leads(A)
         assert world.found.remote("b") is not None

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from raftd.transport.partitions import FaultTable
-from tests.raftd.transport.partitions import OwnFaults
+from tests.raftd.transport.partitions import LocalFaultTable
 
 
-def table(path: Path) -> OwnFaults:
-    return OwnFaults("n1", path / "cuts.json")
+def table(path: Path) -> LocalFaultTable:
+    return LocalFaultTable("n1", path / "cuts.json")
 
 
 def test_a_cut_holds_in_one_direction_as_soon_as_it_is_in_the_file(tmp_path: Path) -> None:

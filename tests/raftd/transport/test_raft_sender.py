@@ -22,12 +22,12 @@ from raftd.security.tls import CertificateSubject
 from raftd.transport.channels import RemoteNode, rpc_metadata
 from raftd.transport.network import MAX_LEARNED_PEERS
 from raftd.transport.raft_sender import BATCH_BYTES, BATCHES_PER_RECEIPT, QUEUE_BYTES, peer_header
-from tests.raftd.services.servers import failure_of
+from tests.raftd.services.servers import rpc_failure
 from tests.raftd.transport.streams import (
     CLUSTER,
-    Detour,
     Receiver,
     Sender,
+    TcpProxy,
     append,
     channel_between,
     connected,
@@ -143,9 +143,9 @@ async def test_a_cut_drops_received_messages(tmp_path: Path) -> None:
         sender.network.send([vote(1)])
         await eventually(lambda: receiver.terms == [1], 10, "the first message")
         receiver.faults.change([("n1", "n2")], [], heal=False)
-        asked = receiver.faults.asked_count
+        asked = receiver.faults.check_count
         sender.network.send([vote(2)])
-        await eventually(lambda: receiver.faults.asked_count > asked, 10, "the message has arrived")
+        await eventually(lambda: receiver.faults.check_count > asked, 10, "the message has arrived")
         receiver.faults.change([], [], heal=True)
         sender.network.send([vote(3)])
         await eventually(lambda: 3 in receiver.terms, 10, "a message after the heal")
@@ -409,7 +409,7 @@ async def test_a_leader_that_leaves_is_heard_until_it_has_named_its_successor(tm
         for last in (2, 3):
             sender.network.send([vote(last)])
             await eventually(partial(has_arrived, peer, last), 10, "its last messages")
-        await eventually(lambda: sender.refusals, 10, "the refusal")
+        await eventually(lambda: sender.rejections, 10, "the refusal")
 
 
 async def test_a_probe_tells_a_connected_node_that_it_was_removed(tmp_path: Path) -> None:
@@ -420,10 +420,10 @@ async def test_a_probe_tells_a_connected_node_that_it_was_removed(tmp_path: Path
         await eventually(lambda: peer.terms == [1], 10, "its message arrives")
         peer.stores.removed.add(1)
         probing = asyncio.create_task(sender.network.probe_peers_while(lambda: True, interval_s=0.01))
-        await eventually(lambda: sender.refusals, 10, "the refusal")
+        await eventually(lambda: sender.rejections, 10, "the refusal")
         probing.cancel()
         await asyncio.gather(probing, return_exceptions=True)
-        assert {type(error) for error in sender.refusals} == {StoreRemoved}
+        assert {type(error) for error in sender.rejections} == {StoreRemoved}
         assert peer.terms == [1]
 
 
@@ -444,16 +444,16 @@ async def test_a_probe_tells_a_node_without_messages_that_it_is_refused(
         return condition
 
     async with connected(sender, peer):
-        await eventually(lambda: sender.refusals, 20, "the refusal of the first connection")
+        await eventually(lambda: sender.rejections, 20, "the refusal of the first connection")
         probing = asyncio.create_task(sender.network.probe_peers_while(is_lonely, interval_s=0.01))
         await eventually(lambda: len(looked) > 5, 20, "the loop checks the condition several times")
-        assert len(sender.refusals) == 1, "the node was not asked again"
+        assert len(sender.rejections) == 1, "the node was not asked again"
         condition = True
-        await eventually(lambda: len(sender.refusals) > 1, 20, "another refusal")
+        await eventually(lambda: len(sender.rejections) > 1, 20, "another refusal")
         probing.cancel()
         await asyncio.gather(probing, return_exceptions=True)
-        assert {type(error) for error in sender.refusals} == {reason}
-        assert sender.refusals[0].try_
+        assert {type(error) for error in sender.rejections} == {reason}
+        assert sender.rejections[0].try_
 
 
 async def test_messages_that_wait_for_a_write_share_the_next_batch(tmp_path: Path) -> None:
@@ -491,11 +491,11 @@ async def test_messages_for_a_busy_peer_share_few_batches(tmp_path: Path, earlie
 
 async def test_a_peer_that_reads_nothing_holds_its_sender_back(tmp_path: Path) -> None:
     """The messages stay in the queue, which is limited, and not in the buffers of gRPC."""
-    sender, receiver, detour = Sender(tmp_path), Receiver(tmp_path), Detour()
-    await receiver.reach_by(detour)
+    sender, receiver, proxy = Sender(tmp_path), Receiver(tmp_path), TcpProxy()
+    await receiver.route_through(proxy)
     async with connected(sender, receiver):
         await eventually(lambda: receiver.batches, 10, "the stream")
-        detour.fall_silent()
+        proxy.blackhole()
         data, sent_bytes = bytes(BATCH_BYTES), 0
 
         def is_full() -> bool:
@@ -506,7 +506,7 @@ async def test_a_peer_that_reads_nothing_holds_its_sender_back(tmp_path: Path) -
 
         await eventually(is_full, 30, "messages are dropped")
         assert sent_bytes <= QUEUE_BYTES + 4 * BATCH_BYTES
-    await detour.stop()
+    await proxy.stop()
 
 
 @pytest.mark.parametrize(
@@ -519,7 +519,7 @@ async def test_a_wrong_message_ends_the_stream(tmp_path: Path, message: pb.RaftM
     async with connected(sender, receiver), channel_between(sender, receiver) as channel:
         stream, _ = await open_stream(channel, sender, receiver)
         await stream.write(pb.RaftBatch(header=peer_header(sender.local, 1), messages=[message]))
-        assert (await failure_of(stream.read()))[1]["raftd-error"] == code
+        assert (await rpc_failure(stream.read()))[1]["raftd-error"] == code
         assert receiver.terms == []
 
 

@@ -35,8 +35,8 @@ from raftd.transport.peer_client import PeerClient
 from raftd.transport.raft_sender import peer_header
 from raftd.transport.snapshot_sender import CHUNK_BYTES, SnapshotSender
 from raftd.wire.stream import StatusTracker
-from tests.raftd.services.servers import failure_of
-from tests.raftd.transport.streams import Detour, Receiver, Sender, channel_between, connected, vote
+from tests.raftd.services.servers import rpc_failure
+from tests.raftd.transport.streams import Receiver, Sender, TcpProxy, channel_between, connected, vote
 from tests.support.waiting import eventually
 
 PIECES = [bytes([number]) * 70_000 for number in range(12)]
@@ -52,16 +52,16 @@ async def pieces(stop_at: int | None = None, then: Callable[[], None] = lambda: 
         yield piece
 
 
-async def given(parts: Sequence[bytes]) -> AsyncIterator[bytes]:
+async def stream_chunks(parts: Sequence[bytes]) -> AsyncIterator[bytes]:
     for part in parts:
         yield part
 
 
-def announcing(size_bytes: int) -> InstallSnapshot:
+def make_announcement(size_bytes: int) -> InstallSnapshot:
     return InstallSnapshot(1, 2, 5, Snapshot(9, 3, Configuration((1, 2)), size_bytes))
 
 
-class Ends:
+class SnapshotLink:
     """A snapshot sender and its receiver."""
 
     def __init__(
@@ -85,14 +85,14 @@ class Ends:
 
 
 @asynccontextmanager
-async def between(
+async def snapshot_link(
     path: Path,
     *,
     sender: dict[str, Any] | None = None,
     receiver: dict[str, Any] | None = None,
     **patience: float,
-) -> AsyncIterator[Ends]:
-    ends = Ends(path, sender or {}, receiver or {}, patience)
+) -> AsyncIterator[SnapshotLink]:
+    ends = SnapshotLink(path, sender or {}, receiver or {}, patience)
     async with connected(ends.sender, ends.receiver):
         try:
             yield ends
@@ -101,7 +101,7 @@ async def between(
 
 
 async def test_a_snapshot_arrives_completely_and_in_order(tmp_path: Path) -> None:
-    async with between(tmp_path) as ends:
+    async with snapshot_link(tmp_path) as ends:
         await ends.snapshots.send(ANNOUNCEMENT, pieces())
         (intake,) = ends.receiver.intakes
         assert intake.announcement == ANNOUNCEMENT
@@ -109,10 +109,10 @@ async def test_a_snapshot_arrives_completely_and_in_order(tmp_path: Path) -> Non
         assert intake.finished
 
 
-class Interruptions:
+class FaultInjector:
     """Faults that can interrupt a transfer: each is injected at a chunk, and undone before the next attempt."""
 
-    def __init__(self, ends: Ends) -> None:
+    def __init__(self, ends: SnapshotLink) -> None:
         self.ends = ends
         self.sending: asyncio.Task[None] | None = None
         self._stopped: asyncio.Task[None] | None = None
@@ -143,9 +143,9 @@ class Interruptions:
             await self.ends.receiver.start()
 
 
-FAILURES: dict[Callable[[Interruptions], None], type[BaseException]] = {
-    Interruptions.sender_gives_up: asyncio.CancelledError,
-    Interruptions.disk_full: StorageError,
+FAILURES: dict[Callable[[FaultInjector], None], type[BaseException]] = {
+    FaultInjector.sender_gives_up: asyncio.CancelledError,
+    FaultInjector.disk_full: StorageError,
 }
 
 
@@ -153,19 +153,19 @@ FAILURES: dict[Callable[[Interruptions], None], type[BaseException]] = {
 @pytest.mark.parametrize(
     "how",
     [
-        Interruptions.cut,
-        Interruptions.answer_cut,
-        Interruptions.sender_gives_up,
-        Interruptions.receiver_ends,
-        Interruptions.disk_full,
+        FaultInjector.cut,
+        FaultInjector.answer_cut,
+        FaultInjector.sender_gives_up,
+        FaultInjector.receiver_ends,
+        FaultInjector.disk_full,
     ],
 )
 async def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
-    tmp_path: Path, how: Callable[[Interruptions], None], at: int
+    tmp_path: Path, how: Callable[[FaultInjector], None], at: int
 ) -> None:
     """The last interruption comes after all bytes have arrived, so that only the answer is lost."""
-    async with between(tmp_path) as ends:
-        interruptions = Interruptions(ends)
+    async with snapshot_link(tmp_path) as ends:
+        interruptions = FaultInjector(ends)
         ends.receiver.on_chunk = lambda number: how(interruptions) if number == at else None
         interruptions.sending = asyncio.ensure_future(ends.snapshots.send(ANNOUNCEMENT, pieces()))
         (failure,) = await asyncio.gather(interruptions.sending, return_exceptions=True)
@@ -187,25 +187,25 @@ async def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
 @pytest.mark.parametrize("at", [0, len(PIECES) - 1])
 @pytest.mark.steady_time
 async def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp_path: Path, at: int) -> None:
-    async with between(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
-        detour = Detour()
-        await ends.receiver.reach_by(detour)
+    async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
+        proxy = TcpProxy()
+        await ends.receiver.route_through(proxy)
         try:
-            ends.receiver.on_chunk = lambda number: detour.fall_silent() if number == at else None
+            ends.receiver.on_chunk = lambda number: proxy.blackhole() if number == at else None
             many = [*PIECES, *[bytes(100_000)] * 200]
-            huge = announcing(sum(map(len, many)))
-            assert isinstance(await ends.failure(huge, given(many)), PeerUnreachable)
+            huge = make_announcement(sum(map(len, many)))
+            assert isinstance(await ends.failure(huge, stream_chunks(many)), PeerUnreachable)
             ends.receiver.on_chunk = lambda _: None
             await ends.snapshots.send(ANNOUNCEMENT, pieces())
             assert ends.receiver.intakes[-1].finished
-            assert detour.connections_count == 2
+            assert proxy.connections_count == 2
         finally:
-            await detour.stop()
+            await proxy.stop()
 
 
 @pytest.mark.steady_time
 async def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -> None:
-    async with between(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
+    async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
 
         def hold(number: int) -> None:
             if number == len(PIECES):
@@ -220,7 +220,7 @@ async def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -
 async def test_a_sender_that_stops_sending_ends_the_transfer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with between(tmp_path) as ends:
+    async with snapshot_link(tmp_path) as ends:
         await ends.receiver.stop()
         monkeypatch.setattr("raftd.services.consensus.IDLE_TIMEOUT_S", 0.3)
         await ends.receiver.start()
@@ -234,25 +234,25 @@ async def test_a_sender_that_stops_sending_ends_the_transfer(
                 )
                 for chunk in [first, ALL_CHUNKS[0]][:count]:
                     await call.write(chunk)
-                assert (await failure_of(call))[1]["raftd-error"] == "deadline_passed"
+                assert (await rpc_failure(call))[1]["raftd-error"] == "deadline_passed"
         assert len(ends.receiver.intakes) == 2
         assert all(intake.aborted for intake in ends.receiver.intakes)
 
 
 @pytest.mark.parametrize("error", [ShuttingDown("it stops"), DiskFull("no room")])
 async def test_a_receiver_that_refuses_a_snapshot_gives_the_reason(tmp_path: Path, error: RaftdError) -> None:
-    async with between(tmp_path) as ends:
-        ends.receiver.taking_none = error
+    async with snapshot_link(tmp_path) as ends:
+        ends.receiver.begin_error = error
         failure = await ends.failure(ANNOUNCEMENT, pieces())
         assert type(failure) is type(error)
         assert not ends.receiver.intakes
 
 
 async def test_a_snapshot_that_is_invalid_at_its_end_is_refused(tmp_path: Path) -> None:
-    async with between(tmp_path) as ends:
+    async with snapshot_link(tmp_path) as ends:
 
         def damage(_: int) -> None:
-            ends.receiver.intakes[0].damage = StorageError("a block is damaged")
+            ends.receiver.intakes[0].corruption = StorageError("a block is damaged")
 
         ends.receiver.on_chunk = damage
         failure = await ends.failure(ANNOUNCEMENT, pieces())
@@ -262,15 +262,15 @@ async def test_a_snapshot_that_is_invalid_at_its_end_is_refused(tmp_path: Path) 
 
 
 async def test_large_pieces_are_split_into_chunks(tmp_path: Path) -> None:
-    async with between(tmp_path) as ends:
-        await ends.snapshots.send(ANNOUNCEMENT, given([WHOLE]))
+    async with snapshot_link(tmp_path) as ends:
+        await ends.snapshots.send(ANNOUNCEMENT, stream_chunks([WHOLE]))
         (intake,) = ends.receiver.intakes
         assert intake.data == WHOLE
         assert max(intake.sizes) == CHUNK_BYTES
 
 
 async def test_an_error_of_the_source_ends_the_transfer(tmp_path: Path) -> None:
-    async with between(tmp_path) as ends:
+    async with snapshot_link(tmp_path) as ends:
 
         def fail() -> None:
             raise WrongIdentity("damaged")
@@ -283,7 +283,7 @@ async def test_an_error_of_the_source_ends_the_transfer(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("cut", [("n1", "n2"), ("n2", "n1")])
 async def test_a_cut_ends_a_transfer(tmp_path: Path, cut: tuple[str, str]) -> None:
-    async with between(tmp_path) as ends:
+    async with snapshot_link(tmp_path) as ends:
 
         async def endless() -> AsyncIterator[bytes]:
             while True:
@@ -292,7 +292,7 @@ async def test_a_cut_ends_a_transfer(tmp_path: Path, cut: tuple[str, str]) -> No
         ends.receiver.on_chunk = lambda number: (
             ends.receiver.faults.change([cut], [], heal=False) if number == 20 else None
         )
-        failure = await asyncio.wait_for(ends.failure(announcing(1 << 40), endless()), 20)
+        failure = await asyncio.wait_for(ends.failure(make_announcement(1 << 40), endless()), 20)
         assert isinstance(failure, PeerUnreachable)
         await eventually(lambda: ends.receiver.intakes[0].aborted, 10, "the transfer is cancelled")
 
@@ -309,9 +309,9 @@ async def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay
             sent_bytes += 250_000
             yield bytes(250_000)
 
-    async with between(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
+    async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
         ends.receiver.on_chunk = lambda _: ends.receiver.intakes[0].may_continue.clear()
-        sending = asyncio.ensure_future(ends.failure(announcing(1 << 40), endless()))
+        sending = asyncio.ensure_future(ends.failure(make_announcement(1 << 40), endless()))
         await eventually(
             lambda: ends.receiver.intakes and not ends.receiver.intakes[0].may_continue.is_set(),
             10,
@@ -337,7 +337,7 @@ async def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay
 async def test_a_snapshot_for_another_store_is_refused(
     tmp_path: Path, sender: dict[str, Any], receiver: dict[str, Any], error: type[RaftdError]
 ) -> None:
-    async with between(tmp_path, sender=sender, receiver=receiver) as ends:
+    async with snapshot_link(tmp_path, sender=sender, receiver=receiver) as ends:
         assert isinstance(await ends.failure(ANNOUNCEMENT, pieces()), error)
         assert not ends.receiver.intakes
 
@@ -350,57 +350,59 @@ async def test_the_reason_of_a_refusal_is_never_lost(tmp_path: Path, error: Raft
     It must not report that a write has failed, which happens at the same time. Which of the two comes first is random,
     so the test tries it often.
     """
-    async with between(tmp_path) as ends:
-        ends.receiver.taking_none = error
+    async with snapshot_link(tmp_path) as ends:
+        ends.receiver.begin_error = error
         for _ in range(100):
             failure = await ends.failure(ANNOUNCEMENT, pieces())
             assert (type(failure), failure.message) == (type(error), error.message)
 
 
-def a_chunk(offset: int, data: bytes, checksum: int | None = None) -> pb.SnapshotChunk:
+def make_chunk(offset: int, data: bytes, checksum: int | None = None) -> pb.SnapshotChunk:
     return pb.SnapshotChunk(offset=offset, data=data, crc32=crc32(data) if checksum is None else checksum)
 
 
 ALL_CHUNKS = [
-    a_chunk(start, WHOLE[start : start + CHUNK_BYTES]) for start in range(0, len(WHOLE), CHUNK_BYTES)
+    make_chunk(start, WHOLE[start : start + CHUNK_BYTES]) for start in range(0, len(WHOLE), CHUNK_BYTES)
 ]
 
 
 @pytest.mark.parametrize(
     ("chunks", "reason"),
     [
-        ([a_chunk(0, WHOLE[:1000])], "the stream ends after 1000 of"),
+        ([make_chunk(0, WHOLE[:1000])], "the stream ends after 1000 of"),
         ([], "the stream ends after 0 of"),
-        ([a_chunk(1, WHOLE[:1000])], "has offset 1, but 0 must come next"),
-        ([a_chunk(0, WHOLE[:1000]), a_chunk(0, WHOLE[:1000])], "but 1000 must come next"),
-        ([a_chunk(0, WHOLE[:1000], 1)], "bad checksum"),
-        ([*ALL_CHUNKS, a_chunk(len(WHOLE), b"x")], "is longer than"),
-        ([a_chunk(0, WHOLE[: CHUNK_BYTES + 1])], f"a chunk of {CHUNK_BYTES + 1} bytes"),
-        ([a_chunk(0, b"")], "a chunk of 0 bytes"),
+        ([make_chunk(1, WHOLE[:1000])], "has offset 1, but 0 must come next"),
+        ([make_chunk(0, WHOLE[:1000]), make_chunk(0, WHOLE[:1000])], "but 1000 must come next"),
+        ([make_chunk(0, WHOLE[:1000], 1)], "bad checksum"),
+        ([*ALL_CHUNKS, make_chunk(len(WHOLE), b"x")], "is longer than"),
+        ([make_chunk(0, WHOLE[: CHUNK_BYTES + 1])], f"a chunk of {CHUNK_BYTES + 1} bytes"),
+        ([make_chunk(0, b"")], "a chunk of 0 bytes"),
     ],
 )
 async def test_an_incomplete_snapshot_is_refused(
     tmp_path: Path, chunks: list[pb.SnapshotChunk], reason: str
 ) -> None:
-    async with between(tmp_path) as ends:
-        assert reason in await refusal(ends, codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT), chunks)
+    async with snapshot_link(tmp_path) as ends:
+        assert reason in await transfer_error(ends, codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT), chunks)
         assert [intake.finished for intake in ends.receiver.intakes] == [False]
         assert ends.receiver.intakes[0].aborted
 
 
 async def test_a_stream_begins_with_its_announcement(tmp_path: Path) -> None:
-    async with between(tmp_path) as ends:
-        assert "must have the announcement" in await refusal(ends, None, [])
+    async with snapshot_link(tmp_path) as ends:
+        assert "must have the announcement" in await transfer_error(ends, None, [])
         both = pb.Snapshot(configuration=pb.Configuration(voters=[1, 2], learners=[2]))
-        assert "both voter and learner" in await refusal(ends, pb.InstallSnapshot(snapshot=both), [])
+        assert "both voter and learner" in await transfer_error(ends, pb.InstallSnapshot(snapshot=both), [])
         foreign = replace(ANNOUNCEMENT, sender=9)
-        assert "in the name of store 0000000000000009" in await refusal(
+        assert "in the name of store 0000000000000009" in await transfer_error(
             ends, codec.INSTALL_SNAPSHOT.to_message(foreign), []
         )
         assert not ends.receiver.intakes
 
 
-async def refusal(ends: Ends, announcement: pb.InstallSnapshot | None, chunks: list[pb.SnapshotChunk]) -> str:
+async def transfer_error(
+    ends: SnapshotLink, announcement: pb.InstallSnapshot | None, chunks: list[pb.SnapshotChunk]
+) -> str:
     remote = ends.receiver.remote
     async with channel_between(ends.sender, ends.receiver) as channel:
         call = ConsensusStub(channel).InstallSnapshot(metadata=ends.caller.metadata(remote))
@@ -418,7 +420,7 @@ async def refusal(ends: Ends, announcement: pb.InstallSnapshot | None, chunks: l
 
 
 async def test_a_follower_asks_for_a_read_index(tmp_path: Path) -> None:
-    async with between(tmp_path) as ends:
+    async with snapshot_link(tmp_path) as ends:
         assert await ends.calls.read_index(2, 5.0) == 77
         with pytest.raises(PeerUnreachable):
             await ends.calls.read_index(3, 5.0)
@@ -430,7 +432,7 @@ async def test_a_follower_asks_for_a_read_index(tmp_path: Path) -> None:
 
 
 async def test_members_exchange_the_digests_of_their_states(tmp_path: Path) -> None:
-    async with between(tmp_path) as ends:
+    async with snapshot_link(tmp_path) as ends:
         assert await ends.calls.exchange_digest(2, StateDigest(7, "1", b"of n1"), 5.0) == StateDigest(
             8, "1", b"of n2"
         )

@@ -9,7 +9,7 @@ import pytest
 from raftd.wire.stream import Stream
 
 
-class Swallowing:
+class CancelSwallowingCall:
     """An RPC that swallows cancellation and reports its own failure, as gRPC does while an RPC is starting."""
 
     def add_done_callback(self, _: object) -> None:
@@ -27,7 +27,7 @@ class Swallowing:
 
 @pytest.mark.parametrize("reads", [True, False])
 async def test_a_cancellation_is_not_lost_if_the_call_fails_at_the_same_time(reads: bool) -> None:
-    call: Any = Swallowing()
+    call: Any = CancelSwallowingCall()
     stream: Stream[bytes, bytes] = Stream(call)
     task = asyncio.create_task(stream.read() if reads else stream.write(b""))
     await asyncio.sleep(0)

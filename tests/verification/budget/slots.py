@@ -21,7 +21,7 @@ from raftd.slot.frames import EndReport, RunRequest, SlotReady, add_result, enco
 from raftd.slot.syscalls import boottime_ms
 from raftd.tasks import builtin
 from raftd.tasks.context import TaskContext, set_current_context
-from tests.raftd.tasks.fake_link import NoLink
+from tests.raftd.tasks.fake_link import FakeLink
 from tests.verification.budget.counter import ROLE
 
 WAKE_S = 0.0005
@@ -87,7 +87,7 @@ def _run(request: RunRequest, directory: Path) -> EndReport:
     report.started_at_ms = report.ended_at_ms = boottime_ms()
     if request.kind == "python":
         context = TaskContext(
-            NoLink(directory), task_id="t1", attempt=1, fencing_token=request.token, payload=request.payload
+            FakeLink(directory), task_id="t1", attempt=1, fencing_token=request.token, payload=request.payload
         )
         set_current_context(context)
         add_result(report, builtin.python(context, cast("Any", request.args)), "auto", request, directory)

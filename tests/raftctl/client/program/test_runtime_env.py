@@ -26,7 +26,7 @@ from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS
 from raftd.tasks.surroundings import Surroundings, own_places
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
-from tests.raftd.tasks.runtime_env import decoded
+from tests.raftd.tasks.runtime_env import decode_runtime_env
 
 DEADLINE_S = 20
 
@@ -46,7 +46,7 @@ def sent(kind: str = "shell", **fields: Any) -> Surroundings | None:
     if not blobs:
         return None
     blob = blobs[message.files[SURROUNDINGS]]
-    return decoded(message.env[SURROUNDINGS_VARIABLE], blob)
+    return decode_runtime_env(message.env[SURROUNDINGS_VARIABLE], blob)
 
 
 def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
@@ -84,7 +84,9 @@ def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
         monkeypatch.chdir(directory)
         surroundings = RuntimeEnv(state, "c", options)
         stored = surroundings.pack()
-        found = decoded(stored.env[SURROUNDINGS_VARIABLE], stored.blobs[stored.files[SURROUNDINGS]])
+        found = decode_runtime_env(
+            stored.env[SURROUNDINGS_VARIABLE], stored.blobs[stored.files[SURROUNDINGS]]
+        )
         assert found.is_local
         assert (found.cwd, found.cwd_inode) == (str(directory), directory.stat().st_ino)
         assert found.cwd_required is is_required
@@ -106,7 +108,7 @@ def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
         assert [field.name for field, _ in message.ListFields()] == ["program"]
     blobs = add_to(surroundings, message, Submission("own", env={"SECRET": "tiger"}))
     assert message.env["SECRET"] == "", "the record of the task contains only the name"
-    found = decoded(message.env[SURROUNDINGS_VARIABLE], blobs[message.files[SURROUNDINGS]])
+    found = decode_runtime_env(message.env[SURROUNDINGS_VARIABLE], blobs[message.files[SURROUNDINGS]])
     assert found == Surroundings(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
     for option in ({"cwd": "/"}, {"inherit_env": ("HOME",)}):
         with pytest.raises(InvalidRequest, match="own tasks do not get the directory or the environment"):

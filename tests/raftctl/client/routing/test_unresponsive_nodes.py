@@ -9,7 +9,7 @@ import pytest
 from raftctl.client.async_client import AsyncClient
 from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
-from tests.raftd.transport.streams import Detour
+from tests.raftd.transport.streams import TcpProxy
 
 
 @pytest.mark.ci
@@ -18,14 +18,14 @@ async def test_output_is_followed_on_a_new_connection_after_silence(cluster: Thr
     node = cluster.nodes["n1"]
     cluster.submit()
     cluster.write("t1", b"one\n")
-    detour = Detour()
+    detour = TcpProxy()
     await detour.start(int(node.address.rpartition(":")[2]))
     try:
         endpoints = Endpoints((("n1", f"127.0.0.1:{detour.port}"),), cluster.token, CERTIFICATES)
         async with AsyncClient(endpoints) as client, asyncio.timeout(45):
             lines = client.logs("t1", follow=True)
             assert (await anext(lines)).data == b"one\n"
-            detour.fall_silent()
+            detour.blackhole()
             cluster.write("t1", b"two\n")
             assert (await anext(lines)).data == b"two\n"
     finally:

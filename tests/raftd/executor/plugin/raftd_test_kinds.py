@@ -106,7 +106,7 @@ def who(ctx: TaskContext, args: Args) -> str:
     )
 
 
-def greedy(args: Args) -> None:
+def exhaust_resource(args: Args) -> None:
     """Overuse the resource named by the first argument, such as memory."""
     what, amount = args[0], int(args[1])
     if what == "cpu":
@@ -137,7 +137,7 @@ def greedy(args: Args) -> None:
 @task("test-greedy")
 def greedy_here(ctx: TaskContext, args: Args) -> bytes | None:
     """Call `exhaust_resource` in the slot process, and optionally return or store a large result."""
-    greedy(args)
+    exhaust_resource(args)
     if args[0] == "result":
         return b"x" * int(args[1])
     return ctx.blobs.put(b"x" * int(args[1])).encode() if args[0] == "put" else None
@@ -146,4 +146,4 @@ def greedy_here(ctx: TaskContext, args: Args) -> bytes | None:
 @task("test-greedy-isolated", isolated=True)
 def greedy_isolated(ctx: TaskContext, args: Args) -> None:
     """Call `exhaust_resource` in a separate process."""
-    greedy(args)
+    exhaust_resource(args)

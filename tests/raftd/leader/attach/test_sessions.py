@@ -61,7 +61,7 @@ from tests.support.waiting import eventually
 HELLO = Hello(1, "n1", 1, "voter", 1, {}, ("noop",), "127.0.0.1:1", (), 1)
 
 
-async def refusal(member: Member, hello: Hello) -> RaftdError | None:
+async def hello_error(member: Member, hello: Hello) -> RaftdError | None:
     """Return the error that rejects a Hello, or None if it is accepted."""
     executor = FakeExecutor("n1", 1)
     executor.hello = hello
@@ -71,13 +71,15 @@ async def refusal(member: Member, hello: Hello) -> RaftdError | None:
     return None if executor.renewals else executor.error
 
 
-async def attached(member: Member, name: str, store_id: int, *, slots: int = 1) -> FakeExecutor:
+async def attach_executor(member: Member, name: str, store_id: int, *, slots: int = 1) -> FakeExecutor:
     executor = FakeExecutor(name, store_id, slots=slots).attach(member)
     await eventually(lambda: executor.renewals, 10, "a renewal")
     return executor
 
 
-async def running(member: Member, executor: FakeExecutor, count: int = 1, **spec: Any) -> list[Assignment]:
+async def start_tasks(
+    member: Member, executor: FakeExecutor, count: int = 1, **spec: Any
+) -> list[Assignment]:
     """Submit tasks, wait until the executor has started them, and return their assignments."""
     replies = await member.node.propose([make_submit(f"t{n}", **spec) for n in range(count)], timeout=10)
     assert all(isinstance(reply, Accepted) for reply in replies)
@@ -113,7 +115,7 @@ async def test_an_invalid_hello_is_refused_before_it_is_in_the_log(changes: dict
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         before = leader.node.status().last_index
-        assert isinstance(await refusal(leader, replace(HELLO, **changes)), InvalidRequest)
+        assert isinstance(await hello_error(leader, replace(HELLO, **changes)), InvalidRequest)
         assert leader.node.status().last_index == before
         assert leader.sessions.session(replace(HELLO, **changes).name) is None
 
@@ -133,18 +135,18 @@ async def test_the_state_machine_accepts_every_checked_hello() -> None:
             kinds=tuple(f"{number:064}" for number in range(256)),
             address=".".join(["h" * 62] * 4) + ":1",
         )
-        assert await refusal(leader, widest) is None
+        assert await hello_error(leader, widest) is None
 
 
 async def test_an_executor_with_a_wrong_identity_does_not_replace_the_real_one() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        member = await attached(leader, "n1", 1)
-        worker = await attached(leader, "w1", 101)
-        assert isinstance(await refusal(leader, replace(HELLO, store_id=77)), WrongIdentity)
-        assert isinstance(await refusal(leader, replace(HELLO, name="n9")), WrongIdentity)
+        member = await attach_executor(leader, "n1", 1)
+        worker = await attach_executor(leader, "w1", 101)
+        assert isinstance(await hello_error(leader, replace(HELLO, store_id=77)), WrongIdentity)
+        assert isinstance(await hello_error(leader, replace(HELLO, name="n9")), WrongIdentity)
         stranger = replace(HELLO, name="w1", store_id=102, role="worker")
-        assert isinstance(await refusal(leader, stranger), NameTaken)
+        assert isinstance(await hello_error(leader, stranger), NameTaken)
         assert (member.error, worker.error) == (None, None)
         member.beat(2)
         worker.beat(2)
@@ -159,7 +161,7 @@ async def test_an_executor_with_a_wrong_identity_does_not_replace_the_real_one()
 async def test_an_executor_is_attached_only_after_its_own_answer() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        known = await attached(leader, "n1", 1)
+        known = await attach_executor(leader, "n1", 1)
         await known.detach()
         silent = FakeExecutor("n1", 1).attach(leader, silent=True)
         await eventually(lambda: silent.welcomed, 10, "the welcome")
@@ -180,8 +182,8 @@ async def test_an_executor_is_attached_only_after_its_own_answer() -> None:
 async def test_a_leaving_executor_gets_no_tasks_but_can_report_ends() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        leaving = await attached(leader, "n1", 1)
-        [ran] = await running(leader, leaving)
+        leaving = await attach_executor(leader, "n1", 1)
+        [ran] = await start_tasks(leader, leaving)
         leaving.leave()
         # The leaving executor has cancelled the attempt. This does not end the task: it is pending again.
         leaving.end(ran, AttemptOutcome.CANCELLED)
@@ -206,7 +208,7 @@ async def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended()
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         assert leader.sessions.silence_ms("n1") is None, "a node without messages has no time"
-        executor = await attached(leader, "n1", 1)
+        executor = await attach_executor(leader, "n1", 1)
         heard_ms = leader.sessions.silence_ms("n1")
         assert heard_ms is not None
         assert heard_ms < 60_000
@@ -228,20 +230,20 @@ async def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended()
 async def test_progress_reports_are_limited_in_number_and_size() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        executor = await attached(leader, "n1", 1, slots=4)
-        tokens = [assignment.token for assignment in await running(leader, executor, 4)]
+        executor = await attach_executor(leader, "n1", 1, slots=4)
+        tokens = [assignment.token for assignment in await start_tasks(leader, executor, 4)]
         strange = [FencingToken(9, number) for number in range(1000)]
         said = [math.nan, math.inf, -math.inf, 0.5]
         progress = [AttemptProgress(t, f, "m" * 10_000) for t, f in zip(tokens, said, strict=True)]
         progress += [AttemptProgress(token, 0.5, "") for token in strange]
-        executor.say(AttachUp(heartbeat=Heartbeat(2, tuple(progress))))
+        executor.send(AttachUp(heartbeat=Heartbeat(2, tuple(progress))))
         await eventually(lambda: 2 in executor.renewals, 10, "a renewal")
         session = leader.sessions.session("n1")
         assert session is not None
         assert [session.progress[token].fraction for token in tokens] == [-1.0, 1.0, -1.0, 0.5]
         assert {len(kept.message) for kept in session.progress.values()} == {MAX_PROGRESS_CHARS}
         assert len(session.progress) == 4
-        executor.say(AttachUp(heartbeat=Heartbeat(3)))
+        executor.send(AttachUp(heartbeat=Heartbeat(3)))
         await eventually(lambda: 3 in executor.renewals, 10, "a renewal")
         assert not session.progress, "progress that is not repeated is deleted"
         await executor.detach()
@@ -250,19 +252,19 @@ async def test_progress_reports_are_limited_in_number_and_size() -> None:
 async def test_ends_of_any_size_are_answered() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        executor = await attached(leader, "n1", 1, slots=3)
-        first, second, third = await running(leader, executor, 3)
+        executor = await attach_executor(leader, "n1", 1, slots=3)
+        first, second, third = await start_tasks(leader, executor, 3)
         strangers = tuple(
-            an_end(FencingToken(7, number), reason="r" * 20_000, holders=("h" * 9_000,) * 200)
+            make_end(FencingToken(7, number), reason="r" * 20_000, holders=("h" * 9_000,) * 200)
             for number in range(600)
         )
-        huge = an_end(first.token, result=b"x" * (5 << 20), task_id=first.task_id)
+        huge = make_end(first.token, result=b"x" * (5 << 20), task_id=first.task_id)
         blob = BlobRef("z" * 100_000, 1 << 63)
-        odd = an_end(second.token, result=blob, task_id=second.task_id, holders=("n1",))
-        failed = an_end(
+        odd = make_end(second.token, result=blob, task_id=second.task_id, holders=("n1",))
+        failed = make_end(
             third.token, outcome=AttemptOutcome.FAILED, result=b"x" * 9_000, task_id=third.task_id
         )
-        executor.say(AttachUp(ended=(*strangers, huge, odd, failed)))
+        executor.send(AttachUp(ended=(*strangers, huge, odd, failed)))
         await eventually(lambda: len(executor.recorded) == 603, 20, "all are answered")
         tasks = [leader.state.tasks[a.task_id] for a in (first, second, third)]
         assert [task.state for task in tasks] == [TaskState.FAILED] * 3
@@ -274,13 +276,13 @@ async def test_ends_of_any_size_are_answered() -> None:
 async def test_only_the_node_of_an_attempt_can_report_its_end() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        honest = await attached(leader, "n1", 1)
-        forger = await attached(leader, "w1", 101, slots=0)
-        [ran] = await running(leader, honest)
+        honest = await attach_executor(leader, "n1", 1)
+        forger = await attach_executor(leader, "w1", 101, slots=0)
+        [ran] = await start_tasks(leader, honest)
         before = leader.node.status().last_index
         # The next attempt could be applied between the check of this report and its command.
-        later = an_end(replace(ran.token, counter=ran.token.counter + 1), task_id=ran.task_id + 1)
-        forger.say(AttachUp(ended=(later,)))
+        later = make_end(replace(ran.token, counter=ran.token.counter + 1), task_id=ran.task_id + 1)
+        forger.send(AttachUp(ended=(later,)))
         forger.end(ran, AttemptOutcome.SUCCEEDED, b"forged")
         await eventually(lambda: len(forger.recorded) == 2, 10, "both answers")
         assert leader.node.status().last_index == before
@@ -291,7 +293,7 @@ async def test_only_the_node_of_an_attempt_can_report_its_end() -> None:
         await forger.detach()
 
 
-def an_end(
+def make_end(
     token: FencingToken,
     *,
     outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED,
@@ -308,7 +310,7 @@ def an_end(
 async def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        executor = await attached(leader, "w1", 101)
+        executor = await attach_executor(leader, "w1", 101)
         session = leader.sessions.session("w1")
         assert session is not None
         cluster.wire.isolate(leader.store_id)
@@ -384,7 +386,7 @@ async def test_large_assignments_are_split_into_valid_messages(large: dict[str, 
     """40 large tasks are assigned at once. Together, they do not fit into one message."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        first = await attached(leader, "n1", 1, slots=40)
+        first = await attach_executor(leader, "n1", 1, slots=40)
         sizes: list[int] = []
         for number in range(40):
             await leader.node.propose([make_submit(f"t{number}", **large)], timeout=10)
@@ -394,7 +396,7 @@ async def test_large_assignments_are_split_into_valid_messages(large: dict[str, 
         again = FakeExecutor("n1", 1, slots=40)
         tokens = sorted(first.started)
         again.hello = replace(again.hello, running=tuple(tokens[:20]))
-        again.on_told = lambda message: sizes.append(DOWN.to_message(message).ByteSize())
+        again.on_message = lambda message: sizes.append(DOWN.to_message(message).ByteSize())
         again.attach(leader)
         await eventually(lambda: len(again.started) == 40, 10, "all assignments")
         assert {assignment.token for assignment in again.desired} >= set(tokens[:20]), (
@@ -452,21 +454,21 @@ async def test_a_second_worker_with_the_same_data_directory_is_refused() -> None
     async with MemberCluster(1) as cluster:
         member = await cluster.leader()
         first = replace(HELLO, store_id=9, name="w1", role="worker", start=77)
-        assert await refusal(member, first) is None
-        assert await refusal(member, first) is None, "the same worker may open a new stream"
+        assert await hello_error(member, first) is None
+        assert await hello_error(member, first) is None, "the same worker may open a new stream"
         copy = replace(first, address="127.0.0.1:2", start=78)
-        refused = await refusal(member, copy)
+        refused = await hello_error(member, copy)
         assert isinstance(refused, StoreTwice)
         assert "raftctl node replace" in refused.try_, "raftctl suggests this command, with the node's name"
-        assert await refusal(member, replace(copy, incarnation=2)) is None
+        assert await hello_error(member, replace(copy, incarnation=2)) is None
 
 
 async def test_the_log_records_a_lack_of_memory_before_the_node_is_lost() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        executor = await attached(leader, "n1", 1)
+        executor = await attach_executor(leader, "n1", 1)
         for sequence in (2, 3):
-            executor.say(AttachUp(heartbeat=Heartbeat(sequence, out_of_memory=True)))
+            executor.send(AttachUp(heartbeat=Heartbeat(sequence, out_of_memory=True)))
         await eventually(lambda: executor.renewals[-1] == 3, 10, "both to be renewed")
         await eventually(lambda: leader.state.nodes["n1"].out_of_memory_at_ms, 10, "the note in the record")
 
@@ -506,7 +508,7 @@ async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
             "all members use the new format",
         )
         await new.detach()
-        error = await refusal(leader, replace(old.hello, incarnation=3))
+        error = await hello_error(leader, replace(old.hello, incarnation=3))
         assert isinstance(error, VersionTooOld)
         assert error.message.startswith("n3 has raftd 0.0.7")
         assert error.message.endswith(f"the cluster uses format {FORMAT} of raftd {__version__}")
@@ -518,8 +520,8 @@ async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
 async def test_a_new_format_waits_for_workers_that_are_not_connected_at_the_moment() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        worker = await attached(leader, "w1", 101)
-        await running(leader, worker)
+        worker = await attach_executor(leader, "w1", 101)
+        await start_tasks(leader, worker)
         await worker.detach()
         leader.state.format = FORMAT - 1
         worker.hello = replace(worker.hello, role="worker", format=FORMAT - 1)

@@ -31,14 +31,14 @@ def cluster() -> Iterator[ThreadedCluster]:
         yield made
 
 
-def started(cluster: ThreadedCluster, node: str) -> tuple[str, str]:
+def start_task(cluster: ThreadedCluster, node: str) -> tuple[str, str]:
     """Start a new task on a node. Return its id and its token."""
     cluster.submit()
     task_id = list(cluster.tasks)[-1]
     return task_id, cluster.start(task_id, on=node).credentials["RAFTCTL_TOKEN"]
 
 
-def accepting(cluster: ThreadedCluster, token: str) -> set[str]:
+def accepting_nodes(cluster: ThreadedCluster, token: str) -> set[str]:
     """Return the names of the nodes that accept a token."""
 
     async def accepts(node: Node) -> bool:
@@ -60,32 +60,32 @@ def accepting(cluster: ThreadedCluster, token: str) -> set[str]:
 def test_a_token_is_valid_under_each_leader_until_its_attempt_ends(
     cluster: ThreadedCluster, node: str
 ) -> None:
-    task_id, token = started(cluster, node)
-    assert accepting(cluster, token) == {"n1", "n2", "n3", node}
+    task_id, token = start_task(cluster, node)
+    assert accepting_nodes(cluster, token) == {"n1", "n2", "n3", node}
     cluster.lead("n3" if cluster.leader == "n1" else "n1")
-    assert accepting(cluster, token) == {"n1", "n2", "n3", node}
+    assert accepting_nodes(cluster, token) == {"n1", "n2", "n3", node}
     task = cluster.nodes[cluster.leader].member.state.tasks[int(task_id[1:])]
     session = cluster.nodes[cluster.leader].leadership.sessions.session(node)
     assert session is not None
     assert session.assignment(task).access_token == token, "the new leader can send it again"
     cluster.end(task_id)
-    assert not accepting(cluster, token)
+    assert not accepting_nodes(cluster, token)
 
 
 def test_no_token_can_be_made_from_another_one_or_with_the_secret_of_a_worker(
     cluster: ThreadedCluster,
 ) -> None:
-    (_, own), (_, beside), (other_id, other) = (started(cluster, node) for node in ("w1", "w1", "n2"))
+    (_, own), (_, beside), (other_id, other) = (start_task(cluster, node) for node in ("w1", "w1", "n2"))
     leader = cluster.nodes[cluster.leader]
     session = leader.leadership.sessions.session("w1")
     assert session is not None
     with_own_secret = session.assignment(leader.member.state.tasks[int(other_id[1:])]).access_token
     for token in (beside[:-32] + own[-32:], other[:-32] + own[-32:], with_own_secret):
-        assert not accepting(cluster, token)
+        assert not accepting_nodes(cluster, token)
 
 
 def test_no_node_stores_a_token_or_a_secret(cluster: ThreadedCluster) -> None:
-    _, token = started(cluster, "n2")
+    _, token = start_task(cluster, "n2")
     sessions = map(cluster.nodes[cluster.leader].leadership.sessions.session, cluster.nodes)
     secrets = [bytes.fromhex(token[-32:]), *(one.hello.secret for one in sessions if one is not None)]
     stored = b"".join(path.read_bytes() for path in cluster.path.rglob("*") if path.is_file())

@@ -9,16 +9,16 @@ from raftd.scheduler.state.commands import Batch, Command, Header
 from tests.raftd.scheduler.world import SchedulerWorld
 
 
-def calls_of(function: Callable[[], Any]) -> int:
+def count_calls(function: Callable[[], Any]) -> int:
     """Count the Python and C function calls that ``function`` makes, as a clock-free measure of cost."""
     count = 0
 
-    def note(frame: FrameType, event: str, argument: object) -> None:
+    def on_event(frame: FrameType, event: str, argument: object) -> None:
         nonlocal count
         if event in ("call", "c_call"):
             count += 1
 
-    sys.setprofile(note)
+    sys.setprofile(on_event)
     try:
         function()
     finally:

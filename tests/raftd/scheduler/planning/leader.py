@@ -16,30 +16,30 @@ class Leader:
     def __init__(self, world: SchedulerWorld) -> None:
         self.world = world
         self.in_flight = InFlight()
-        self.lines = Prefetcher(world.state.nodes)
-        self.silent: frozenset[str] = frozenset()
+        self.prefetcher = Prefetcher(world.state.nodes)
+        self.disconnected: frozenset[str] = frozenset()
 
     def plan(self) -> tuple[Command, ...]:
-        view = PlanningView(self.world.state, self.in_flight, self.lines, self.world.last_plan)
-        commands = plan(view, Observations(disconnected=self.silent), self.world.now_ms)
+        view = PlanningView(self.world.state, self.in_flight, self.prefetcher, self.world.last_plan)
+        commands = plan(view, Observations(disconnected=self.disconnected), self.world.now_ms)
         self.in_flight.add(commands)
         return commands
 
-    def applied(self, *commands: Command) -> None:
+    def apply(self, *commands: Command) -> None:
         outcome = self.world.apply(*commands)
         assert not [reply for reply in outcome.replies if isinstance(reply, Rejection)]
         self.in_flight.remove(commands)
         self.learn(self.world.effects)
 
     def learn(self, effects: list[Effect]) -> None:
-        self.lines.observe(effects)
+        self.prefetcher.observe(effects)
 
     def place(self) -> None:
         """Plan and apply until there is nothing to do."""
         while commands := self.plan():
-            self.applied(*commands)
+            self.apply(*commands)
 
-    def seen(self, kind: str, *run_ms: int) -> None:
+    def train(self, kind: str, *run_ms: int) -> None:
         """Run tasks of this kind for these durations, to train the planner's run time estimate."""
         for each_ms in run_ms:
             task_id = self.world.submit(kind)
@@ -52,13 +52,13 @@ class Leader:
         self.world.end(task_id, started_at_ms=self.world.now_ms - run_ms)
         self.learn(self.world.effects)
 
-    def withdrawals(self) -> list[int]:
+    def retractions(self) -> list[int]:
         """Return the ids of the prefetched tasks that the leader would retract now."""
         found = plan_retractions(
             self.world.state,
-            self.lines.run_times,
+            self.prefetcher.run_times,
             self.in_flight.stopping,
-            self.silent,
+            self.disconnected,
             self.world.now_ms,
             self.world.last_plan.missing,
         )
@@ -67,13 +67,15 @@ class Leader:
         return [command.task_id for command in commands]
 
 
-def leading(*names: str, slots: int = 1, reserve_depth: int = 4) -> tuple[SchedulerWorld, Leader]:
+def make_leader(*names: str, slots: int = 1, reserve_depth: int = 4) -> tuple[SchedulerWorld, Leader]:
     world = SchedulerWorld(names or ("n1",), slots=slots, settings=Settings(reserve_depth=reserve_depth))
     return world, Leader(world)
 
 
-def placed_at_once(leader: Leader, *batch: Command) -> list[tuple[int, int, str, int]]:
+def place_in_batch(leader: Leader, *batch: Command) -> list[tuple[int, int, str, int]]:
     view = PlanningView(leader.world.state, leader.in_flight, memo=leader.world.last_plan)
-    commands = place_new_tasks(view, Observations(disconnected=leader.silent), batch, leader.world.now_ms)
+    commands = place_new_tasks(
+        view, Observations(disconnected=leader.disconnected), batch, leader.world.now_ms
+    )
     leader.in_flight.add(commands)
     return [(each.position, each.offset, each.node, each.slot) for each in commands]

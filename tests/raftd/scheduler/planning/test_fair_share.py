@@ -8,7 +8,7 @@ import pytest
 
 from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.state.model import ArraySpec, Needs, Settings, TaskSpec
-from tests.raftd.scheduler.planning.leader import Leader, placed_at_once
+from tests.raftd.scheduler.planning.leader import Leader, place_in_batch
 from tests.raftd.scheduler.planning.resources import cluster, needs, running
 from tests.raftd.scheduler.reads.explanations import explain_task
 from tests.raftd.scheduler.world import SchedulerWorld, submission
@@ -26,11 +26,11 @@ def submit(
     world.accept(submission(world.new_request_id(), spec, ArraySpec(1, count)))
 
 
-def slots_of(world: SchedulerWorld) -> dict[str, int]:
+def slots_by_owner(world: SchedulerWorld) -> dict[str, int]:
     return Counter(world.task(task_id).spec.owner for task_id in world.executing().values())
 
 
-def end_oldest(leader: Leader) -> None:
+def finish_oldest(leader: Leader) -> None:
     world = leader.world
     world.later(1_000)
     leader.end(min(running(world), key=lambda task_id: world.attempt(task_id).token), 1_000)
@@ -44,8 +44,8 @@ def test_two_owners_get_six_of_twelve_slots_each(wanted: Needs | None) -> None:
     leader.place()
     submit(world, "ben", 20, needs=wanted)
     for ended in range(1, 20):
-        end_oldest(leader)
-        assert slots_of(world) == {"anna": 12 - min(ended, 6), "ben": min(ended, 6)}
+        finish_oldest(leader)
+        assert slots_by_owner(world) == {"anna": 12 - min(ended, 6), "ben": min(ended, 6)}
     assert "2 owners" in explain_task(world, 30).waits[1]
 
 
@@ -54,7 +54,7 @@ def test_slots_count_and_not_tasks_and_priority_counts_only_for_one_owner() -> N
     submit(world, "anna", 9, slots=3)
     *_, urgent = [world.submit(owner="ben", priority=priority) for priority in range(9)]
     world.place()
-    assert slots_of(world) == {"anna": 6, "ben": 6}
+    assert slots_by_owner(world) == {"anna": 6, "ben": 6}
     assert running(world)[2:] == list(range(urgent - 5, urgent + 1))
 
 
@@ -64,7 +64,7 @@ def test_commands_in_flight_count() -> None:
     in_flight.add(first := world.plan(max_commands=2))
     submit(world, "ben", 4)
     world.apply(*first, *world.plan(in_flight))
-    assert slots_of(world) == {"anna": 2, "ben": 2}
+    assert slots_by_owner(world) == {"anna": 2, "ben": 2}
 
 
 def test_a_gpu_goes_to_the_owner_with_the_fewest_gpus() -> None:
@@ -74,7 +74,7 @@ def test_a_gpu_goes_to_the_owner_with_the_fewest_gpus() -> None:
     submit(world, "anna", 4, needs=needs(gpus=1))
     submit(world, "ben", 4, needs=needs(gpus=1))
     world.place()
-    assert slots_of(world) == {"anna": 1, "ben": 6}
+    assert slots_by_owner(world) == {"anna": 1, "ben": 6}
 
 
 @pytest.mark.parametrize(("slots", "wanted"), [(1, None), (4, needs(gpus=2)), (4, needs(db=1))])
@@ -84,8 +84,8 @@ def test_owners_alternate_if_only_one_task_can_run(slots: int, wanted: Needs | N
         submit(world, owner, 3, needs=wanted)
     leader.place()
     for _ in range(6):
-        owners += slots_of(world)
-        end_oldest(leader)
+        owners += slots_by_owner(world)
+        finish_oldest(leader)
     assert "".join(owners) == "abcabc"
 
 
@@ -107,7 +107,7 @@ def test_an_owner_with_many_slots_still_gets_a_limit_or_memory(mine: Needs, othe
     assert urgent in running(world)
     leader.end(urgent, 0)
     leader.place()
-    assert "ben" in slots_of(world)
+    assert "ben" in slots_by_owner(world)
 
 
 @pytest.mark.parametrize("wanted", [needs(gpus=1), needs(mem=4), needs(db=2)])
@@ -117,7 +117,7 @@ def test_an_owner_who_has_half_does_not_get_the_rest_although_slots_are_free(wan
     submit(world, "ben", 4, needs=wanted)
     for _ in range(4):
         leader.place()
-        assert slots_of(world) == {"anna": 1, "ben": 1}
+        assert slots_by_owner(world) == {"anna": 1, "ben": 1}
         leader.end(max(running(world)), 0)
 
 
@@ -128,8 +128,8 @@ def test_needs_give_no_slot_beyond_the_share() -> None:
     world.submit(owner="anna", needs=needs(mem=1))
     submit(world, "ben", 4)
     leader.place()
-    end_oldest(leader)
-    assert slots_of(world) == {"anna": 2, "ben": 2}
+    finish_oldest(leader)
+    assert slots_by_owner(world) == {"anna": 2, "ben": 2}
 
 
 def test_the_turns_for_gpus_do_not_let_later_tasks_overtake_for_ever() -> None:
@@ -150,22 +150,22 @@ def test_what_is_kept_for_a_large_task_stays_so_whoever_is_next() -> None:
     submit(world, "anna", 3)
     large = world.submit(owner="anna", slots=4)
     leader.place()
-    assert placed_at_once(leader, submission("new", TaskSpec("noop", owner="ben"))) == []
+    assert place_in_batch(leader, submission("new", TaskSpec("noop", owner="ben"))) == []
     submit(world, "ben", 9)
     leader.place()
-    assert slots_of(world) == {"anna": 3}
-    end_oldest(leader)
+    assert slots_by_owner(world) == {"anna": 3}
+    finish_oldest(leader)
     assert large in running(world)
     world.later(1_000)
     leader.end(large, 1_000)
     leader.place()
-    assert slots_of(world) == {"anna": 2, "ben": 4}
+    assert slots_by_owner(world) == {"anna": 2, "ben": 4}
 
 
 def test_new_tasks_do_not_take_the_slot_of_another_owner() -> None:
     leader = Leader(world := cluster(slots=1))
     submit(world, "ben", 1)
-    assert placed_at_once(leader, submission("new", TaskSpec("sleep", owner="anna"))) == []
+    assert place_in_batch(leader, submission("new", TaskSpec("sleep", owner="anna"))) == []
 
 
 def test_tasks_that_wait_for_their_children_do_not_count() -> None:
@@ -182,7 +182,7 @@ def test_tasks_that_wait_for_their_children_do_not_count() -> None:
 @pytest.mark.parametrize(("kind", "wanted"), [("noop", None), ("sleep", None), ("sleep", needs(mem=1))])
 def test_reservations_do_not_keep_a_late_owner_waiting(kind: str, wanted: Needs | None) -> None:
     leader = Leader(world := cluster(2, slots=2, settings=Settings(reserve_depth=2)))
-    leader.seen("noop", 1)
+    leader.train("noop", 1)
     submit(world, "anna", 50, "noop")
     leader.place()
     submit(world, "ben", 20, kind, needs=wanted)
@@ -191,6 +191,6 @@ def test_reservations_do_not_keep_a_late_owner_waiting(kind: str, wanted: Needs 
         short = [one for one in running(world) if world.task(one).spec.kind == "noop"]
         leader.end(min(short, key=lambda task_id: world.attempt(task_id).token))
         leader.place()
-        shares.append(slots_of(world)["ben"])
+        shares.append(slots_by_owner(world)["ben"])
     assert sum(shares[8:]) / 20 == pytest.approx(2, abs=0.5)
     assert world.state.indexes.prefetching, "short tasks keep their speed"

@@ -28,7 +28,7 @@ def call(world: SchedulerWorld, spec: TaskSpec = CALL) -> int:
     return world.accept(submission(world.new_request_id(), spec)).first_task_id
 
 
-def lacks(world: SchedulerWorld, task_id: int, node: str, module: str = "numpy") -> Task:
+def fail_on_missing_module(world: SchedulerWorld, task_id: int, node: str, module: str = "numpy") -> Task:
     """Start a call on a node that is missing a module, and wait until it is runnable again."""
     placed = world.occupy(task_id, node)
     end = AttemptEnded(
@@ -57,7 +57,7 @@ def test_a_call_goes_only_to_nodes_with_its_python() -> None:
 
 def test_a_program_avoids_a_node_without_its_module_for_a_minute() -> None:
     world = with_nodes("3.11", "3.11")
-    first = lacks(world, call(world), "n1")
+    first = fail_on_missing_module(world, call(world), "n1")
     assert (first.state, first.failures) == (TaskState.PENDING, 0)
     world.place()
     view = PlanningView(world.state, InFlight(), memo=world.last_plan)
@@ -76,31 +76,34 @@ def test_a_program_avoids_a_node_without_its_module_for_a_minute() -> None:
 def test_calls_are_neither_reserved_on_an_avoided_node_nor_withdrawn_for_it() -> None:
     world = with_nodes("3.11", "3.11")
     leader = Leader(world)
-    leader.seen("python", 20)
-    calls = [lacks(world, call(world), "n1").id, call(world), call(world)]
+    leader.train("python", 20)
+    calls = [fail_on_missing_module(world, call(world), "n1").id, call(world), call(world)]
     world.occupy(other := call(world, replace(CALL, program="b")))
     leader.place()
     assert world.state.nodes["n2"].task_ids == tuple(calls)
     leader.end(other)
-    assert leader.withdrawals() == []
+    assert leader.retractions() == []
 
 
 def test_a_call_fails_if_all_nodes_that_fit_lack_its_module() -> None:
     world = with_nodes("3.11", "3.11", "3.12")
-    failed = lacks(world, lacks(world, call(world), "n1").id, "n2")
+    failed = fail_on_missing_module(world, fail_on_missing_module(world, call(world), "n1").id, "n2")
     assert failed.state is TaskState.FAILED
     assert failed.reason.startswith("no numpy; the module is missing on n1, n2; try: ")
-    assert lacks(world, call(world), "n1").state is TaskState.FAILED
-    other = lacks(world, call(world), "n1", "scipy")
+    assert fail_on_missing_module(world, call(world), "n1").state is TaskState.FAILED
+    other = fail_on_missing_module(world, call(world), "n1", "scipy")
     call(world)
     world.place()
     assert world.executing() == {("n2", 0): other.id}, "n2 may have this module"
     world.end(other.id, AttemptOutcome.CRASHED)
-    assert "missing on n2, and another one on n1" in lacks(world, other.id, "n2", "torch").reason
+    assert (
+        "missing on n2, and another one on n1"
+        in fail_on_missing_module(world, other.id, "n2", "torch").reason
+    )
 
 
 def test_a_call_fails_after_ten_returns() -> None:
     world = with_nodes("3.11", "3.11")
     task_id = call(world)
-    states = [lacks(world, task_id, "n1").state for _ in range(MAX_RETURNS)]
+    states = [fail_on_missing_module(world, task_id, "n1").state for _ in range(MAX_RETURNS)]
     assert states == [TaskState.PENDING] * 9 + [TaskState.FAILED]

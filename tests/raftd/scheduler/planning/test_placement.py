@@ -21,7 +21,7 @@ from tests.support import EFFORT
 BINPACK = Settings(placement=Placement.BINPACK)
 
 
-def places(commands: tuple[Command, ...]) -> list[tuple[int, str, tuple[int, ...]]]:
+def placements(commands: tuple[Command, ...]) -> list[tuple[int, str, tuple[int, ...]]]:
     return [
         (command.task_id, command.node, (command.slot, *command.extra_slots))
         for command in commands
@@ -40,9 +40,9 @@ def test_a_task_runs_only_on_nodes_with_all_required_labels() -> None:
     either = world.submit(require=(("gpu", "a100"),))
     both = world.submit(require=(("gpu", "a100"), ("zone", "b")))
     none = world.submit(require=(("gpu", "a100"), ("zone", "c")))
-    assert places(world.plan()) == [(either, "n2", (0,)), (both, "n3", (0,))]
+    assert placements(world.plan()) == [(either, "n2", (0,)), (both, "n3", (0,))]
     world.set_labels("n1", ("gpu", "a100"), ("zone", "c"))
-    assert (none, "n1") in [place[:2] for place in places(world.plan())]
+    assert (none, "n1") in [place[:2] for place in placements(world.plan())]
 
 
 def test_tasks_with_unknown_labels_do_not_block_others() -> None:
@@ -50,7 +50,7 @@ def test_tasks_with_unknown_labels_do_not_block_others() -> None:
     world.submit(require=(("gpu", "a100"),), priority=9)
     world.submit(slots=3, priority=8)
     plain = [world.submit(), world.submit()]
-    assert [task_id for task_id, _, _ in places(world.plan())] == plain
+    assert [task_id for task_id, _, _ in placements(world.plan())] == plain
 
 
 def test_tasks_with_required_labels_are_spread_too() -> None:
@@ -60,7 +60,7 @@ def test_tasks_with_required_labels_are_spread_too() -> None:
     world.register("n3", slots=9)
     for _ in range(3):
         world.submit(require=(("zone", "a"),))
-    assert [place[1:] for place in places(world.plan())] == [("n1", (0,)), ("n2", (0,)), ("n1", (1,))]
+    assert [place[1:] for place in placements(world.plan())] == [("n1", (0,)), ("n2", (0,)), ("n1", (1,))]
 
 
 # --- policies -----------------------------------------------------------------------------------------------------
@@ -70,7 +70,7 @@ def test_binpack_fills_one_node_before_the_next() -> None:
     world = SchedulerWorld(["n1", "n2", "n3"], slots=2, settings=BINPACK)
     for _ in range(5):
         world.submit()
-    nodes = [node for _, node, _ in places(world.plan())]
+    nodes = [node for _, node, _ in placements(world.plan())]
     assert nodes[0] == nodes[1] != nodes[2] == nodes[3] != nodes[4]
 
 
@@ -82,7 +82,7 @@ def test_binpack_includes_commands_in_flight() -> None:
     first = world.plan(in_flight, max_commands=1)
     in_flight.add(first)
     second = world.plan(in_flight)
-    assert places(first)[0][1] == places(second)[0][1]
+    assert placements(first)[0][1] == placements(second)[0][1]
 
 
 def test_binpack_counts_tasks_of_all_kinds() -> None:
@@ -90,16 +90,16 @@ def test_binpack_counts_tasks_of_all_kinds() -> None:
     world.occupy(world.submit(), "n2")
     world.submit("sleep")
     world.submit("noop", require=())
-    assert {node for _, node, _ in places(world.plan())} == {"n2"}
+    assert {node for _, node, _ in placements(world.plan())} == {"n2"}
 
 
 def test_a_new_placement_policy_applies_to_the_next_plan() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
     world.occupy(world.submit(), "n1")
     world.submit()
-    assert places(world.plan())[0][1] == "n2"
+    assert placements(world.plan())[0][1] == "n2"
     world.state.change_settings(replace(world.state.settings, placement=Placement.BINPACK))
-    assert places(world.plan())[0][1] == "n1"
+    assert placements(world.plan())[0][1] == "n1"
 
 
 # --- several slots ------------------------------------------------------------------------------------------------
@@ -110,7 +110,7 @@ def test_a_task_gets_all_its_slots_on_one_node() -> None:
     world.register("n3", slots=4)
     world.occupy(world.submit(), "n3", 1)
     big = world.submit(slots=3)
-    assert places(world.plan()) == [(big, "n3", (0, 2, 3))]
+    assert placements(world.plan()) == [(big, "n3", (0, 2, 3))]
 
 
 def test_slots_are_held_back_for_a_task_that_needs_several() -> None:
@@ -120,13 +120,13 @@ def test_slots_are_held_back_for_a_task_that_needs_several() -> None:
     big = world.submit(slots=2)
     small = [world.submit() for _ in range(6)]
     world.end(first[0])
-    assert places(world.plan()) == []
+    assert placements(world.plan()) == []
     world.end(first[1])
     # The free slots of n1 are kept for the big task now. A small task can still use the free slot of n2.
-    assert [task_id for task_id, _, _ in places(world.plan())] == [small[0]]
+    assert [task_id for task_id, _, _ in placements(world.plan())] == [small[0]]
     world.place()
     world.end(first[2])
-    assert [task_id for task_id, _, _ in places(world.plan())] == [big]
+    assert [task_id for task_id, _, _ in placements(world.plan())] == [big]
 
 
 def test_earlier_tasks_are_placed_on_slots_that_are_held_back() -> None:
@@ -135,7 +135,7 @@ def test_earlier_tasks_are_placed_on_slots_that_are_held_back() -> None:
     world.occupy(running)
     world.submit(slots=2)
     urgent = world.submit(priority=5)
-    assert [task_id for task_id, _, _ in places(world.plan())] == [urgent]
+    assert [task_id for task_id, _, _ in placements(world.plan())] == [urgent]
 
 
 def test_no_slots_are_held_back_on_an_unsuitable_node() -> None:
@@ -145,10 +145,10 @@ def test_no_slots_are_held_back_on_an_unsuitable_node() -> None:
     world.set_eligibility("n3", Eligibility.CORDONED)
     world.submit(slots=3)
     small = [world.submit(), world.submit()]
-    assert [task_id for task_id, _, _ in places(world.plan())] == small
+    assert [task_id for task_id, _, _ in placements(world.plan())] == small
     silent = Observations(disconnected=frozenset({"n1"}))
     world.submit(slots=2)
-    assert not places(plan(PlanningView(world.state, InFlight()), silent, world.now_ms))
+    assert not placements(plan(PlanningView(world.state, InFlight()), silent, world.now_ms))
 
 
 @pytest.mark.ci
@@ -197,7 +197,7 @@ def test_tasks_on_a_draining_node_move_at_the_deadline() -> None:
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) is None
     world.end(task_id, AttemptOutcome.CANCELLED)
-    assert places(world.plan()) == [(task_id, "n2", (0, 1))]
+    assert placements(world.plan()) == [(task_id, "n2", (0, 1))]
 
 
 def test_a_drain_without_a_deadline_and_a_cordon_wait_for_ever() -> None:

@@ -17,16 +17,16 @@ from raftd.scheduler.planning.planner import (
 from raftd.scheduler.planning.prefetch import OVERDUE_MS
 from raftd.scheduler.state.commands import Command, Expire, Occupy
 from raftd.scheduler.state.model import ArraySpec, TaskSpec
-from tests.raftd.scheduler.planning.leader import Leader, leading
+from tests.raftd.scheduler.planning.leader import Leader, make_leader
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support.profiling import count_calls
 
 
 def farm(nodes: int, slots: int = 8) -> tuple[SchedulerWorld, Leader]:
     """Return a cluster whose leader knows that `noop` is short."""
-    world, leader = leading(slots=slots, reserve_depth=256)
-    leader.seen("noop", 1)
-    leader.applied(*[registration(f"n{number}", slots=slots) for number in range(2, nodes + 1)])
+    world, leader = make_leader(slots=slots, reserve_depth=256)
+    leader.train("noop", 1)
+    leader.apply(*[registration(f"n{number}", slots=slots) for number in range(2, nodes + 1)])
     return world, leader
 
 
@@ -44,12 +44,12 @@ def test_a_leader_that_is_late_stops_placing_until_its_plans_are_applied() -> No
     first, second = leader.plan(), leader.plan()
     assert len(first) == len(second) == MAX_PLACEMENTS
     assert not leader.plan()
-    leader.applied(*first)
+    leader.apply(*first)
     assert len(leader.plan()) == MAX_PLACEMENTS
 
 
 def test_a_leader_that_is_late_stops_expiring_until_its_plans_are_applied() -> None:
-    world, leader = leading()
+    world, leader = make_leader()
     world.accept(
         submission("a", TaskSpec("noop", slots=2, queue_timeout_ms=1), ArraySpec(1, MAX_COMMANDS + 1))
     )
@@ -57,7 +57,7 @@ def test_a_leader_that_is_late_stops_expiring_until_its_plans_are_applied() -> N
     first = leader.plan()
     assert len(first) == MAX_COMMANDS
     assert not leader.plan()
-    leader.applied(*first)
+    leader.apply(*first)
     assert leader.plan() == (Expire(MAX_COMMANDS + 1),)
 
 
@@ -66,7 +66,7 @@ def test_short_tasks_go_to_few_nodes_in_each_plan_and_to_all_nodes_in_the_end() 
     submit_short(world, 600)
     first = leader.plan()
     assert min(tasks_by_node(first).values()) >= 5
-    leader.applied(*first)
+    leader.apply(*first)
     leader.place()
     assert not world.queue()
     assert not world.state.indexes.prefetching, "there are enough free slots"
@@ -85,7 +85,7 @@ def test_overdue_slots_are_not_examined_again_for_each_task() -> None:
         submit_short(world, overdue)
         leader.place()
         world.later(OVERDUE_MS + 1)
-        leader.applied(registration("n2"))
+        leader.apply(registration("n2"))
         submit_short(world, 100)
         return count_calls(leader.plan)
 
@@ -102,7 +102,7 @@ def test_a_submission_does_not_make_a_whole_plan_to_see_that_older_tasks_can_sta
 
 def test_one_owner_with_very_many_classes_delays_no_other_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fair_share, "MAX_CLASSES", 10)
-    world, leader = leading(slots=100)
+    world, leader = make_leader(slots=100)
     specs = [TaskSpec("noop", require=(("rack", str(number)),), owner="eve") for number in range(50)]
     world.apply(*[submission(f"r{number}", spec) for number, spec in enumerate(specs)])
     own = world.submit(owner="eve")
@@ -110,7 +110,7 @@ def test_one_owner_with_very_many_classes_delays_no_other_owner(monkeypatch: pyt
     for _ in range(6):
         other = world.submit(owner="anna")
         commands = leader.plan()
-        leader.applied(*commands)
+        leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert other in placed
         assert world.last_plan.wasted_probes < 30
@@ -138,7 +138,7 @@ def test_a_plan_does_not_look_everywhere_for_each_class(
     for _ in range(20):
         other = world.submit(owner="anna")
         commands = leader.plan()
-        leader.applied(*commands)
+        leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert other in placed
         assert world.last_plan.wasted_probes < 300

@@ -36,7 +36,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection
-from tests.raftd.scheduler.planning.costs import apply_unchecked, calls_of
+from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support import EFFORT
 
@@ -327,7 +327,7 @@ def test_the_cost_of_a_placement_does_not_depend_on_the_number_of_tasks_and_node
     for pending, nodes in ((10, 5), (1_000, 5), (MANY_TASKS, 5), (10, 1_000), (MANY_TASKS, 1_000)):
         world = world_with(pending, nodes)
         for limit, found in costs.items():
-            found[pending, nodes] = calls_of(partial(world.plan, max_commands=limit))
+            found[pending, nodes] = count_calls(partial(world.plan, max_commands=limit))
     for found in costs.values():
         assert max(found.values()) <= 2 * min(found.values()), costs
 
@@ -337,7 +337,7 @@ def test_tasks_that_no_node_can_run_do_not_slow_down_a_plan() -> None:
     for pending in (10, MANY_TASKS):
         world = world_with(pending, 1)
         apply_unchecked(world, NodeLost("n10", 1))
-        costs.append(calls_of(world.plan))
+        costs.append(count_calls(world.plan))
     assert costs[1] <= costs[0] + 10  # the first task of a long queue must be decoded
 
 

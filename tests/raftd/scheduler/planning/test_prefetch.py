@@ -20,11 +20,11 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from tests.raftd.scheduler.planning.leader import leading, placed_at_once
+from tests.raftd.scheduler.planning.leader import make_leader, place_in_batch
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def reserved(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
+def prefetches(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
     return [
         (command.task_id, command.node, command.slot)
         for command in commands
@@ -33,7 +33,7 @@ def reserved(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
 
 
 def test_nothing_is_reserved_after_a_kind_with_unknown_run_time() -> None:
-    world, leader = leading()
+    world, leader = make_leader()
     for _ in range(3):
         world.submit()
     leader.place()
@@ -41,8 +41,8 @@ def test_nothing_is_reserved_after_a_kind_with_unknown_run_time() -> None:
 
 
 def test_short_tasks_are_reserved_up_to_the_limit() -> None:
-    world, leader = leading(reserve_depth=3)
-    leader.seen("noop", 1)
+    world, leader = make_leader(reserve_depth=3)
+    leader.train("noop", 1)
     tasks = [world.submit() for _ in range(6)]
     leader.place()
     assert world.on_slot() == tasks[:4]
@@ -53,17 +53,17 @@ def test_short_tasks_are_reserved_up_to_the_limit() -> None:
 
 
 def test_the_expected_wait_limits_the_number_of_reservations() -> None:
-    world, leader = leading(reserve_depth=100)
-    leader.seen("noop", MAX_WAIT_US * 2 // 5 // 1_000)
+    world, leader = make_leader(reserve_depth=100)
+    leader.train("noop", MAX_WAIT_US * 2 // 5 // 1_000)
     tasks = [world.submit() for _ in range(6)]
     leader.place()
     assert world.on_slot() == tasks[:3]
 
 
 def test_long_tasks_are_not_reserved_and_have_no_reservations() -> None:
-    world, leader = leading()
-    leader.seen("sleep", 500)
-    leader.seen("noop", 1)
+    world, leader = make_leader()
+    leader.train("sleep", 500)
+    leader.train("noop", 1)
     first = world.submit("sleep")
     world.submit("noop")
     leader.place()
@@ -101,8 +101,8 @@ def test_attempts_that_did_not_run_do_not_change_the_estimate() -> None:
 
 
 def test_free_slots_are_used_first_and_then_the_shortest_wait() -> None:
-    world, leader = leading("n1", "n2", reserve_depth=2)
-    leader.seen("noop", 1)
+    world, leader = make_leader("n1", "n2", reserve_depth=2)
+    leader.train("noop", 1)
     tasks = [world.submit() for _ in range(5)]
     leader.place()
     assert world.on_slot("n1") == [tasks[0], tasks[2], tasks[4]]
@@ -111,15 +111,15 @@ def test_free_slots_are_used_first_and_then_the_shortest_wait() -> None:
 
 @pytest.mark.parametrize("why", ["cordoned", "silent", "lost", "stopping", "overdue"])
 def test_nothing_is_reserved_on_a_slot_with_a_long_wait(why: str) -> None:
-    world, leader = leading()
-    leader.seen("noop", 1)
+    world, leader = make_leader()
+    leader.train("noop", 1)
     head = world.submit()
     leader.place()
     match why:
         case "cordoned":
             world.set_eligibility("n1", Eligibility.CORDONED)
         case "silent":
-            leader.silent = frozenset({"n1"})
+            leader.disconnected = frozenset({"n1"})
         case "lost":
             world.lose("n1")
         case "stopping":
@@ -128,32 +128,32 @@ def test_nothing_is_reserved_on_a_slot_with_a_long_wait(why: str) -> None:
             world.later(OVERDUE_MS + 1)
     leader.learn(world.effects)
     world.submit()
-    assert reserved(leader.plan()) == []
+    assert prefetches(leader.plan()) == []
 
 
 def test_reservations_in_flight_count() -> None:
-    world, leader = leading(reserve_depth=2)
-    leader.seen("noop", 1)
-    leader.applied(submission("head", TaskSpec("noop")))
+    world, leader = make_leader(reserve_depth=2)
+    leader.train("noop", 1)
+    leader.apply(submission("head", TaskSpec("noop")))
     leader.place()
     tasks = [world.submit() for _ in range(4)]
     first = leader.plan()
-    assert [task_id for task_id, _, _ in reserved(first)] == tasks[:2]
+    assert [task_id for task_id, _, _ in prefetches(first)] == tasks[:2]
     assert leader.plan() == ()
-    leader.applied(*first)
+    leader.apply(*first)
     assert leader.in_flight == InFlight()
     assert leader.plan() == ()
 
 
 def test_a_dropped_reservation_is_proposed_again() -> None:
-    world, leader = leading(reserve_depth=2)
-    leader.seen("noop", 1)
+    world, leader = make_leader(reserve_depth=2)
+    leader.train("noop", 1)
     tasks = [world.submit() for _ in range(3)]
     first = leader.plan()
     leader.in_flight.remove(first)
-    leader.lines.mark_dirty("n1")
+    leader.prefetcher.mark_dirty("n1")
     assert leader.plan() == first
-    assert [task_id for task_id, _, _ in reserved(first)] == tasks[1:]
+    assert [task_id for task_id, _, _ in prefetches(first)] == tasks[1:]
 
 
 def test_a_task_that_cannot_be_reserved_does_not_starve() -> None:
@@ -162,8 +162,8 @@ def test_a_task_that_cannot_be_reserved_does_not_starve() -> None:
     A task needs a free slot if its run time is unknown. A reserved slot does not become free: when its task ends, the
     next task starts at once.
     """
-    world, leader = leading(reserve_depth=2)
-    leader.seen("noop", 1)
+    world, leader = make_leader(reserve_depth=2)
+    leader.train("noop", 1)
     first = world.submit("noop")
     world.occupy(first)
     leader.learn(world.effects)
@@ -178,8 +178,8 @@ def test_a_task_that_cannot_be_reserved_does_not_starve() -> None:
 
 
 def test_a_task_that_has_started_before_is_not_reserved() -> None:
-    world, leader = leading()
-    leader.seen("noop", 1)
+    world, leader = make_leader()
+    leader.train("noop", 1)
     tried, head = world.submit(retries=3), world.submit()
     world.run(tried, AttemptOutcome.CRASHED)
     world.occupy(head)
@@ -189,55 +189,55 @@ def test_a_task_that_has_started_before_is_not_reserved() -> None:
 
 
 def test_reserved_tasks_are_withdrawn_when_another_slot_is_idle() -> None:
-    world, leader = leading("n1", "n2", reserve_depth=8)
-    leader.seen("noop", 9)
+    world, leader = make_leader("n1", "n2", reserve_depth=8)
+    leader.train("noop", 9)
     head, second, third = (world.submit() for _ in range(3))
     world.occupy(head, "n1")
     world.reserve(second, "n1")
     world.reserve(third, "n1")
-    assert leader.withdrawals() == [third]
-    leader.silent = frozenset({"n2"})
-    assert leader.withdrawals() == []
-    leader.silent = frozenset()
+    assert leader.retractions() == [third]
+    leader.disconnected = frozenset({"n2"})
+    assert leader.retractions() == []
+    leader.disconnected = frozenset()
     world.submit()
-    assert leader.withdrawals() == [], "another task is already reserved on it"
+    assert leader.retractions() == [], "another task is already reserved on it"
 
 
 def test_a_task_does_not_wait_for_a_slow_one_of_a_quick_kind_while_a_slot_is_idle() -> None:
-    world, leader = leading("n1", "n2")
-    leader.seen("noop", 1)
+    world, leader = make_leader("n1", "n2")
+    leader.train("noop", 1)
     head, second = world.submit(), world.submit()
     world.occupy(head, "n1")
     world.reserve(second, "n1")
-    assert leader.withdrawals() == []
+    assert leader.retractions() == []
     world.later(LATE_MS + 1)
-    assert leader.withdrawals() == [second]
+    assert leader.retractions() == [second]
 
 
 @pytest.mark.parametrize("why", ["stopping", "overdue"])
 def test_reserved_tasks_are_withdrawn_if_the_wait_is_longer_than_expected(why: str) -> None:
-    world, leader = leading()
-    leader.seen("noop", 1)
+    world, leader = make_leader()
+    leader.train("noop", 1)
     head, second = world.submit(), world.submit()
     leader.place()
-    assert leader.withdrawals() == []
+    assert leader.retractions() == []
     match why:
         case "stopping":
             world.cancel(head)
         case "overdue":
             world.later(OVERDUE_MS + 1)
-    assert leader.withdrawals() == [second]
+    assert leader.retractions() == [second]
     attempt = world.attempt(second)
     stop = MarkStopping(second, attempt.number, attempt.token, StopReason.WITHDRAWN)
     leader.in_flight.add([stop])
-    assert leader.withdrawals() == []
-    leader.applied(stop)
-    assert leader.withdrawals() == []
+    assert leader.retractions() == []
+    leader.apply(stop)
+    assert leader.retractions() == []
 
 
 def test_reservations_on_a_cordoned_node_are_withdrawn() -> None:
-    world, leader = leading()
-    leader.seen("noop", 1)
+    world, leader = make_leader()
+    leader.train("noop", 1)
     _, second = world.submit(), world.submit()
     leader.place()
     world.set_eligibility("n1", Eligibility.CORDONED)
@@ -245,12 +245,12 @@ def test_reservations_on_a_cordoned_node_are_withdrawn() -> None:
     attempt = world.attempt(second)
     stop = MarkStopping(second, attempt.number, attempt.token, StopReason.WITHDRAWN)
     assert leader.plan() == (stop,)
-    assert leader.withdrawals() == []
+    assert leader.retractions() == []
 
 
 def test_a_task_is_reserved_only_on_nodes_with_its_labels() -> None:
-    world, leader = leading("n1", "n2")
-    leader.seen("noop", 1)
+    world, leader = make_leader("n1", "n2")
+    leader.train("noop", 1)
     world.set_labels("n2", ("gpu", "yes"))
     leader.learn(world.effects)
     heads = [world.submit() for _ in range(2)]
@@ -262,8 +262,8 @@ def test_a_task_is_reserved_only_on_nodes_with_its_labels() -> None:
 
 
 def test_nothing_is_reserved_on_a_node_that_is_held_back() -> None:
-    world, leader = leading(slots=2)
-    leader.seen("noop", 1)
+    world, leader = make_leader(slots=2)
+    leader.train("noop", 1)
     first = [world.submit() for _ in range(2)]
     leader.place()
     wide = world.submit("noop", slots=2)
@@ -278,45 +278,45 @@ def test_nothing_is_reserved_on_a_node_that_is_held_back() -> None:
 
 
 def test_new_tasks_start_on_free_slots_in_the_entry_of_their_submission() -> None:
-    _, leader = leading("n1", "n2", slots=2)
+    _, leader = make_leader("n1", "n2", slots=2)
     single = submission("a", TaskSpec("noop"))
     array = submission("b", TaskSpec("render-tile"), ArraySpec(5, 9))
-    assert placed_at_once(leader, single, array) == [
+    assert place_in_batch(leader, single, array) == [
         (0, 0, "n1", 0),
         (1, 0, "n2", 0),
         (1, 1, "n1", 1),
         (1, 2, "n2", 1),
     ]
-    assert placed_at_once(leader, submission("c", TaskSpec("noop"))) == [], (
+    assert place_in_batch(leader, submission("c", TaskSpec("noop"))) == [], (
         "planned commands that are not applied yet count"
     )
 
 
 def test_the_new_task_with_the_higher_priority_is_placed_first() -> None:
-    _, leader = leading()
+    _, leader = make_leader()
     low, high = submission("a", TaskSpec("noop")), submission("b", TaskSpec("noop", priority=1))
-    assert placed_at_once(leader, low, high) == [(1, 0, "n1", 0)]
+    assert place_in_batch(leader, low, high) == [(1, 0, "n1", 0)]
 
 
 def test_new_tasks_are_not_placed_before_older_ones() -> None:
-    world, leader = leading("n1", "n2")
+    world, leader = make_leader("n1", "n2")
     older = world.submit()
     batch = (submission("a", TaskSpec("noop")), submission("b", TaskSpec("sleep", ("1",))))
-    assert placed_at_once(leader, *batch) == []
+    assert place_in_batch(leader, *batch) == []
     leader.in_flight.add((Occupy(older, "n1", 1, 0),))
-    assert placed_at_once(leader, *batch) == [(0, 0, "n2", 0)]
+    assert place_in_batch(leader, *batch) == [(0, 0, "n2", 0)]
 
 
 @pytest.mark.parametrize(
     "spec", [TaskSpec("noop", delay_ms=5), TaskSpec("noop", slots=5), TaskSpec("unheard-of")]
 )
 def test_new_tasks_that_must_wait_are_not_placed(spec: TaskSpec) -> None:
-    _, leader = leading("n1", slots=4)
-    assert placed_at_once(leader, submission("a", spec)) == []
+    _, leader = make_leader("n1", slots=4)
+    assert place_in_batch(leader, submission("a", spec)) == []
 
 
 def test_the_slot_of_a_new_task_is_released_when_its_entry_is_settled() -> None:
-    _, leader = leading()
+    _, leader = make_leader()
     command = OccupyNew(0, 0, "n1", 1, 0)
     leader.in_flight.add((command,))
     assert leader.in_flight.slots == {"n1": {0}}
@@ -325,8 +325,8 @@ def test_the_slot_of_a_new_task_is_released_when_its_entry_is_settled() -> None:
 
 
 def test_the_reservations_of_several_nodes_can_be_full_at_the_same_time() -> None:
-    world, leader = leading("n1", "n2", "n3", reserve_depth=1)
-    leader.seen("noop", 1)
+    world, leader = make_leader("n1", "n2", "n3", reserve_depth=1)
+    leader.train("noop", 1)
     tasks = [world.submit() for _ in range(12)]
     leader.place()
     while world.executing():

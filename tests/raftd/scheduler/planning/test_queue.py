@@ -28,7 +28,9 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 P, F = TaskState.PENDING, TaskState.FAILED
 
 
-def patient(world: SchedulerWorld, queue_timeout_ms: int = 1_000, delay_ms: int = 0, retries: int = 0) -> int:
+def submit_with_timeout(
+    world: SchedulerWorld, queue_timeout_ms: int = 1_000, delay_ms: int = 0, retries: int = 0
+) -> int:
     """Submit a task with this queue timeout, and return its id."""
     spec = TaskSpec("noop", queue_timeout_ms=queue_timeout_ms, delay_ms=delay_ms, retries=retries)
     return world.accept(submission(world.new_request_id(), spec)).first_task_id
@@ -56,7 +58,7 @@ def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     waiting = world.submit_after(Dependency(first)).first_task_id
-    delayed = patient(world, delay_ms=1_000)
+    delayed = submit_with_timeout(world, delay_ms=1_000)
     for task_id in (waiting, delayed):
         world.do(SetPriority(9, task_id=task_id))
     later = world.submit(priority=8)
@@ -104,7 +106,7 @@ def test_the_priority_of_ended_and_unknown_tasks_and_jobs_cannot_change() -> Non
         (SetPriority(1, ended, job.job_id), "invalid_request"),
         (SetPriority(2**31, task_id=ended), "invalid_request"),
     ):
-        assert world.refused(command) == code
+        assert world.expect_rejection(command) == code
 
 
 def test_one_step_of_priority_is_worth_ageing_ms_of_waiting() -> None:
@@ -185,34 +187,34 @@ def test_a_task_fails_if_it_does_not_start_within_its_queue_timeout() -> None:
     world = SchedulerWorld(["n1"])
     running = world.submit()
     world.occupy(running)
-    task_id = patient(world)
+    task_id = submit_with_timeout(world)
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000
     world.later(999)
     assert world.plan() == ()
-    assert world.refused(Expire(task_id)) == "rejected"
+    assert world.expect_rejection(Expire(task_id)) == "rejected"
     world.later(1)
     assert world.plan() == (Expire(task_id),)
     assert world.do(Expire(task_id)) == Expired(task_id)
     task = world.task(task_id)
     assert (task.state, task.finished_at_ms) == (F, world.now_ms)
     assert task.reason == "it did not start within its queue timeout of 1000 ms"
-    assert [change.change for change in world.caused(TaskChanged)] == [TaskChange.FAILED]
+    assert [change.change for change in world.last_effects(TaskChanged)] == [TaskChange.FAILED]
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) is None
 
 
 def test_the_queue_timeout_counts_from_the_end_of_the_delay() -> None:
     world = SchedulerWorld(["n1"])
-    task_id = patient(world, delay_ms=500)
+    task_id = submit_with_timeout(world, delay_ms=500)
     world.later(1_499)
-    assert world.refused(Expire(task_id)) == "rejected"
+    assert world.expect_rejection(Expire(task_id)) == "rejected"
     world.later(1)
     assert world.do(Expire(task_id)) == Expired(task_id)
 
 
 def test_a_task_is_either_placed_or_expired() -> None:
     world = SchedulerWorld(["n1", "n2"])
-    late = patient(world)
+    late = submit_with_timeout(world)
     world.later(1_000)
     assert world.plan() == (Expire(late),)
     placing = InFlight()
@@ -227,18 +229,18 @@ def test_a_task_is_either_placed_or_expired() -> None:
 
 def test_the_queue_timeout_does_not_apply_after_the_first_start() -> None:
     world = SchedulerWorld(["n1"])
-    task_id = patient(world, retries=1)
+    task_id = submit_with_timeout(world, retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
     world.later(100_000)
     world.apply()
     assert world.queue() == [task_id]
-    assert world.refused(Expire(task_id)) == "rejected"
+    assert world.expect_rejection(Expire(task_id)) == "rejected"
     assert Expire(task_id) not in world.plan()
 
 
 def test_attempts_that_are_not_in_the_record_any_more_count_as_starts() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_attempts_kept=2))
-    head, task_id = world.submit(), patient(world, retries=9)
+    head, task_id = world.submit(), submit_with_timeout(world, retries=9)
     world.run(task_id, AttemptOutcome.FAILED)
     world.occupy(head)
     world.later(100_000)
@@ -247,17 +249,17 @@ def test_attempts_that_are_not_in_the_record_any_more_count_as_starts() -> None:
         attempt = world.attempt(task_id)
         world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.WITHDRAWN))
     assert [attempt.occupied_at_ms for attempt in world.task(task_id).attempts] == [0, 0]
-    assert world.refused(Expire(task_id)) == "rejected"
+    assert world.expect_rejection(Expire(task_id)) == "rejected"
 
 
 def test_a_withdrawn_reservation_does_not_count_as_a_start() -> None:
     world = SchedulerWorld(["n1"])
-    head, task_id = world.submit(), patient(world)
+    head, task_id = world.submit(), submit_with_timeout(world)
     world.occupy(head)
     world.later(900)
     assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, reserve=True)), Rejection)
     world.later(100)
-    assert world.refused(Expire(task_id)) == "rejected"
+    assert world.expect_rejection(Expire(task_id)) == "rejected"
     attempt = world.attempt(task_id)
     world.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN))
     world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.WITHDRAWN))
@@ -267,7 +269,7 @@ def test_a_withdrawn_reservation_does_not_count_as_a_start() -> None:
 
 def test_a_reservation_on_a_lost_node_does_not_count_as_a_start() -> None:
     world = SchedulerWorld(["n1"])
-    head, task_id = world.submit(), patient(world)
+    head, task_id = world.submit(), submit_with_timeout(world)
     world.occupy(head)
     assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, reserve=True)), Rejection)
     world.later(1_000)
@@ -290,12 +292,12 @@ def test_an_expired_task_counts_as_a_failure_of_its_job() -> None:
 def test_only_pending_tasks_with_a_queue_timeout_expire(task_id: int) -> None:
     world = SchedulerWorld(["n1"])
     world.submit()
-    patient(world)
-    patient(world)
+    submit_with_timeout(world)
+    submit_with_timeout(world)
     world.occupy(2)
     world.cancel(3)
     world.later(10_000)
-    assert world.refused(Expire(task_id)) == ("task_not_found" if task_id == 77 else "rejected")
+    assert world.expect_rejection(Expire(task_id)) == ("task_not_found" if task_id == 77 else "rejected")
 
 
 def test_reserved_tasks_are_counted_as_pending() -> None:
@@ -306,4 +308,4 @@ def test_reserved_tasks_are_counted_as_pending() -> None:
     record = world.state.jobs[1]
     assert (record.pending, record.running) == (2, 1)
     world.submit()
-    assert world.refused(submission("more", TaskSpec("noop"))) == "queue_full"
+    assert world.expect_rejection(submission("more", TaskSpec("noop"))) == "queue_full"

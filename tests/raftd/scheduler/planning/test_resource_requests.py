@@ -10,8 +10,8 @@ from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
 from raftd.scheduler.state.model import ArraySpec, Needs, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.resources import rounded_up
-from tests.raftd.scheduler.planning.costs import apply_unchecked, calls_of
-from tests.raftd.scheduler.planning.leader import Leader, placed_at_once
+from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
+from tests.raftd.scheduler.planning.leader import Leader, place_in_batch
 from tests.raftd.scheduler.planning.resources import LABELS, cluster, needs, running
 from tests.raftd.scheduler.reads.explanations import explain_task, reasons
 from tests.raftd.scheduler.world import (
@@ -24,7 +24,7 @@ from tests.raftd.scheduler.world import (
 )
 
 
-def started(world: SchedulerWorld, *all_needs: Needs | None) -> list[int]:
+def submit_and_place(world: SchedulerWorld, *all_needs: Needs | None) -> list[int]:
     """Submit tasks, start those that fit, and return all their ids."""
     task_ids = [world.submit(needs=one) for one in all_needs]
     world.place()
@@ -33,7 +33,9 @@ def started(world: SchedulerWorld, *all_needs: Needs | None) -> list[int]:
 
 def test_each_task_gets_the_fullest_gpus_that_have_room() -> None:
     world = cluster(slots=8)
-    half, whole, quarter, too_much = started(world, *[needs(gpus=gpus) for gpus in (0.5, 1, 0.25, 0.5)])
+    half, whole, quarter, too_much = submit_and_place(
+        world, *[needs(gpus=gpus) for gpus in (0.5, 1, 0.25, 0.5)]
+    )
     assert [world.attempt(one).gpus for one in (half, whole, quarter)] == [("0",), ("1",), ("0",)]
     world.end(whole)
     world.end(quarter)
@@ -51,7 +53,7 @@ def test_neither_the_planner_nor_a_stale_command_books_anything_twice(wanted: Ne
     assert world.plan(in_flight) == ()
     world.apply(*commands, Occupy(second, "n1", 1, 1))
     assert running(world) == [first]
-    assert world.refused(Occupy(second, "n1", 1, 0, reserve=True)) == "rejected"
+    assert world.expect_rejection(Occupy(second, "n1", 1, 0, reserve=True)) == "rejected"
     world.end(first)
     assert len(world.plan(in_flight)) == 1, "an applied command does not count again"
 
@@ -59,16 +61,16 @@ def test_neither_the_planner_nor_a_stale_command_books_anything_twice(wanted: Ne
 @pytest.mark.parametrize("wanted", [needs(mem=9), needs(gpus=3), needs(mem=9, db=1)])
 def test_a_task_that_is_larger_than_all_nodes_blocks_no_other(wanted: Needs) -> None:
     world = cluster(slots=2)
-    huge, *others = started(world, wanted, needs(8, 2, db=1), None)
+    huge, *others = submit_and_place(world, wanted, needs(8, 2, db=1), None)
     assert running(world) == others
     assert not explain_task(world, huge).nodes[0].fits
 
 
 def test_tasks_go_on_if_labels_are_lowered_and_new_ones_wait() -> None:
     world = cluster()
-    (first,) = started(world, needs(6, 2))
+    (first,) = submit_and_place(world, needs(6, 2))
     world.set_labels("n1", ("gpus", "1"), ("mem", "2G"))
-    memory, gpu, limited = started(world, needs(mem=1), needs(gpus=1), needs(db=1))
+    memory, gpu, limited = submit_and_place(world, needs(mem=1), needs(gpus=1), needs(db=1))
     assert running(world) == [first, limited]
     world.end(first)
     world.place()
@@ -109,9 +111,9 @@ def test_a_large_task_starts_although_small_ones_keep_coming(
 
 def test_while_gpu_tasks_wait_other_tasks_use_all_slots_but_one() -> None:
     world = cluster(slots=8)
-    first, _, third, *_ = started(world, *[needs(gpus=1)] * 3, needs(1, 1), *[None] * 9)
+    first, _, third, *_ = submit_and_place(world, *[needs(gpus=1)] * 3, needs(1, 1), *[None] * 9)
     assert world.free() == {"n1": 1}
-    assert placed_at_once(Leader(world), submission("new", TaskSpec("sleep"))) == []
+    assert place_in_batch(Leader(world), submission("new", TaskSpec("sleep"))) == []
     world.end(first)
     world.place()
     assert third in running(world)
@@ -120,14 +122,14 @@ def test_while_gpu_tasks_wait_other_tasks_use_all_slots_but_one() -> None:
 
 def test_a_task_at_its_limit_keeps_nothing_free() -> None:
     world = cluster(slots=2)
-    first, _, other = started(world, needs(db=1), needs(8, db=1), needs(mem=8))
+    first, _, other = submit_and_place(world, needs(db=1), needs(8, db=1), needs(mem=8))
     assert running(world) == [first, other]
 
 
 def test_reservations_do_not_keep_a_task_from_the_node_that_has_its_gpu() -> None:
     world = cluster(2, slots=2, settings=Settings(reserve_depth=2))
     leader = Leader(world)
-    leader.seen("noop", 1)
+    leader.train("noop", 1)
     world.occupy(world.submit("sleep", needs=needs(gpus=2)))
     world.set_labels("n1", ("gpus", "0,1,2"))
     world.submit("sleep", needs=needs(gpus=3))  # the plan keeps GPUs for this one only
@@ -157,7 +159,7 @@ def test_nothing_is_kept_for_a_task_that_needs_what_a_waiting_task_has(
     parent: Needs, large: Needs, child: Needs
 ) -> None:
     world = cluster()
-    parent_id, large_id, child_id = started(world, parent, large, child)
+    parent_id, large_id, child_id = submit_and_place(world, parent, large, child)
     assert running(world) == [parent_id]
     assert f"kept for t{large_id}" in explain_task(world, child_id).summary
     world.wait(parent_id)
@@ -169,7 +171,7 @@ def test_nothing_is_kept_for_a_task_that_needs_what_a_waiting_task_has(
 def test_an_explanation_names_what_is_missing_and_who_has_it() -> None:
     world = cluster()
     world.register("n2")
-    *_, task_id = started(world, needs(mem=6), needs(gpus=0.5, db=1), needs(4, 2, db=1))
+    *_, task_id = submit_and_place(world, needs(mem=6), needs(gpus=0.5, db=1), needs(4, 2, db=1))
     assert reasons(explain_task(world, task_id)) == {
         "n1": (
             "its memory is used by t1: 2G free, 4G needed",
@@ -182,7 +184,7 @@ def test_an_explanation_names_what_is_missing_and_who_has_it() -> None:
 
 def test_a_task_on_an_unreachable_node_counts_for_its_limit_until_its_lease_ends() -> None:
     world = cluster(2)
-    first, second = started(world, needs(db=1), needs(db=1))
+    first, second = submit_and_place(world, needs(db=1), needs(db=1))
     world.do(NodeLost("n1", 1, (world.attempt(first).token,)))
     assert world.plan() == ()
     world.lose("n1")
@@ -193,7 +195,7 @@ def test_a_task_on_an_unreachable_node_counts_for_its_limit_until_its_lease_ends
 def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
     world = cluster(settings=Settings(max_array=2))
     one, two = TaskSpec("noop", needs=needs(db=1)), TaskSpec("noop", needs=needs(db=2))
-    assert world.refused(graph("g", GraphTask(one), GraphTask(two))) == "invalid_request"
+    assert world.expect_rejection(graph("g", GraphTask(one), GraphTask(two))) == "invalid_request"
     for name, array in (("small", ArraySpec(0, 1)), ("large", ArraySpec(0, 4))):
         world.cancel_job(world.accept(submission(name, one, array)).job_id or 0)
     world.accept(submission("other", two, ArraySpec(0, 2)))
@@ -205,7 +207,7 @@ def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
             job_resubmission("r", 1),
             job_resubmission("r", 2),
         ):
-            assert world.refused(command) == "invalid_request"
+            assert world.expect_rejection(command) == "invalid_request"
         world.run(world.queue()[0])
     world.accept(job_resubmission("r", 2))
 
@@ -215,7 +217,7 @@ def test_a_limit_lasts_until_the_last_task_of_an_array_has_ended() -> None:
     world.accept(submission("array", TaskSpec("noop", needs=needs(db=1)), ArraySpec(0, 4)))
     other = submission("other", TaskSpec("noop", needs=needs(db=2)))
     while world.queue():
-        assert world.refused(other) == "invalid_request"
+        assert world.expect_rejection(other) == "invalid_request"
         world.run(world.queue()[0])
     world.accept(other)
 
@@ -227,7 +229,7 @@ def limited(owner: str, *names: str) -> TaskSpec:
 def test_an_owner_has_a_quarter_of_the_names_of_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAX_LIMIT_NAMES", 8)
     world = cluster()
-    assert world.refused(graph("g", *[GraphTask(limited("sam", name)) for name in "abc"]))
+    assert world.expect_rejection(graph("g", *[GraphTask(limited("sam", name)) for name in "abc"]))
     world.cancel(world.accept(submission("old", limited("sam", "c"))).first_task_id)
     world.accept(submission("own", limited("sam", "a", "b"), ArraySpec(0, 2)))
     world.accept(submission("anna", limited("anna", "c", "d")))
@@ -236,7 +238,7 @@ def test_an_owner_has_a_quarter_of_the_names_of_limits(monkeypatch: pytest.Monke
         submission("r", limited("sam", "d")),  # or sam could keep the names of others in use
         resubmission("r", 1),
     ):
-        assert world.refused(command) == "invalid_request"
+        assert world.expect_rejection(command) == "invalid_request"
     world.cancel(world.accept(submission("known", limited("sam", "a"))).first_task_id)
     world.cancel_job(1)
     world.accept(resubmission("r", 1))
@@ -262,7 +264,7 @@ def test_a_plan_does_not_look_at_all_nodes_for_each_size_and_owner() -> None:
         apply_unchecked(world, *[registration(f"n{n + 10}", labels=LABELS) for n in range(nodes)])
         specs = [TaskSpec("noop", needs=Needs(rounded_up(9_000 + 99 * n)), owner=str(n)) for n in range(300)]
         apply_unchecked(world, *[submission(spec.owner, spec) for spec in specs])
-        costs.append(calls_of(world.plan))
+        costs.append(count_calls(world.plan))
     assert costs[1] < 1.5 * costs[0]
 
 

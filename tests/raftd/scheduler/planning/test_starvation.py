@@ -40,7 +40,7 @@ def start_tasks(world: SchedulerWorld) -> list[Task]:
     return started
 
 
-def end_oldest(world: SchedulerWorld, task_ids: set[int]) -> None:
+def finish_oldest(world: SchedulerWorld, task_ids: set[int]) -> None:
     task_id = min(task_ids, key=lambda one: world.attempt(one).token)
     attempt = world.attempt(task_id)
     world.later(1_000)
@@ -69,7 +69,7 @@ def test_a_task_waits_for_ever_only_because_older_tasks_of_its_owner_never_end(s
         submit(world, one)
     for _ in range(8):
         start_tasks(world)
-        end_oldest(world, {*running(world)} - endless)
+        finish_oldest(world, {*running(world)} - endless)
     task_id = submit(world, spec)
     for ends in range(MAX_ENDS):
         started = start_tasks(world)
@@ -79,4 +79,4 @@ def test_a_task_waits_for_ever_only_because_older_tasks_of_its_owner_never_end(s
             assert endless
             assert "anna" not in [task.spec.owner for task in started], "later tasks overtake it"
             assert not has_spare_slots(world)
-        end_oldest(world, {*running(world)} - endless)
+        finish_oldest(world, {*running(world)} - endless)

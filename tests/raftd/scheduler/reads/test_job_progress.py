@@ -10,7 +10,7 @@ from raftd.scheduler.state.replicated import State
 from tests.raftd.scheduler.world import SchedulerWorld
 
 
-def lefts(world: SchedulerWorld) -> list[int | None]:
+def remaining_times(world: SchedulerWorld) -> list[int | None]:
     """Return the estimate for each unfinished job."""
     return [row.left_ms for row in job_progress.list_progress(world.state, world.state.cluster_time_ms, 10)]
 
@@ -18,14 +18,14 @@ def lefts(world: SchedulerWorld) -> list[int | None]:
 def test_the_estimate_follows_the_rate_of_the_job() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(10)
-    assert lefts(world) == [None], "no task has run"
+    assert remaining_times(world) == [None], "no task has run"
     for task_id in job.task_ids[:5]:
         world.occupy(task_id)
         world.later(2_000)
         world.end(task_id)
-    assert lefts(world) == [10_000]
+    assert remaining_times(world) == [10_000]
     world.occupy(job.task_ids[5])
-    assert lefts(world) == [round(10_000 * 4.5 / 5.5)], "a running task counts as half done"
+    assert remaining_times(world) == [round(10_000 * 4.5 / 5.5)], "a running task counts as half done"
 
 
 @pytest.mark.parametrize("max_array", [3, 10], ids=["large", "small"])

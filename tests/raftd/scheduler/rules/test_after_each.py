@@ -44,7 +44,7 @@ def each(job_id: int) -> Dependency:
     return Dependency(job_id, True, Condition.EACH)
 
 
-def whole(job_id: int, condition: Condition = Condition.OK) -> Dependency:
+def whole_job(job_id: int, condition: Condition = Condition.OK) -> Dependency:
     return Dependency(job_id, True, condition)
 
 
@@ -81,7 +81,7 @@ class Pipeline(SchedulerWorld):
     def retry_failed(self, job_id: int) -> Accepted:
         return self.accept(job_resubmission(self.new_request_id(), job_id, failed_only=True))
 
-    def why(self, command: Command) -> str:
+    def rejection_message(self, command: Command) -> str:
         reply = self.do(command)
         assert isinstance(reply, Rejection), reply
         return reply.message
@@ -132,49 +132,55 @@ def test_a_task_that_waits_for_its_partner_does_not_use_up_a_turn(world: Pipelin
 def test_arrays_that_do_not_match_are_refused(array: ArraySpec | None, after: Dependency, words: str) -> None:
     world = Pipeline(Settings(max_array=4))
     world.stages(1)
-    assert words in world.why(world.command(after, array=array))
+    assert words in world.rejection_message(world.command(after, array=array))
     world.add(each(1), array=ArraySpec.each({"other": list("xyz")}))
 
 
 def test_rows_and_the_missing_part_of_an_array_find_their_partners(world: Pipeline) -> None:
     world.add(array=ArraySpec.each({"sample": list("abc"), "reads": list("xyz")}, zipped=("sample", "reads")))
-    assert world.task(world.add(each(1), array=resumed("abc", a=1, b=2))).after == (Dependency(3),)
+    assert world.task(world.add(each(1), array=resumed_array("abc", a=1, b=2))).after == (Dependency(3),)
 
 
 def test_no_answer_tells_whether_a_guess_at_the_values_of_another_owner_is_right(world: Pipeline) -> None:
     world.add(array=ArraySpec.each({"key": ["secret"]}), owner="ada")
     guesses = [ArraySpec.each({name: [text]}) for name in ("key", "other") for text in ("secret", "wrong")]
-    (answer,) = {world.why(world.command(each(1), array=guess, owner="bob")) for guess in guesses}
+    (answer,) = {
+        world.rejection_message(world.command(each(1), array=guess, owner="bob")) for guess in guesses
+    }
     assert "t1 of ada" in answer
     assert world.task(world.add(each(1), array=ArraySpec(0, 0), owner="bob")).after == (Dependency(1),)
 
 
 def test_a_limit_cannot_take_the_name_that_a_later_job_needs(world: Pipeline) -> None:
-    assert "reserved" in world.why(world.command(needs=Needs(limits=(("at-once-j2", 9),))))
+    assert "reserved" in world.rejection_message(world.command(needs=Needs(limits=(("at-once-j2", 9),))))
 
 
 def test_a_retry_checks_the_limits_of_reused_tasks_too(world: Pipeline) -> None:
     world.add(array=SAMPLES, needs=Needs(limits=(("db", 1),)))
-    world.add(array=resumed("abc", a=1, b=2))
+    world.add(array=resumed_array("abc", a=1, b=2))
     world.cancel_job(1)
     world.cancel_job(2)
     other = world.add(needs=Needs(limits=(("db", 2),)), owner="bob")
-    assert f"t{other} of bob" in world.why(job_resubmission("again", 2, failed_only=True))
+    assert f"t{other} of bob" in world.rejection_message(job_resubmission("again", 2, failed_only=True))
 
 
 def test_an_alarm_starts_only_without_success_and_never_comes_back(world: Pipeline) -> None:
     world.stages(1)
     for task_id in (1, 2, 3):
         world.add(Dependency(task_id, False, Condition.FAILED), Dependency(task_id, False, Condition.ANY))
-    world.add(whole(1, Condition.FAILED))
+    world.add(whole_job(1, Condition.FAILED))
     world.succeed(1)
     world.fail(2)
     world.cancel(3)
     assert (world.queue(), world.cancelled()) == ([5, 6, 7], [3, 4])
     assert [world.retry(task_id).revived_count for task_id in (1, 2, 3)] == [0, 0, 0]
-    assert "both" in world.why(world.command(Dependency(5, False, Condition.FAILED), inputs=("t5",)))
+    assert "both" in world.rejection_message(
+        world.command(Dependency(5, False, Condition.FAILED), inputs=("t5",))
+    )
     edges = GraphEdge(0), GraphEdge(0, Condition.FAILED)
-    assert "both" in world.why(graph("g", GraphTask(TaskSpec("noop")), GraphTask(TaskSpec("noop"), edges)))
+    assert "both" in world.rejection_message(
+        graph("g", GraphTask(TaskSpec("noop")), GraphTask(TaskSpec("noop"), edges))
+    )
 
 
 def test_one_retry_brings_back_all_stages_once(world: Pipeline) -> None:
@@ -186,7 +192,7 @@ def test_one_retry_brings_back_all_stages_once(world: Pipeline) -> None:
     assert [world.task(task_id).after for task_id in (11, 12)] == [(Dependency(10),), (Dependency(11),)]
     assert world.task(12).values == world.task(8).values
     assert world.retry(2) == Accepted(13, 1)
-    assert "as t11" in world.why(resubmission("early", 5))
+    assert "as t11" in world.rejection_message(resubmission("early", 5))
     world.fail(10)
     assert world.retry_failed(1) == Accepted(14, 1, 4, revived_count=2)
 
@@ -196,7 +202,7 @@ def test_a_task_comes_back_when_all_of_its_failed_dependencies_were_retried(worl
     both = world.add(Dependency(1), Dependency(2), Dependency(3))
     world.fail(1, 2)
     assert "t4 cannot run again: it depends on t2" in world.retry(1).note
-    assert "t2, which failed" in world.why(resubmission("early", both))
+    assert "t2, which failed" in world.rejection_message(resubmission("early", both))
     assert world.retry(2) == Accepted(6, 1, revived_count=1)
     assert world.task(7).after == (Dependency(5), Dependency(6), Dependency(3))
 
@@ -215,7 +221,7 @@ def test_a_job_means_its_new_tasks_and_the_old_ones_that_succeeded(
     world: Pipeline, before_the_end: bool
 ) -> None:
     world.stages(2)
-    merge = world.add(whole(2), inputs=("j2:out",))
+    merge = world.add(whole_job(2), inputs=("j2:out",))
     world.fail(2)
     world.succeed(1, 3, 4)
     if before_the_end:
@@ -264,7 +270,7 @@ def test_tasks_that_come_back_keep_the_limit_of_their_array(world: Pipeline) -> 
     assert sorted(world.executing().values()) == [6, 7]
 
 
-def resumed(values: str, **reused: int) -> ArraySpec:
+def resumed_array(values: str, **reused: int) -> ArraySpec:
     """Return the array for these samples, omitting those that reuse an earlier task."""
     missing = [index for index, sample in enumerate(values) if sample not in reused]
     earlier = tuple(ReusedTask(task_id, values.index(sample)) for sample, task_id in reused.items())
@@ -274,9 +280,9 @@ def resumed(values: str, **reused: int) -> ArraySpec:
 def test_a_resumed_job_includes_the_earlier_tasks_for_those_that_depend_on_it(world: Pipeline) -> None:
     world.stages(1)
     world.succeed(1)
-    world.add(array=resumed("nac", a=1, c=3))
+    world.add(array=resumed_array("nac", a=1, c=3))
     merge = world.add(inputs=("j2:out",))
-    last = world.add(each(2), array=resumed("nac", n=4), inputs=("j2:out",)) + 1
+    last = world.add(each(2), array=resumed_array("nac", n=4), inputs=("j2:out",)) + 1
     world.succeed(4)
     assert (world.queue(), world.sources(last - 1)) == ([2, 3, last - 1], {"out": 1})
     world.fail(3)
@@ -309,12 +315,12 @@ def test_the_retry_of_a_job_leaves_out_what_was_retried_and_includes_what_it_reu
     assert [one.task_id for one in world.state.jobs[3].reused] == [7, 3]
     world.fail(3)
     assert world.retry_failed(3) == Accepted(11, 1, 4, revived_count=1)
-    assert "already" in world.why(job_resubmission("twice", 1, failed_only=True))
+    assert "already" in world.rejection_message(job_resubmission("twice", 1, failed_only=True))
 
 
 def test_the_retry_of_a_resumed_job_names_failed_tasks_that_had_another_index(world: Pipeline) -> None:
     world.stages(1)
-    world.add(array=resumed("na", a=1))
+    world.add(array=resumed_array("na", a=1))
     world.fail(1, 4)
     assert world.retry_failed(2).note.endswith("raftctl retry t1")
 
@@ -323,13 +329,15 @@ def test_the_retry_of_a_resumed_job_names_failed_tasks_that_had_another_index(wo
 def test_a_resumed_job_has_only_one_task_for_each_index(world: Pipeline, indexes: tuple[int, int]) -> None:
     world.add(array=SAMPLES)
     reused = tuple(map(ReusedTask, (1, 2), indexes))
-    assert "index" in world.why(world.command(array=replace(ArraySpec.of([1, 2, 4]), reused=reused)))
+    assert "index" in world.rejection_message(
+        world.command(array=replace(ArraySpec.of([1, 2, 4]), reused=reused))
+    )
 
 
 def test_a_retry_checks_the_input_files_of_the_tasks_that_a_job_reuses(world: Pipeline) -> None:
     world.do(RecordBlob(ref := BlobRef("a" * 64, 1), ("n1",)))
     world.add(array=SAMPLES, files=(("data", ref.digest),))
-    world.add(array=resumed("nbc", b=2, c=3))
+    world.add(array=resumed_array("nbc", b=2, c=3))
     world.cancel_job(1)
     world.fail(4)
     world.now_ms += 24 * 3_600_000
@@ -344,7 +352,7 @@ def test_the_retry_of_a_large_array_waits_for_its_dependencies() -> None:
     world = Pipeline(Settings(max_array=2))
     world.add(Dependency(world.add()), array=ArraySpec(0, 4))
     world.fail(1)
-    assert "t1, which failed" in world.why(job_resubmission("early", 1, failed_only=True))
+    assert "t1, which failed" in world.rejection_message(job_resubmission("early", 1, failed_only=True))
     again = world.retry(1).first_task_id
     first = world.retry_failed(1).first_task_id
     assert world.queue() == [again]
@@ -359,14 +367,16 @@ def test_the_deleted_tasks_of_a_retried_job_have_succeeded_but_have_no_files(wor
     world.fail(2)
     world.do(Purge((1,)))
     world.succeed(world.retry_failed(1).first_task_id)
-    assert world.add(whole(2)) in world.queue()
-    assert "deleted" in world.why(world.command(inputs=("j2:out",)))
+    assert world.add(whole_job(2)) in world.queue()
+    assert "deleted" in world.rejection_message(world.command(inputs=("j2:out",)))
 
 
 def test_only_own_tasks_with_records_can_be_reused(world: Pipeline) -> None:
     world.add(array=SAMPLES, owner="ada")
     for owner, reused in (("bob", {"a": 1}), ("ada", {"a": 9}), ("ada", {"a": 1, "b": 1})):
-        assert "cannot be reused" in world.why(world.command(array=resumed("abc", **reused), owner=owner))
+        assert "cannot be reused" in world.rejection_message(
+            world.command(array=resumed_array("abc", **reused), owner=owner)
+        )
 
 
 def test_a_retry_on_the_next_day_still_has_the_input_files(world: Pipeline) -> None:
@@ -386,7 +396,7 @@ def test_a_deleted_record_never_counts_as_a_success() -> None:
     world = Pipeline(Settings(max_array=3))
     world.stages(1)
     needs_files = world.add(Dependency(1), Dependency(2), inputs=("t1",))
-    world.add(whole(1), array=ArraySpec(0, 9))
+    world.add(whole_job(1), array=ArraySpec(0, 9))
     world.succeed(1)
     world.fail(2)
     world.do(Purge((1,)))
@@ -409,7 +419,7 @@ def test_a_retry_that_would_take_too_long_says_how_to_continue(
     assert world.retry(1).note.endswith("raftctl retry j3 --failed")
     assert world.retry_failed(3).revived_count == 1
     world.succeed(13, 14)
-    assert "as t14" in world.why(job_resubmission("twice", 2, failed_only=True))
+    assert "as t14" in world.rejection_message(job_resubmission("twice", 2, failed_only=True))
 
 
 def test_cancelled_tasks_have_a_limit_of_their_own_and_never_fill_the_queue(
@@ -430,7 +440,7 @@ def test_with_random_failures_and_retries_each_step_succeeds_once_and_in_order(s
     for job_id in range(2, 5):
         earlier = random.sample(range(1, job_id), min(job_id - 1, random.choice((1, 2))))
         needs[str(job_id)] = [(one, random.random() < 0.7) for one in earlier]
-        after = [each(one) if is_paired else whole(one) for one, is_paired in needs[str(job_id)]]
+        after = [each(one) if is_paired else whole_job(one) for one, is_paired in needs[str(job_id)]]
         array = replace(SAMPLES, max_running=random.choice((0, 1)))
         world.add(*after, array=array, name=str(job_id), inputs=(f"j{earlier[0]}:out",))
     done: set[tuple[int, int | None]] = set()

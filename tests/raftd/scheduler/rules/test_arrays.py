@@ -42,7 +42,7 @@ def test_an_array_without_indexes_is_refused() -> None:
         ArraySpec.of([])
 
 
-def limited(world: SchedulerWorld, count: int, max_running: int, *, retries: int = 0) -> Accepted:
+def submit_limited(world: SchedulerWorld, count: int, max_running: int, *, retries: int = 0) -> Accepted:
     spec = TaskSpec("render-tile", args=("{}",), retries=retries)
     return world.accept(
         submission(world.new_request_id(), spec, ArraySpec(0, count - 1, max_running=max_running))
@@ -58,7 +58,7 @@ def test_the_tasks_of_a_list_have_its_indexes() -> None:
 
 def test_at_most_the_given_number_of_tasks_runs_at_once() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=4)
-    job = limited(world, 6, 2)
+    job = submit_limited(world, 6, 2)
     other = world.submit()
     first, second, third, *_ = job.task_ids
     assert world.queue() == [first, second, other]
@@ -78,7 +78,7 @@ def test_at_most_the_given_number_of_tasks_runs_at_once() -> None:
 
 def test_a_task_that_waits_for_its_retry_keeps_its_turn() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    first, second, *_ = limited(world, 3, 1, retries=1).task_ids
+    first, second, *_ = submit_limited(world, 3, 1, retries=1).task_ids
     assert world.run(first, AttemptOutcome.FAILED) is TaskState.PENDING
     assert world.queue() == [first]
     world.later(60_000)
@@ -88,7 +88,7 @@ def test_a_task_that_waits_for_its_retry_keeps_its_turn() -> None:
 
 def test_cancelling_a_waiting_task_lets_no_other_start() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    first, second, third, fourth = limited(world, 4, 1).task_ids
+    first, second, third, fourth = submit_limited(world, 4, 1).task_ids
     world.cancel(second)
     assert world.queue() == [first]
     world.cancel(first)
@@ -113,7 +113,7 @@ def test_an_array_can_wait_for_a_task_and_for_its_turn() -> None:
 
 def test_the_explanation_says_why_a_task_waits_for_its_turn() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    *_, last = limited(world, 3, 2).task_ids
+    *_, last = submit_limited(world, 3, 2).task_ids
     found = explain(world.state, world.task(last), world.now_ms)
     assert found.summary == f"t{last} waits for its turn: j1 runs at most 2 tasks at once"
 
@@ -129,8 +129,8 @@ def test_new_tasks_are_placed_up_to_the_limit() -> None:
 
 def test_a_task_cannot_be_placed_before_its_turn() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    *_, last = limited(world, 3, 2).task_ids
-    assert world.refused(Occupy(last, "n1", world.state.nodes["n1"].incarnation, 0)) == "rejected"
+    *_, last = submit_limited(world, 3, 2).task_ids
+    assert world.expect_rejection(Occupy(last, "n1", world.state.nodes["n1"].incarnation, 0)) == "rejected"
 
 
 def test_the_failed_tasks_of_a_job_become_a_new_job() -> None:
@@ -140,7 +140,7 @@ def test_the_failed_tasks_of_a_job_become_a_new_job() -> None:
     outcomes = [AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.SUCCEEDED]
     for task_id, outcome in zip(job.task_ids, outcomes, strict=False):
         world.run(task_id, outcome)
-    early = world.refused(job_resubmission("early", 1))
+    early = world.expect_rejection(job_resubmission("early", 1))
     assert early == "rejected", "it has tasks that have not ended"
     world.cancel(job.task_ids[3])
     world.run(job.task_ids[4])
@@ -156,5 +156,5 @@ def test_a_job_without_failures_or_records_is_not_retried() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(1)
     world.run(job.first_task_id)
-    assert world.refused(job_resubmission("a", 1, failed_only=True)) == "rejected"
-    assert world.refused(job_resubmission("b", 9)) == "job_not_found"
+    assert world.expect_rejection(job_resubmission("a", 1, failed_only=True)) == "rejected"
+    assert world.expect_rejection(job_resubmission("b", 9)) == "job_not_found"

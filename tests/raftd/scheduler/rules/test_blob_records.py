@@ -115,8 +115,13 @@ def test_invalid_output_files_fail_the_task(files: tuple[tuple[str, BlobRef], ..
 
 def test_a_task_with_a_file_that_does_not_exist_is_refused() -> None:
     world = world_with()
-    assert world.refused(submission("r", TaskSpec("noop", files=(("x", DIGEST),)))) == "blob_not_found"
-    assert world.refused(submission("r", TaskSpec("noop", files=(("x", "../etc"),)))) == "blob_not_found"
+    assert (
+        world.expect_rejection(submission("r", TaskSpec("noop", files=(("x", DIGEST),)))) == "blob_not_found"
+    )
+    assert (
+        world.expect_rejection(submission("r", TaskSpec("noop", files=(("x", "../etc"),))))
+        == "blob_not_found"
+    )
 
 
 def test_a_name_keeps_its_blob_and_never_means_another_one() -> None:
@@ -124,16 +129,16 @@ def test_a_name_keeps_its_blob_and_never_means_another_one() -> None:
     assert world.do(NameBlob("scene", DIGEST)) == Named("scene", BlobRef(DIGEST, 7))
     world.later(2 * RETENTION_MS)
     assert unused(world) == [OTHER]
-    assert world.refused(NameBlob("scene", OTHER)) == "name_taken"
+    assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
     assert world.do(RemoveBlobName("scene")) == Affected(1, None)
-    assert world.refused(RemoveBlobName("scene")) == "blob_not_found"
-    assert world.refused(NameBlob("scene", OTHER)) == "name_taken"
+    assert world.expect_rejection(RemoveBlobName("scene")) == "blob_not_found"
+    assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
     assert world.do(ForgetBlobs((DIGEST,), at_once=True)) == Affected(1, None)
 
 
 @pytest.mark.parametrize("name", ["", "x" * 256])
 def test_a_name_has_a_limited_length(name: str) -> None:
-    assert world_with(DIGEST).refused(NameBlob(name, DIGEST)) == "invalid_request"
+    assert world_with(DIGEST).expect_rejection(NameBlob(name, DIGEST)) == "invalid_request"
 
 
 def test_blobs_are_listed_in_pages_each_once() -> None:

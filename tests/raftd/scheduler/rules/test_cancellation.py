@@ -19,7 +19,7 @@ def test_a_pending_task_is_cancelled_at_once() -> None:
     task_id = world.submit()
     assert world.cancel(task_id) == Affected(1, TaskState.CANCELLED)
     assert world.queue() == []
-    assert world.refused(Occupy(task_id, "n1", 1, 0)) == "rejected"
+    assert world.expect_rejection(Occupy(task_id, "n1", 1, 0)) == "rejected"
 
 
 def test_a_delayed_task_is_cancelled_at_once() -> None:
@@ -37,9 +37,9 @@ def test_a_cancelled_running_task_keeps_its_slot_until_the_attempt_ends() -> Non
     task_id = world.submit(retries=5)
     token = world.occupy(task_id).token
     assert world.cancel(task_id) == Affected(1, TaskState.RUNNING)
-    (stop,) = world.caused(StopRequested)
+    (stop,) = world.last_effects(StopRequested)
     assert (stop.node, stop.token, stop.reason) == ("n1", token, StopReason.CANCELLED)
-    assert world.caused(TaskChanged)[0].change is TaskChange.STOPPING
+    assert world.last_effects(TaskChanged)[0].change is TaskChange.STOPPING
     assert world.executing() == {("n1", 0): task_id}
     assert world.free() == {}
     world.end(task_id, AttemptOutcome.CANCELLED)
@@ -85,10 +85,10 @@ def test_cancelling_an_ended_task_succeeds_and_changes_nothing() -> None:
 
 def test_a_cancel_needs_exactly_one_existing_task_or_job() -> None:
     world = SchedulerWorld(["n1"])
-    assert world.refused(Cancel(task_id=9)) == "task_not_found"
-    assert world.refused(Cancel(job_id=9)) == "job_not_found"
-    assert world.refused(Cancel()) == "invalid_request"
-    assert world.refused(Cancel(task_id=1, job_id=1)) == "invalid_request"
+    assert world.expect_rejection(Cancel(task_id=9)) == "task_not_found"
+    assert world.expect_rejection(Cancel(job_id=9)) == "job_not_found"
+    assert world.expect_rejection(Cancel()) == "invalid_request"
+    assert world.expect_rejection(Cancel(task_id=1, job_id=1)) == "invalid_request"
 
 
 def test_the_reason_of_a_cancel_is_kept() -> None:
@@ -105,7 +105,7 @@ def test_a_run_timeout_stops_the_attempt_and_uses_up_a_retry() -> None:
     task_id = world.submit(retries=1, run_timeout_ms=1_000)
     world.occupy(task_id)
     assert world.time_out(task_id) == Marked(task_id)
-    assert world.caused(StopRequested)[0].reason is StopReason.TIMED_OUT
+    assert world.last_effects(StopRequested)[0].reason is StopReason.TIMED_OUT
     assert world.free() == {}
     world.end(task_id, AttemptOutcome.TIMED_OUT)
     assert (world.task(task_id).state, world.task(task_id).failures) == (TaskState.PENDING, 1)
@@ -129,8 +129,11 @@ def test_only_the_current_attempt_can_be_stopped() -> None:
     task_id = world.submit()
     world.occupy(task_id)
     wrong = MarkStopping(task_id, 1, FencingToken(1, 9), StopReason.TIMED_OUT)
-    assert world.refused(wrong) == "stale_token"
-    assert world.refused(MarkStopping(77, 1, FencingToken(1, 1), StopReason.TIMED_OUT)) == "task_not_found"
+    assert world.expect_rejection(wrong) == "stale_token"
+    assert (
+        world.expect_rejection(MarkStopping(77, 1, FencingToken(1, 1), StopReason.TIMED_OUT))
+        == "task_not_found"
+    )
 
 
 def test_cancelling_a_job_cancels_pending_tasks_and_stops_running_ones() -> None:
@@ -147,7 +150,7 @@ def test_cancelling_a_job_cancels_pending_tasks_and_stops_running_ones() -> None
     world.end(second, AttemptOutcome.FAILED)
     record = world.state.jobs[job.job_id]
     assert (record.running, record.cancelled, record.finished_at_ms) == (0, 4, world.now_ms)
-    assert [change.change for change in world.caused(JobChanged)] == [JobChange.FINISHED]
+    assert [change.change for change in world.last_effects(JobChanged)] == [JobChange.FINISHED]
     assert world.cancel_job(job.job_id) == Affected(0, None)
 
 
@@ -197,5 +200,8 @@ def test_changes_name_the_person_but_not_for_their_consequences() -> None:
     first = world.submit()
     second = world.submit_after(Dependency(first)).first_task_id
     world.do(Cancel(task_id=first, by="anna"))
-    assert {change.task.id: change.by for change in world.caused(TaskChanged)} == {first: "anna", second: ""}
+    assert {change.task.id: change.by for change in world.last_effects(TaskChanged)} == {
+        first: "anna",
+        second: "",
+    }
     assert world.task(first).reason == "cancelled by anna"

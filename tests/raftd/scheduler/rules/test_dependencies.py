@@ -38,7 +38,7 @@ def job_ended(target: int | None) -> Dependency:
 
 
 def changes(world: SchedulerWorld) -> list[tuple[int, str]]:
-    return [(effect.task.id, effect.change) for effect in world.caused(TaskChanged)]
+    return [(effect.task.id, effect.change) for effect in world.last_effects(TaskChanged)]
 
 
 def test_a_task_is_released_when_its_dependency_succeeds() -> None:
@@ -138,7 +138,7 @@ def test_an_array_with_a_failed_dependency_is_accepted_and_cancelled() -> None:
     assert job.job_id is not None
     record = world.state.jobs[job.job_id]
     assert (record.cancelled, record.pending) == (3, 0)
-    assert [effect.change for effect in world.caused(JobChanged)] == ["submitted", "finished"]
+    assert [effect.change for effect in world.last_effects(JobChanged)] == ["submitted", "finished"]
 
 
 def test_a_dependency_on_a_job_is_met_when_all_of_its_tasks_have_ended() -> None:
@@ -222,15 +222,15 @@ def test_the_loss_of_a_node_updates_the_dependents_of_its_tasks() -> None:
 def test_missing_and_too_many_dependencies_are_refused(after: tuple[Dependency, ...], code: str) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=3))
     world.submit()
-    assert world.refused(submission("a", TaskSpec("noop"), None, after)) == code
-    assert world.refused(submission("a", TaskSpec("noop"), ArraySpec(0, 3), after)) == code
+    assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == code
+    assert world.expect_rejection(submission("a", TaskSpec("noop"), ArraySpec(0, 3), after)) == code
 
 
 def test_a_dependency_without_a_record_is_refused() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
     first = world.submit()
     world.cancel(first)
-    assert world.refused(submission("a", TaskSpec("noop"), None, (ok(first),))) == "task_not_found"
+    assert world.expect_rejection(submission("a", TaskSpec("noop"), None, (ok(first),))) == "task_not_found"
 
 
 def test_duplicate_dependencies_are_merged_to_the_stricter_one() -> None:
@@ -244,7 +244,9 @@ def test_an_array_with_too_many_dependencies_in_total_is_refused(monkeypatch: py
     monkeypatch.setattr(dependencies, "MAX_EDGES", 5)
     world = SchedulerWorld(["n1"])
     after = (ok(world.submit()), ok(world.submit()))
-    assert world.refused(submission("a", TaskSpec("noop"), ArraySpec(0, 2), after)) == "invalid_request"
+    assert (
+        world.expect_rejection(submission("a", TaskSpec("noop"), ArraySpec(0, 2), after)) == "invalid_request"
+    )
     assert world.submit_after(*after, count=2).count == 2
 
 
@@ -253,7 +255,7 @@ def test_the_number_of_unmet_dependencies_is_limited() -> None:
     after = (ok(world.submit()),)
     for _ in range(3):
         world.submit_after(*after)
-    assert world.refused(submission("a", TaskSpec("noop"), None, after)) == "queue_full"
+    assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == "queue_full"
     wide = SchedulerWorld(["n1"], settings=Settings(max_queue=12))
     targets = tuple(ok(wide.submit()) for _ in range(10))
     for expected in (10, 20):
@@ -263,7 +265,7 @@ def test_the_number_of_unmet_dependencies_is_limited() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
     first = world.submit()
     many = tuple(Dependency(first) for _ in range(17))
-    assert world.refused(submission("b", TaskSpec("noop"), None, many)) == "queue_full"
+    assert world.expect_rejection(submission("b", TaskSpec("noop"), None, many)) == "queue_full"
 
 
 def test_the_digest_of_a_request_includes_its_dependencies() -> None:
@@ -272,7 +274,7 @@ def test_the_digest_of_a_request_includes_its_dependencies() -> None:
     world.accept(submission("a", TaskSpec("noop"), None, (ok(first),)))
     assert world.accept(submission("a", TaskSpec("noop"), None, (ok(first),))).duplicate
     for after in ((), (ended(first),), (job_ok(first),)):
-        assert world.refused(submission("a", TaskSpec("noop"), None, after)) == "request_id_conflict"
+        assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == "request_id_conflict"
 
 
 def test_the_queue_timeout_counts_from_the_release_of_a_waiting_task() -> None:
@@ -282,11 +284,11 @@ def test_the_queue_timeout_counts_from_the_release_of_a_waiting_task() -> None:
     late = world.accept(submission("late", spec, None, (ok(first),))).first_task_id
     world.later(5_000)
     world.apply()
-    assert world.refused(Expire(late)) == "rejected"
+    assert world.expect_rejection(Expire(late)) == "rejected"
     world.run(first)
     assert world.queue() == [late]
     world.later(499)
-    assert world.refused(Expire(late)) == "rejected"
+    assert world.expect_rejection(Expire(late)) == "rejected"
     world.later(1)
     world.do(Expire(late))
     assert world.task(late).state is F

@@ -25,7 +25,7 @@ def after(*positions: int, spec: TaskSpec = NOOP, others: tuple[Dependency, ...]
 DIAMOND = (after(), after(0), after(0), after(1, 2))
 
 
-def message_of(world: SchedulerWorld, command: SubmitGraph) -> str:
+def rejection_message(world: SchedulerWorld, command: SubmitGraph) -> str:
     reply = world.do(command)
     assert isinstance(reply, Rejection)
     return reply.message
@@ -49,7 +49,7 @@ def test_a_diamond_shaped_graph_runs_in_order_as_one_job() -> None:
     world.run(left)
     assert world.queue() == [1, bottom]
     world.run(bottom)
-    assert [effect.change for effect in world.caused(JobChanged)] == ["finished"]
+    assert [effect.change for effect in world.last_effects(JobChanged)] == ["finished"]
     assert world.state.jobs[1].succeeded == 4
 
 
@@ -101,9 +101,9 @@ def test_a_repeated_graph_is_accepted_once_and_another_with_its_id_is_refused() 
     world = SchedulerWorld(["n1"])
     first = world.accept(graph("d", *DIAMOND))
     assert world.accept(graph("d", *DIAMOND)) == Accepted(first.first_task_id, 4, 1, duplicate=True)
-    assert world.refused(graph("d", *DIAMOND[:3])) == "request_id_conflict"
-    assert world.refused(graph("d", *DIAMOND[:3], after(1))) == "request_id_conflict"
-    assert world.refused(graph("d", *DIAMOND, max_failures=1)) == "request_id_conflict"
+    assert world.expect_rejection(graph("d", *DIAMOND[:3])) == "request_id_conflict"
+    assert world.expect_rejection(graph("d", *DIAMOND[:3], after(1))) == "request_id_conflict"
+    assert world.expect_rejection(graph("d", *DIAMOND, max_failures=1)) == "request_id_conflict"
 
 
 @pytest.mark.parametrize(
@@ -117,9 +117,9 @@ def test_a_repeated_graph_is_accepted_once_and_another_with_its_id_is_refused() 
 )
 def test_a_graph_with_a_cycle_is_refused_with_its_positions(tasks: tuple[GraphTask, ...], named: str) -> None:
     world = SchedulerWorld(["n1"])
-    assert world.refused(graph("d", *tasks)) == "invalid_request"
+    assert world.expect_rejection(graph("d", *tasks)) == "invalid_request"
     assert (
-        message_of(world, graph("d", *tasks))
+        rejection_message(world, graph("d", *tasks))
         == f"the graph has a cycle, in which each task depends on the next: {named}"
     )
 
@@ -127,7 +127,7 @@ def test_a_graph_with_a_cycle_is_refused_with_its_positions(tasks: tuple[GraphTa
 def test_only_the_beginning_of_a_long_cycle_is_listed() -> None:
     world = SchedulerWorld(["n1"])
     tasks = tuple(after((position + 1) % 500) for position in range(500))
-    message = message_of(world, graph("d", *tasks))
+    message = rejection_message(world, graph("d", *tasks))
     assert message.endswith("6, 7, 492 more, and so on")
     assert len(message) < 200
 
@@ -153,38 +153,40 @@ def test_a_graph_over_a_limit_is_refused_with_the_position_of_the_task(
     tasks: tuple[GraphTask, ...], code: str, named: str
 ) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_graph=5, max_dependencies=3, max_payload_bytes=10))
-    assert world.refused(graph("d", *tasks)) == code
-    assert re.search(named, message_of(world, graph("d", *tasks)))
+    assert world.expect_rejection(graph("d", *tasks)) == code
+    assert re.search(named, rejection_message(world, graph("d", *tasks)))
 
 
 def test_a_graph_that_does_not_fit_into_the_queue_can_be_retried() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=4))
     first = world.submit()
-    assert world.refused(graph("d", *DIAMOND)) == "queue_full"
+    assert world.expect_rejection(graph("d", *DIAMOND)) == "queue_full"
     world.run(first)
     assert world.accept(graph("d", *DIAMOND)).count == 4
 
 
 def test_a_graph_with_too_many_dependencies_in_total_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependencies, "MAX_EDGES", 3)
-    assert SchedulerWorld(["n1"]).refused(graph("d", *DIAMOND)) == "invalid_request"
+    assert SchedulerWorld(["n1"]).expect_rejection(graph("d", *DIAMOND)) == "invalid_request"
 
 
 def test_files_of_earlier_tasks_count_as_dependencies_of_a_graph(monkeypatch: pytest.MonkeyPatch) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=2))
     first = [world.submit() for _ in range(3)]
     two, three = (TaskSpec("noop", inputs=tuple(f"t{one}" for one in first[:count])) for count in (2, 3))
-    assert "the task has 3 dependencies, the limit is 2" in message_of(world, graph("a", after(spec=three)))
+    assert "the task has 3 dependencies, the limit is 2" in rejection_message(
+        world, graph("a", after(spec=three))
+    )
     monkeypatch.setattr(dependencies, "MAX_EDGES", 3)
-    assert "4 dependencies in total" in message_of(world, graph("b", after(spec=two), after(spec=two)))
+    assert "4 dependencies in total" in rejection_message(world, graph("b", after(spec=two), after(spec=two)))
     world.accept(graph("c", after(spec=two)))
 
 
 def test_a_graph_needs_a_request_id_and_a_valid_max_failures() -> None:
     world = SchedulerWorld(["n1"])
     for request_id in ("", "x" * 129):
-        assert world.refused(graph(request_id, after())) == "invalid_request"
-    assert world.refused(graph("d", after(), max_failures=2**63)) == "invalid_request"
+        assert world.expect_rejection(graph(request_id, after())) == "invalid_request"
+    assert world.expect_rejection(graph("d", after(), max_failures=2**63)) == "invalid_request"
 
 
 def test_equal_specs_of_a_graph_are_stored_once() -> None:

@@ -161,7 +161,7 @@ def test_a_retry_needs_room_for_the_values_of_its_tasks() -> None:
     accepted(submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(10)})))
     world.cancel_job(1)
     world.accept(job_resubmission("first", 1))
-    assert world.refused(job_resubmission("second", 1)) == "queue_full"
+    assert world.expect_rejection(job_resubmission("second", 1)) == "queue_full"
 
 
 def test_the_size_of_an_array_with_several_specs_returns_to_zero() -> None:

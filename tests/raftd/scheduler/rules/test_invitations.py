@@ -30,11 +30,11 @@ def test_an_invitation_is_valid_until_it_is_withdrawn() -> None:
     world = SchedulerWorld()
     assert world.do(Invite("anna", "operator", DIGEST)) == Affected(1, None)
     assert world.state.invitations == (Invitation("anna", "operator", DIGEST),)
-    assert world.refused(Invite("anna", "viewer", b"other")) == "name_taken"
-    assert world.refused(Invite("ben", "viewer", DIGEST)) == "name_taken"
+    assert world.expect_rejection(Invite("anna", "viewer", b"other")) == "name_taken"
+    assert world.expect_rejection(Invite("ben", "viewer", DIGEST)) == "name_taken"
     assert world.do(Uninvite("anna")) == Uninvited(())
     assert names(world) == []
-    assert world.refused(Uninvite("anna")) == "not_found"
+    assert world.expect_rejection(Uninvite("anna")) == "not_found"
     world.do(Invite("anna", "viewer", b"other"))
     assert names(world) == ["anna"]
 
@@ -47,7 +47,7 @@ def test_an_invitation_ends_by_itself() -> None:
     assert [len(current_invitations(world.state, first.ends_ms - left_ms)) for left_ms in (1, 0)] == [2, 1]
     world.later(5_000)
     assert names(world) == ["ben"]
-    assert world.refused(Uninvite("farm")) == "not_found"
+    assert world.expect_rejection(Uninvite("farm")) == "not_found"
     world.do(Invite("farm", "worker", DIGEST))
     assert [one.name for one in world.state.invitations] == ["ben", "farm"], (
         "the one that has ended is deleted"
@@ -63,7 +63,7 @@ def test_an_invitation_ends_by_itself() -> None:
     ],
 )
 def test_impossible_invitations_are_refused(wrong: Invite) -> None:
-    assert SchedulerWorld().refused(wrong) == "invalid_request"
+    assert SchedulerWorld().expect_rejection(wrong) == "invalid_request"
 
 
 def test_the_number_of_invitations_is_limited() -> None:
@@ -71,7 +71,7 @@ def test_the_number_of_invitations_is_limited() -> None:
     world.state.invitations = tuple(
         Invitation(f"w{number}", "worker", DIGEST) for number in range(MAX_INVITATIONS)
     )
-    assert world.refused(Invite("one-more", "worker", DIGEST)) == "rejected"
+    assert world.expect_rejection(Invite("one-more", "worker", DIGEST)) == "rejected"
 
 
 def worker(name: str, incarnation: int = 1, digest: bytes = DIGEST) -> RegisterNode:
@@ -92,7 +92,7 @@ def farm(duration_ms: int = 0) -> SchedulerWorld:
 def test_an_expired_invitation_keeps_its_workers_and_is_deleted_after_the_last_one() -> None:
     world = farm(5_000)
     world.later(5_000)
-    assert world.refused(worker("w8")) == "store_removed"
+    assert world.expect_rejection(worker("w8")) == "store_removed"
     world.do(worker("w7", 2))
     world.do(Invite("anna", "viewer", b"anna"))
     assert world.state.nodes["w7"].incarnation == 2
@@ -107,18 +107,18 @@ def test_a_worker_of_a_withdrawn_invitation_only_finishes_its_tasks() -> None:
     world = farm()
     assert world.do(Uninvite("farm")) == Uninvited((NodeUpdated("w7", 1),))
     world.do(Invite("farm", "worker", b"new"))
-    assert world.refused(Occupy(world.submit(), "w7", 1, 1))
+    assert world.expect_rejection(Occupy(world.submit(), "w7", 1, 1))
     for command in (SetEligibility("w7", Eligibility.READY), worker("w8")):
-        assert world.refused(command) == "store_removed"
+        assert world.expect_rejection(command) == "store_removed"
     for digest in (DIGEST, b"new"):
-        assert world.refused(worker("w7", 2, digest)) == "unavailable"
+        assert world.expect_rejection(worker("w7", 2, digest)) == "unavailable"
     world.do(NodeLost("w7", 1, (world.attempt(1).token,)))
     world.do(worker("w7"))
     assert not world.state.nodes["w7"].is_ready
     world.end(1)
     assert world.task(1).state is TaskState.SUCCEEDED
     world.lose("w7")
-    assert world.refused(worker("w7", 2)) == "store_removed"
+    assert world.expect_rejection(worker("w7", 2)) == "store_removed"
     world.do(worker("w7", 2, b"new"))
     assert world.state.nodes["w7"].is_ready
 
@@ -138,7 +138,7 @@ def test_the_tasks_of_a_worker_that_is_locked_out_wait_for_their_leases(
     world.apply(*commands)
     world.do(NodeLost("w7", 1, (world.attempt(1).token,)))
     for command in (worker("w7"), worker("w7", 2), SetEligibility("w7", Eligibility.READY)):
-        assert world.refused(command) == "store_removed"
+        assert world.expect_rejection(command) == "store_removed"
     assert world.task(1).state is TaskState.RUNNING
     world.lose("w7")
     assert world.task(1).state is TaskState.PENDING
@@ -150,6 +150,6 @@ def test_a_store_that_was_removed_by_force_never_comes_back() -> None:
     world = farm()
     world.do(ForgetNode("w7", force=True))
     world.lose("w7")
-    assert world.refused(worker("w7", 2)) == "store_removed"
+    assert world.expect_rejection(worker("w7", 2)) == "store_removed"
     world.do(worker("w8"))
     assert world.state.nodes["w8"].is_ready

@@ -32,7 +32,7 @@ def world_with(
     return world
 
 
-def job_of(world: SchedulerWorld, job_id: int = 1) -> tuple[int, int, int, int, int]:
+def job_counts(world: SchedulerWorld, job_id: int = 1) -> tuple[int, int, int, int, int]:
     job = world.state.jobs[job_id]
     return job.pending, job.running, job.succeeded, job.failed, job.cancelled
 
@@ -42,12 +42,12 @@ def test_the_next_task_gets_its_record_when_one_has_ended() -> None:
     other = world.submit()
     assert other == 8  # the ids of all tasks of the array are reserved
     assert list(world.state.tasks.values()) == [world.task(at) for at in (1, 2, 3, 8)]
-    assert job_of(world) == (7, 0, 0, 0, 0)
+    assert job_counts(world) == (7, 0, 0, 0, 0)
     for task_id in range(1, 8):
         assert task_args(world.task(task_id)) == ("abcdefg"[task_id - 1],)
         world.run(task_id)
         assert [task.id for task in world.state.tasks.values()] == [*range(1, min(task_id + 4, 8)), 8]
-    assert job_of(world) == (0, 0, 7, 0, 0)
+    assert job_counts(world) == (0, 0, 7, 0, 0)
     assert world.state.jobs[1].finished_at_ms
 
 
@@ -62,7 +62,7 @@ def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
     world = world_with(ArraySpec(0, 9))
     reply = world.cancel_job(1)
     assert reply == Affected(10, None)
-    assert job_of(world) == (0, 0, 0, 0, 10)
+    assert job_counts(world) == (0, 0, 0, 0, 10)
     assert len(world.state.tasks) == 3
     assert count_tasks(world.state) == TaskCounts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
 
@@ -89,7 +89,7 @@ def test_a_retry_does_not_leave_out_tasks_whose_records_were_deleted(max_array: 
     assert isinstance(reply, Rejection)
     assert reply.message == "the records of 2 tasks that j1 would run again were deleted"
     if max_array == 10:
-        assert world.refused(job_resubmission("all", 1)) == "rejected"
+        assert world.expect_rejection(job_resubmission("all", 1)) == "rejected"
         return
     assert reply.try_ == "run all of its tasks again: raftctl retry j1"
     again = world.accept(job_resubmission("all", 1))
@@ -101,7 +101,7 @@ def test_a_large_array_stops_at_its_limit_of_failures() -> None:
     world = world_with(ArraySpec(0, 9, max_failures=2))
     for task_id in (1, 2):
         world.run(task_id, AttemptOutcome.FAILED)
-    assert job_of(world) == (0, 0, 0, 2, 8)
+    assert job_counts(world) == (0, 0, 0, 2, 8)
 
 
 def test_a_large_array_keeps_its_limit_of_running_tasks() -> None:
@@ -132,7 +132,7 @@ def test_the_queue_timeout_begins_when_the_dependencies_have_ended() -> None:
     world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.run(array.task_ids[0])
     created_later = array.task_ids[3]
-    assert world.refused(Expire(created_later)) == "rejected"
+    assert world.expect_rejection(Expire(created_later)) == "rejected"
     world.later(400)
     world.do(Expire(created_later))
     assert world.task(created_later).state is TaskState.FAILED
@@ -141,9 +141,9 @@ def test_the_queue_timeout_begins_when_the_dependencies_have_ended() -> None:
 def test_a_failed_dependency_cancels_the_whole_array() -> None:
     world = world_with(ArraySpec(0, 9), (Dependency(1),), before=1)
     world.cancel(1)
-    assert job_of(world) == (0, 0, 0, 0, 10)
+    assert job_counts(world) == (0, 0, 0, 0, 10)
     world.accept(submission("late", TaskSpec("noop"), ArraySpec(0, 9), (Dependency(1),)))
-    assert job_of(world, 2) == (0, 0, 0, 0, 10)
+    assert job_counts(world, 2) == (0, 0, 0, 0, 10)
 
 
 def test_a_new_priority_counts_for_tasks_without_records() -> None:
@@ -155,7 +155,7 @@ def test_a_new_priority_counts_for_tasks_without_records() -> None:
 
 def test_all_tasks_of_an_array_count_in_the_queue() -> None:
     world = world_with(ArraySpec(0, 44))
-    assert world.refused(submission("more", TaskSpec("noop"), ArraySpec(0, 5))) == "queue_full"
+    assert world.expect_rejection(submission("more", TaskSpec("noop"), ArraySpec(0, 5))) == "queue_full"
     world.accept(submission("fits", TaskSpec("noop"), ArraySpec(0, 4)))
 
 

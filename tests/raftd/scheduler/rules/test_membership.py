@@ -43,7 +43,7 @@ def removal(store_id: int) -> MembershipChange:
     return MembershipChange(REMOVE, store_id)
 
 
-class Members:
+class MembershipWorld:
     """A world that applies membership changes as the Raft core would."""
 
     def __init__(self, *nodes: str) -> None:
@@ -86,19 +86,19 @@ def role(world: SchedulerWorld, name: str) -> NodeRole:
     return world.state.nodes[name].role
 
 
-def refused(members: Members, *changes: MembershipChange) -> str:
+def rejection_code(members: MembershipWorld, *changes: MembershipChange) -> str:
     refusal = validate_changes(members.world.state, changes)
     assert refusal is not None
     return refusal.code
 
 
 def test_the_founders_are_the_first_members() -> None:
-    members = Members()
+    members = MembershipWorld()
     assert members.standing == dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), Standing.VOTER)
 
 
 def test_a_learner_is_added_and_promoted() -> None:
-    members = Members()
+    members = MembershipWorld()
     members.change(learner(promote=True), learners=frozenset({6}))
     record = members.world.state.members[-1]
     assert record == MemberRecord("n6", 6, "127.0.0.1:7006", Standing.LEARNER, promote=True)
@@ -108,7 +108,7 @@ def test_a_learner_is_added_and_promoted() -> None:
 
 
 def test_a_replaced_voter_is_removed_with_the_joint_configuration() -> None:
-    members = Members()
+    members = MembershipWorld()
     members.change(learner(replaces=2), learners=frozenset({6}))
     after = FOUNDERS - {2} | {6}
     told = members.change(voter(), removal(2), voters=after, outgoing=FOUNDERS)
@@ -119,39 +119,39 @@ def test_a_replaced_voter_is_removed_with_the_joint_configuration() -> None:
     assert [member.name for member in told.removed] == ["n2"]
     assert "n2" not in members.standing
     assert members.world.state.removed_stores == {2}
-    assert refused(members, learner(2, "n2", "127.0.0.1:7002")) == "store_removed"
+    assert rejection_code(members, learner(2, "n2", "127.0.0.1:7002")) == "store_removed"
 
 
 def test_a_demoted_voter_stays_as_a_learner() -> None:
-    members = Members()
+    members = MembershipWorld()
     members.change(MembershipChange(ADD_LEARNER, 3), voters=FOUNDERS - {3}, learners=frozenset({3}))
     assert members.standing["n3"] is Standing.LEARNER
     assert not members.world.state.removed_stores
 
 
 def test_attempts_on_a_removed_node_end_with_its_lease() -> None:
-    members = Members("n1", "n2")
+    members = MembershipWorld("n1", "n2")
     world = members.world
     task = world.submit()
     world.occupy(task, "n2")
     members.change(removal(2), voters=FOUNDERS - {2})
     assert world.state.tasks[task].state is TaskState.RUNNING
     assert world.state.nodes["n2"].eligibility is Eligibility.DRAINING
-    assert world.refused(registration("n2", incarnation=2)) == "store_removed"
+    assert world.expect_rejection(registration("n2", incarnation=2)) == "store_removed"
     assert world.lose("n2") == Lost("n2", 1)
     assert world.state.tasks[task].attempts[-1].outcome is AttemptOutcome.LOST
     assert "n2" not in world.state.nodes
 
 
 def test_the_record_of_a_removed_lost_node_is_deleted_at_once() -> None:
-    members = Members("n1", "n2")
+    members = MembershipWorld("n1", "n2")
     members.world.lose("n2")
     members.change(removal(2), voters=FOUNDERS - {2})
     assert "n2" not in members.world.state.nodes
 
 
 def test_a_name_can_be_reused_after_the_record_of_its_node_is_deleted() -> None:
-    members = Members("n1", "n2")
+    members = MembershipWorld("n1", "n2")
     members.change(removal(2), voters=FOUNDERS - {2})
     newcomer = learner(7, "n2", "127.0.0.1:7002")
     refusal = validate_changes(members.world.state, (newcomer,))
@@ -165,7 +165,7 @@ def test_a_name_can_be_reused_after_the_record_of_its_node_is_deleted() -> None:
 
 
 def test_a_new_node_with_a_reused_name_holds_no_blobs() -> None:
-    members = Members("n1", "n2")
+    members = MembershipWorld("n1", "n2")
     world = members.world
     record(world, ("n1", "n2"))
     members.change(removal(2), voters=FOUNDERS - {2})
@@ -175,14 +175,14 @@ def test_a_new_node_with_a_reused_name_holds_no_blobs() -> None:
 
 
 def test_a_removed_member_that_never_registered_holds_no_blobs() -> None:
-    members = Members("n1")
+    members = MembershipWorld("n1")
     record(members.world, ("n1", "n2"))
     members.change(removal(2), voters=FOUNDERS - {2})
     assert holders(members.world) == ("n1",)
 
 
 def test_the_role_of_a_node_follows_its_membership() -> None:
-    members = Members()
+    members = MembershipWorld()
     world = members.world
     world.do(replace(registration("n6"), role=NodeRole.VOTER))
     assert role(world, "n6") is NodeRole.VOTER, "the addresses of other nodes are not checked"
@@ -198,7 +198,7 @@ def test_the_role_of_a_node_follows_its_membership() -> None:
 
 def test_the_node_of_a_removed_store_is_drained_under_any_name() -> None:
     """The worker n9 uses the data directory of the member n6. When that member is removed, n9 must be drained."""
-    members = Members()
+    members = MembershipWorld()
     world = members.world
     world.do(replace(registration("n9"), store_id=6))
     members.change(learner(), learners=frozenset({6}))
@@ -210,7 +210,7 @@ def test_the_node_of_a_removed_store_is_drained_under_any_name() -> None:
 
 def test_a_member_can_take_its_name_from_a_lost_worker() -> None:
     """A worker already has the name n6 when the member n6 is added. The member can register when the worker is lost."""
-    members = Members()
+    members = MembershipWorld()
     world = members.world
     world.do(replace(registration("n6"), store_id=99))
     record(world, ("n6",))
@@ -222,22 +222,22 @@ def test_a_member_can_take_its_name_from_a_lost_worker() -> None:
     assert isinstance(world.do(registration("n6")), Registered)
     assert world.state.nodes["n6"].store_id == 6
     assert holders(world) == ()
-    assert world.refused(replace(registration("n6", 2), store_id=99)) == "wrong_identity"
+    assert world.expect_rejection(replace(registration("n6", 2), store_id=99)) == "wrong_identity"
 
 
 def test_a_member_can_register_its_store_after_the_node_with_its_old_name_is_lost() -> None:
-    members = Members()
+    members = MembershipWorld()
     world = members.world
     world.do(replace(registration("n9"), store_id=6))
     members.change(learner(), learners=frozenset({6}))
-    assert world.refused(registration("n6")) == "wrong_identity"
+    assert world.expect_rejection(registration("n6")) == "wrong_identity"
     world.lose("n9")
     assert isinstance(world.do(registration("n6")), Registered)
     assert list(world.state.nodes) == ["n6"]
 
 
 def test_a_learner_replaces_no_voter_if_that_one_was_removed() -> None:
-    members = Members()
+    members = MembershipWorld()
     members.change(learner(promote=True, replaces=2), learners=frozenset({6}))
     members.change(removal(2), voters=FOUNDERS - {2}, learners=frozenset({6}))
     newcomer = members.world.state.members[-1]
@@ -263,51 +263,51 @@ def test_a_learner_replaces_no_voter_if_that_one_was_removed() -> None:
     ],
 )
 def test_invalid_changes_are_not_proposed(change: MembershipChange, code: str) -> None:
-    assert refused(Members(), change) == code
+    assert rejection_code(MembershipWorld(), change) == code
 
 
 def test_the_registered_address_of_a_member_is_accepted_too() -> None:
-    members = Members()
+    members = MembershipWorld()
     members.world.do(replace(registration("n1"), address="10.0.0.1:1"))
     for address in ("127.0.0.1:7001", "10.0.0.1:1"):
-        assert refused(members, learner(address=address)) == "name_taken"
+        assert rejection_code(members, learner(address=address)) == "name_taken"
         demotion = MembershipChange(ADD_LEARNER, 1, "n1", address)
         assert validate_changes(members.world.state, (demotion,)) is None
 
 
 def test_a_store_cannot_be_added_with_another_name_than_its_node() -> None:
-    members = Members()
+    members = MembershipWorld()
     members.world.do(replace(registration("n9"), store_id=6))
-    assert refused(members, learner()) == "name_taken"
+    assert rejection_code(members, learner()) == "name_taken"
     assert validate_changes(members.world.state, (learner(name="n9"),)) is None
     members.world.lose("n9")
     assert validate_changes(members.world.state, (learner(),)) is None
 
 
 def test_changes_that_conflict_with_each_other_are_refused() -> None:
-    members = Members()
-    assert refused(members) == "invalid_change"
-    assert refused(members, removal(2), removal(2)) == "invalid_change"
-    assert refused(members, learner(), learner(7, "n6", "127.0.0.1:7007")) == "name_taken"
-    assert refused(members, learner(), learner(7, "n7")) == "name_taken"
+    members = MembershipWorld()
+    assert rejection_code(members) == "invalid_change"
+    assert rejection_code(members, removal(2), removal(2)) == "invalid_change"
+    assert rejection_code(members, learner(), learner(7, "n6", "127.0.0.1:7007")) == "name_taken"
+    assert rejection_code(members, learner(), learner(7, "n7")) == "name_taken"
     other = learner(7, "n7", "127.0.0.1:7007", replaces=2)
-    assert refused(members, learner(replaces=2), other) == "invalid_change"
+    assert rejection_code(members, learner(replaces=2), other) == "invalid_change"
     members.change(learner(replaces=2), learners=frozenset({6}))
-    assert refused(members, other) == "invalid_change"
+    assert rejection_code(members, other) == "invalid_change"
 
 
 def test_the_last_voter_cannot_be_removed() -> None:
-    members = Members()
+    members = MembershipWorld()
     members.change(*(removal(store) for store in (2, 3, 4, 5)), voters=frozenset({1}), learners=frozenset())
-    assert refused(members, removal(1)) == "invalid_change"
-    assert refused(members, MembershipChange(ADD_LEARNER, 1)) == "invalid_change"
+    assert rejection_code(members, removal(1)) == "invalid_change"
+    assert rejection_code(members, MembershipChange(ADD_LEARNER, 1)) == "invalid_change"
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
 @pytest.mark.parametrize("steps", [1, 2])
 def test_the_removal_of_a_member_names_the_person(is_lost: bool, steps: int) -> None:
     """A replaced member leaves in two steps. Only the first entry contains the name."""
-    members = Members("n1", "n2", "n3")
+    members = MembershipWorld("n1", "n2", "n3")
     if is_lost:
         members.world.lose("n3")
     machine = members.world.machine

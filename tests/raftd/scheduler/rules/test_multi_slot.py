@@ -27,7 +27,7 @@ def test_the_end_of_an_attempt_frees_all_its_slots() -> None:
     world.end(task_id)
     assert world.free() == {"n1": 3}
     assert world.attempt(task_id).slots == (1, 2)
-    assert len(world.caused(SlotFreed)) == 1
+    assert len(world.last_effects(SlotFreed)) == 1
 
 
 @pytest.mark.parametrize("restarted", [False, True])
@@ -61,14 +61,14 @@ def test_slots_that_do_not_fit_are_refused(slots: tuple[int, ...]) -> None:
     world = SchedulerWorld(["n1"], slots=4)
     world.occupy(world.submit(), "n1", 3)
     task_id = world.submit(slots=2)
-    assert world.refused(Occupy(task_id, "n1", 1, slots[0], slots[1:])) == "rejected"
+    assert world.expect_rejection(Occupy(task_id, "n1", 1, slots[0], slots[1:])) == "rejected"
 
 
 def test_a_task_is_refused_on_a_node_without_a_required_label() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(require=(("gpu", "a100"),))
-    assert world.refused(Occupy(task_id, "n1", 1, 0)) == "rejected"
+    assert world.expect_rejection(Occupy(task_id, "n1", 1, 0)) == "rejected"
     world.set_labels("n1", ("gpu", "h100"))
-    assert world.refused(Occupy(task_id, "n1", 1, 0)) == "rejected"
+    assert world.expect_rejection(Occupy(task_id, "n1", 1, 0)) == "rejected"
     world.set_labels("n1", ("gpu", "a100"))
     world.occupy(task_id)

@@ -54,7 +54,7 @@ def test_nothing_starts_until_a_task_that_goes_on_has_its_slot_back() -> None:
     world.end(outer)
     assert world.free() == {}, "the inner task still uses the only slot"
     node = world.state.nodes["n1"]
-    assert world.refused(Occupy(later, "n1", node.incarnation, 0)) == "rejected"
+    assert world.expect_rejection(Occupy(later, "n1", node.incarnation, 0)) == "rejected"
     assert world.plan() == ()
     world.end(inner)
     world.place()
@@ -92,7 +92,7 @@ def test_nothing_is_reserved_behind_a_waiting_task() -> None:
     outer, inner = world.submit(), world.submit()
     world.occupy(outer)
     world.wait(outer)
-    assert world.refused(Occupy(inner, "n1", 1, 0, reserve=True)) == "rejected"
+    assert world.expect_rejection(Occupy(inner, "n1", 1, 0, reserve=True)) == "rejected"
 
 
 def test_a_task_that_was_reserved_behind_a_waiting_one_can_be_returned() -> None:
@@ -138,8 +138,8 @@ def test_old_attempts_and_incarnations_do_not_wait() -> None:
     world.place()
     world.do(SetWaiting("n1", 1, (FencingToken(9, 9),)))
     assert world.free() == {}
-    assert world.refused(SetWaiting("n1", 2, (world.attempt(task_id).token,))) == "incarnation_lost"
-    assert world.refused(SetWaiting("n9", 1, ())) == "node_not_found"
+    assert world.expect_rejection(SetWaiting("n1", 2, (world.attempt(task_id).token,))) == "incarnation_lost"
+    assert world.expect_rejection(SetWaiting("n9", 1, ())) == "node_not_found"
 
 
 def test_an_entry_that_ends_a_waiting_task_does_not_start_two_others() -> None:

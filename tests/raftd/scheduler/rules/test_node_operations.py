@@ -27,10 +27,10 @@ def test_a_node_that_is_not_ready_gets_no_new_tasks_and_keeps_its_own(
     running, waiting = world.submit(), world.submit()
     world.occupy(running)
     assert world.set_eligibility("n1", eligibility) == NodeUpdated("n1", 1)
-    assert [change.change for change in world.caused(NodeChanged)] == [NodeChange.UPDATED]
+    assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UPDATED]
     assert world.free() == {}
     assert world.plan() == ()
-    assert world.refused(Occupy(waiting, "n1", 1, 1)) == "rejected"
+    assert world.expect_rejection(Occupy(waiting, "n1", 1, 1)) == "rejected"
     assert world.executing() == {("n1", 0): running}
     world.end(running)
     world.set_eligibility("n1", READY)
@@ -61,7 +61,7 @@ def test_a_new_drain_deadline_replaces_the_first() -> None:
 def test_commands_for_an_unknown_node_are_refused() -> None:
     world = SchedulerWorld(["n1"])
     for command in (SetEligibility("n9", CORDONED), SetLabels("n9", (("a", "b"),)), ForgetNode("n9")):
-        assert world.refused(command) == "node_not_found"
+        assert world.expect_rejection(command) == "node_not_found"
 
 
 def test_eligibility_and_labels_survive_restarts_and_losses() -> None:
@@ -104,7 +104,7 @@ def test_operator_labels_override_the_labels_of_the_node() -> None:
 def test_labels_beyond_the_limits_are_refused(
     labels: tuple[tuple[str, str], ...], remove: tuple[str, ...]
 ) -> None:
-    assert SchedulerWorld(["n1"]).refused(SetLabels("n1", labels, remove)) == "invalid_request"
+    assert SchedulerWorld(["n1"]).expect_rejection(SetLabels("n1", labels, remove)) == "invalid_request"
 
 
 def test_a_node_that_was_removed_from_the_cluster_is_not_made_ready_again() -> None:
@@ -126,7 +126,7 @@ def test_a_lost_worker_is_forgotten_with_the_blobs_that_it_held() -> None:
     world = SchedulerWorld(["n1"])
     world.do(worker("w7", 77))
     world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
-    assert world.refused(ForgetNode("w7")) == "rejected"
+    assert world.expect_rejection(ForgetNode("w7")) == "rejected"
     world.lose("w7")
     assert world.do(ForgetNode("w7")) == NodeDeleted("w7")
     assert "w7" not in world.state.nodes
@@ -141,7 +141,7 @@ def test_a_lost_worker_is_forgotten_with_the_blobs_that_it_held() -> None:
 def test_a_member_is_not_forgotten_lost_or_not() -> None:
     world = SchedulerWorld(["n1"])
     world.lose("n1")
-    assert world.refused(ForgetNode("n1")) == "rejected"
+    assert world.expect_rejection(ForgetNode("n1")) == "rejected"
 
 
 @pytest.mark.parametrize("outcome", list(AttemptOutcome))

@@ -27,7 +27,7 @@ def test_a_node_registers_and_its_slots_are_free() -> None:
     world = SchedulerWorld()
     assert world.register("n1", slots=3) == Registered("n1", 1)
     assert world.free() == {"n1": 3}
-    assert [change.change for change in world.caused(NodeChanged)] == [NodeChange.UP]
+    assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UP]
 
 
 def test_an_incarnation_that_registers_again_keeps_its_tasks() -> None:
@@ -44,7 +44,7 @@ def test_an_incarnation_can_change_its_kinds_but_not_its_slots() -> None:
     world.register("n1", kinds=("noop", "brand-new"), slots=9)
     assert world.state.nodes["n1"].kinds == ("brand-new", "noop")
     assert world.free() == {"n1": 1}
-    assert [change.change for change in world.caused(NodeChanged)] == [NodeChange.UPDATED]
+    assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UPDATED]
     assert world.submit("brand-new")
 
 
@@ -58,8 +58,8 @@ def test_tasks_of_a_lost_node_return_to_their_positions_in_the_queue() -> None:
     assert (task.state, task.failures, task.crashes) == (TaskState.PENDING, 0, 1)
     assert task.attempts[0].outcome is AttemptOutcome.LOST
     assert world.free() == {"n2": 1}
-    assert world.caused(SlotFreed)[0].token == token
-    assert world.caused(TaskChanged)[0].change is TaskChange.RETRYING
+    assert world.last_effects(SlotFreed)[0].token == token
+    assert world.last_effects(TaskChanged)[0].change is TaskChange.RETRYING
 
 
 def test_the_loss_of_an_old_incarnation_does_not_affect_the_next_one() -> None:
@@ -69,14 +69,14 @@ def test_the_loss_of_an_old_incarnation_does_not_affect_the_next_one() -> None:
     task_id = world.submit()
     world.occupy(task_id)
     for incarnation in (1, 3):
-        assert world.refused(NodeLost("n1", incarnation)) == "incarnation_lost"
+        assert world.expect_rejection(NodeLost("n1", incarnation)) == "incarnation_lost"
     assert world.executing() == {("n1", 0): task_id}
 
 
 def test_a_lost_incarnation_cannot_register_again() -> None:
     world = SchedulerWorld(["n1"])
     world.lose("n1")
-    assert world.refused(registration("n1", 1)) == "incarnation_lost"
+    assert world.expect_rejection(registration("n1", 1)) == "incarnation_lost"
     assert world.register("n1", 2) == Registered("n1", 2)
     assert world.free() == {"n1": 1}
 
@@ -84,7 +84,7 @@ def test_a_lost_incarnation_cannot_register_again() -> None:
 def test_an_older_incarnation_is_refused() -> None:
     world = SchedulerWorld()
     world.register("n1", 5)
-    assert world.refused(registration("n1", 4)) == "incarnation_lost"
+    assert world.expect_rejection(registration("n1", 4)) == "incarnation_lost"
 
 
 def test_a_restart_ends_the_attempts_of_the_old_incarnation() -> None:
@@ -119,29 +119,29 @@ def test_the_second_loss_of_an_incarnation_is_refused() -> None:
     assert world.task(task_id).crashes == 1
 
 
-def unreachable() -> tuple[SchedulerWorld, int, int]:
+def partitioned_world() -> tuple[SchedulerWorld, int, int]:
     """Return a world in which n1 is unreachable, the task that n1 keeps, and the one that it lost."""
     world = SchedulerWorld(["n1"], slots=3)
     kept, ended = world.submit(slots=2), world.submit()
     world.occupy(kept, "n1", 0, 1)
     world.occupy(ended, "n1", 2)
     assert world.do(NodeLost("n1", 1, (world.attempt(kept).token,))) == Lost("n1", 1)
-    assert [change.change for change in world.caused(NodeChanged)] == [NodeChange.UNREACHABLE]
+    assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UNREACHABLE]
     assert world.state.nodes["n1"].health is Health.UNREACHABLE
     return world, kept, ended
 
 
 def test_an_unreachable_node_keeps_attempts_with_a_lease_and_gets_no_others() -> None:
-    world, kept, ended = unreachable()
+    world, kept, ended = partitioned_world()
     assert world.executing() == {("n1", 0): kept, ("n1", 1): kept}
     assert (world.queue(), world.attempt(ended).outcome) == ([ended], AttemptOutcome.LOST)
-    assert world.refused(Occupy(ended, "n1", 1, 2)) == "rejected"
+    assert world.expect_rejection(Occupy(ended, "n1", 1, 2)) == "rejected"
 
 
 def test_an_unreachable_node_can_come_back_with_its_attempts() -> None:
-    world, kept, ended = unreachable()
+    world, kept, ended = partitioned_world()
     world.register("n1", slots=3)
-    assert [change.change for change in world.caused(NodeChanged)] == [NodeChange.UP]
+    assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UP]
     world.occupy(ended, "n1", 2)
     world.end(kept)
     assert world.task(kept).state is TaskState.SUCCEEDED
@@ -149,28 +149,28 @@ def test_an_unreachable_node_can_come_back_with_its_attempts() -> None:
 
 
 def test_the_attempts_of_an_unreachable_node_end_if_it_has_restarted() -> None:
-    world, kept, ended = unreachable()
+    world, kept, ended = partitioned_world()
     world.register("n1", 2, slots=3)
     assert world.queue() == [kept, ended]
 
 
 def test_an_unreachable_node_without_attempts_is_lost() -> None:
-    world, kept, ended = unreachable()
+    world, kept, ended = partitioned_world()
     world.lose("n1")
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.queue() == [kept, ended]
-    assert world.refused(registration("n1", slots=3)) == "incarnation_lost"
+    assert world.expect_rejection(registration("n1", slots=3)) == "incarnation_lost"
 
 
 def test_an_operator_can_declare_only_an_unreachable_node_dead() -> None:
-    world, kept, ended = unreachable()
+    world, kept, ended = partitioned_world()
     assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.queue() == [kept, ended]
     assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
     world.register("n2")
-    assert world.refused(DeclareDead("n2")) == "rejected"
-    assert world.refused(DeclareDead("n9")) == "node_not_found"
+    assert world.expect_rejection(DeclareDead("n2")) == "rejected"
+    assert world.expect_rejection(DeclareDead("n9")) == "node_not_found"
 
 
 def test_another_store_cannot_take_a_name() -> None:
@@ -178,16 +178,20 @@ def test_another_store_cannot_take_a_name() -> None:
     stranger = registration("n1", 9)
     for store_id, code in ((77, "wrong_identity"), (2, "wrong_identity")):
         changed = type(stranger)("n1", store_id, 9, NodeRole.VOTER, 1, (), ("noop",), "")
-        assert world.refused(changed) == code
+        assert world.expect_rejection(changed) == code
 
 
 def test_a_worker_can_register_and_then_owns_its_name() -> None:
     world = SchedulerWorld()
     world.register("w77", kinds=("sleep",))
     worker = registration("w77", 2)
-    assert world.refused(type(worker)("w77", 78, 2, NodeRole.WORKER, 1, (), ("noop",), "")) == "name_taken"
     assert (
-        world.refused(type(worker)("w78", 77, 2, NodeRole.WORKER, 1, (), ("noop",), "")) == "wrong_identity"
+        world.expect_rejection(type(worker)("w77", 78, 2, NodeRole.WORKER, 1, (), ("noop",), ""))
+        == "name_taken"
+    )
+    assert (
+        world.expect_rejection(type(worker)("w78", 77, 2, NodeRole.WORKER, 1, (), ("noop",), ""))
+        == "wrong_identity"
     )
 
 
@@ -205,7 +209,7 @@ def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
     forgotten, registered = world.apply(ForgetNode("w77"), new).replies
     assert (forgotten, registered) == (NodeDeleted("w77"), Registered("w77", 1))
     assert world.state.nodes["w77"].store_id == 78
-    assert world.refused(registration("w77", 2)) == "name_taken"
+    assert world.expect_rejection(registration("w77", 2)) == "name_taken"
 
     # The new worker has the incarnation of the old one, but attempts have their own tokens.
     world.occupy(task_id, "w77")
@@ -236,7 +240,7 @@ def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
 def test_a_registration_with_values_over_the_limits_is_refused(changes: dict[str, Any]) -> None:
     world = SchedulerWorld()
     plain = registration("n1")
-    assert world.refused(replace(plain, **changes)) == "invalid_request"
+    assert world.expect_rejection(replace(plain, **changes)) == "invalid_request"
 
 
 def test_a_node_without_slots_takes_no_work() -> None:

@@ -37,9 +37,9 @@ def test_occupy_moves_a_task_from_the_queue_to_executing_and_the_slot_from_free(
     assert world.executing() == {("n2", 0): task_id}
     assert world.free() == {"n1": 1}
     assert world.queue() == []
-    (assigned,) = world.caused(Assigned)
+    (assigned,) = world.last_effects(Assigned)
     assert (assigned.node, assigned.incarnation, assigned.attempt.token) == ("n2", 1, reply.token)
-    assert world.caused(TaskChanged)[0].change is TaskChange.RUNNING
+    assert world.last_effects(TaskChanged)[0].change is TaskChange.RUNNING
 
 
 def test_vacate_records_the_result_and_frees_the_slot() -> None:
@@ -55,7 +55,7 @@ def test_vacate_records_the_result_and_frees_the_slot() -> None:
         AttemptOutcome.SUCCEEDED,
     )
     assert world.free() == {"n1": 1}
-    (freed,) = world.caused(SlotFreed)
+    (freed,) = world.last_effects(SlotFreed)
     assert (freed.node, freed.slot, freed.token) == ("n1", 0, token)
 
 
@@ -79,10 +79,10 @@ def test_the_outcome_of_a_replaced_attempt_is_refused() -> None:
     new = world.occupy(task_id, "n2")
     assert new.token > old.token
     late = Vacate(task_id, old.attempt, old.token, AttemptOutcome.SUCCEEDED, result=b"old")
-    assert world.refused(late) == "stale_token"
+    assert world.expect_rejection(late) == "stale_token"
     world.end(task_id, result=b"new")
     assert world.task(task_id).result == b"new"
-    assert world.refused(late) == "stale_token"
+    assert world.expect_rejection(late) == "stale_token"
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_a_greater_token_is_refused_too(attempt: int, token: FencingToken) -> No
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     assert world.occupy(task_id).token == FencingToken(1, 1)
-    assert world.refused(Vacate(task_id, attempt, token, AttemptOutcome.SUCCEEDED)) == "stale_token"
+    assert world.expect_rejection(Vacate(task_id, attempt, token, AttemptOutcome.SUCCEEDED)) == "stale_token"
 
 
 def test_a_repeated_outcome_is_recorded_once() -> None:
@@ -135,7 +135,7 @@ def test_occupy_is_checked_against_the_state(command: Occupy, code: str) -> None
     world.run(ended)
     world.lose("n2")
     assert (pending, running, ended) == (1, 2, 3)
-    assert world.refused(command) == code
+    assert world.expect_rejection(command) == code
 
 
 def test_the_first_of_two_tasks_for_one_slot_gets_it() -> None:
@@ -154,7 +154,7 @@ def test_a_failed_attempt_is_retried_after_its_backoff_and_keeps_its_place_in_th
     assert world.run(unlucky, AttemptOutcome.FAILED) is TaskState.PENDING
     wait_ms = world.task(unlucky).not_before_ms - world.now_ms
     assert 500 <= wait_ms <= 1_000
-    assert world.refused(Occupy(unlucky, "n1", 1, 0)) == "rejected"
+    assert world.expect_rejection(Occupy(unlucky, "n1", 1, 0)) == "rejected"
     assert world.queue() == [later, unlucky]
     world.later(wait_ms)
     world.apply()
@@ -181,7 +181,7 @@ def test_a_task_out_of_retries_fails_with_the_reason_of_its_last_attempt() -> No
     task_id = world.submit()
     assert world.run(task_id, AttemptOutcome.TIMED_OUT) is TaskState.FAILED
     assert world.task(task_id).reason == "its run timeout passed"
-    assert world.caused(TaskChanged)[0].change is TaskChange.FAILED
+    assert world.last_effects(TaskChanged)[0].change is TaskChange.FAILED
 
 
 def test_crashes_have_a_separate_limit_and_use_up_no_retries() -> None:
@@ -233,13 +233,13 @@ def test_a_blob_result_is_recorded_with_its_holders() -> None:
     assert record is not None
     assert record.holders == ("n1", "n3")
     assert world.do(RecordBlob(ref, ("n2", "n3"))) == Recorded(DIGEST, ("n1", "n2", "n3"))
-    assert world.refused(RecordBlob(BlobRef(DIGEST, 6_001), ("n2",))) == "invalid_request"
+    assert world.expect_rejection(RecordBlob(BlobRef(DIGEST, 6_001), ("n2",))) == "invalid_request"
 
 
 @pytest.mark.parametrize("digest", ["", "ab", "AB" * 32, "zz" * 32, "ab" * 33, "ab" * 31 + "\n "])
 def test_an_invalid_digest_is_refused(digest: str) -> None:
     world = SchedulerWorld(["n1"])
-    assert world.refused(RecordBlob(BlobRef(digest, 1), ("n1",))) == "invalid_request"
+    assert world.expect_rejection(RecordBlob(BlobRef(digest, 1), ("n1",))) == "invalid_request"
     assert find_blob(world.state, digest) is None
 
 
@@ -322,8 +322,8 @@ def test_priority_then_order_of_submission() -> None:
 
 def test_the_loss_of_an_unknown_node_changes_nothing() -> None:
     world = SchedulerWorld(["n1"])
-    assert world.refused(NodeLost("n7", 1)) == "node_not_found"
-    assert world.refused(NodeLost("n1", 2)) == "incarnation_lost"
+    assert world.expect_rejection(NodeLost("n7", 1)) == "node_not_found"
+    assert world.expect_rejection(NodeLost("n1", 2)) == "incarnation_lost"
 
 
 def test_new_tasks_can_start_in_the_entry_that_creates_them() -> None:

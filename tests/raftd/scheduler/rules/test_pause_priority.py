@@ -28,7 +28,7 @@ def counts(world: SchedulerWorld, job_id: int) -> tuple[int, int, int, int, int]
     return job.pending, job.running, job.succeeded, job.failed, job.cancelled
 
 
-def bars(world: SchedulerWorld) -> list[int]:
+def active_job_ids(world: SchedulerWorld) -> list[int]:
     return [job.id for job in job_progress.active_jobs(world.state)]
 
 
@@ -40,7 +40,7 @@ def retry_failed(world: SchedulerWorld) -> Accepted:
     return world.accept(job_resubmission(world.new_request_id(), 1, failed_only=True))
 
 
-def retried() -> SchedulerWorld:
+def world_with_retry() -> SchedulerWorld:
     """Return a world in which j1 has t1 and t2, and j2 has t3, the retry of t1."""
     world = SchedulerWorld(["n1"])
     world.submit_array(2)
@@ -49,7 +49,7 @@ def retried() -> SchedulerWorld:
     return world
 
 
-def revived(max_failures: int = 0) -> SchedulerWorld:
+def world_with_requeued_job(max_failures: int = 0) -> SchedulerWorld:
     """Return a world in which the retry t5 has requeued j1's tasks as t6 to t8."""
     world = SchedulerWorld(["n1"])
     world.submit_after(Dependency(world.submit(), False, Condition.OK), count=3, max_failures=max_failures)
@@ -59,14 +59,17 @@ def revived(max_failures: int = 0) -> SchedulerWorld:
 
 
 def test_both_jobs_count_the_retry_and_the_reused_task() -> None:
-    world = retried()
+    world = world_with_retry()
     assert counts(world, 1) == counts(world, 2) == (2, 0, 0, 0, 0)
     world.run(2)
     world.occupy(3)
     assert counts(world, 1) == counts(world, 2) == (0, 1, 1, 0, 0)
-    assert bars(world) == [2]
+    assert active_job_ids(world) == [2]
     world.end(3)
-    assert {one.job.id for one in world.caused(JobChanged) if one.change is JobChange.FINISHED} == {1, 2}
+    assert {one.job.id for one in world.last_effects(JobChanged) if one.change is JobChange.FINISHED} == {
+        1,
+        2,
+    }
     for job in world.state.jobs.values():
         assert counts(world, job.id) == (0, 0, 2, 0, 0)
         assert job_progress.current_task_ids(world.state, job) == [3, 2]
@@ -75,7 +78,7 @@ def test_both_jobs_count_the_retry_and_the_reused_task() -> None:
 
 @pytest.mark.parametrize(("job_id", "reached"), [(1, [2, 3]), (2, [3])])
 def test_commands_reach_retries_but_not_reused_tasks(job_id: int, reached: list[int]) -> None:
-    world = retried()
+    world = world_with_retry()
     world.apply(SetPriority(4, job_id=job_id), SetPaused(True, job_id=job_id))
     assert world.cancel_job(job_id) == Affected(len(reached), None)
     for task in world.state.tasks.values():
@@ -84,8 +87,8 @@ def test_commands_reach_retries_but_not_reused_tasks(job_id: int, reached: list[
 
 
 def test_tasks_that_came_back_obey_the_limit_of_failures() -> None:
-    world = revived(max_failures=2)
-    assert bars(world) == [1]
+    world = world_with_requeued_job(max_failures=2)
+    assert active_job_ids(world) == [1]
     world.run(5)
     world.run(6, FAILED)
     assert counts(world, 1) == (2, 0, 0, 1, 0)
@@ -94,7 +97,7 @@ def test_tasks_that_came_back_obey_the_limit_of_failures() -> None:
 
 
 def test_a_cancelled_job_does_not_come_back_a_second_time() -> None:
-    world = revived()
+    world = world_with_requeued_job()
     world.run(5, FAILED)
     world.cancel_job(1)
     assert retry(world, 5).revived_count == 0
@@ -125,7 +128,7 @@ def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
     world.apply()
     assert world.plan() == ()
     for task_id in (1, 3, 4):
-        assert world.refused(Occupy(task_id, "n1", 1, 0)) == "rejected"
+        assert world.expect_rejection(Occupy(task_id, "n1", 1, 0)) == "rejected"
     assert "`raftctl resume j1`" in explain(world.state, world.task(4), world.now_ms).summary
     [row] = job_progress.list_progress(world.state, world.now_ms, 9)
     assert (row.job.paused, row.left_ms) == (True, None)
@@ -150,11 +153,11 @@ def test_the_queue_timeout_begins_again_after_a_pause() -> None:
     world.accept(submission("a", TaskSpec("noop", queue_timeout_ms=10), ArraySpec(1, 2)))
     world.do(SetPaused(True, job_id=1))
     world.later(50)
-    world.refused(Expire(1))
+    world.expect_rejection(Expire(1))
     world.do(SetPaused(False, job_id=1))
-    world.refused(Expire(1))
+    world.expect_rejection(Expire(1))
     world.run(1)
-    world.refused(Expire(2))
+    world.expect_rejection(Expire(2))
     world.later(10)
     world.do(Expire(2))
     assert world.task(2).state is TaskState.FAILED

@@ -27,7 +27,7 @@ from raftd.scheduler.state.replies import (
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def world_with_line(length: int = 3, reserve_depth: int = 8) -> tuple[SchedulerWorld, list[int]]:
+def world_with_prefetch(length: int = 3, reserve_depth: int = 8) -> tuple[SchedulerWorld, list[int]]:
     """Return a world with one slot, a running task and prefetched tasks behind it."""
     world = SchedulerWorld(["n1"], settings=Settings(reserve_depth=reserve_depth))
     tasks = [world.submit() for _ in range(length)]
@@ -38,7 +38,7 @@ def world_with_line(length: int = 3, reserve_depth: int = 8) -> tuple[SchedulerW
 
 
 def changes(world: SchedulerWorld) -> list[tuple[int, TaskChange]]:
-    return [(effect.task.id, effect.change) for effect in world.caused(TaskChanged)]
+    return [(effect.task.id, effect.change) for effect in world.last_effects(TaskChanged)]
 
 
 def costs(world: SchedulerWorld, task_id: int) -> tuple[int, int, int]:
@@ -47,11 +47,11 @@ def costs(world: SchedulerWorld, task_id: int) -> tuple[int, int, int]:
 
 
 def test_a_reserved_attempt_is_assigned_with_its_token_at_once() -> None:
-    world, (head, _) = world_with_line(2)
+    world, (head, _) = world_with_prefetch(2)
     third = world.submit()
     reply = world.reserve(third)
     assert reply == Occupied(third, 1, FencingToken(1, 3))
-    (assigned,) = world.caused(Assigned)
+    (assigned,) = world.last_effects(Assigned)
     assert (assigned.node, assigned.attempt.token, assigned.attempt.slot) == ("n1", reply.token, 0)
     assert changes(world) == []
     attempt = world.attempt(third)
@@ -60,7 +60,7 @@ def test_a_reserved_attempt_is_assigned_with_its_token_at_once() -> None:
 
 
 def test_a_reserved_task_is_shown_as_pending() -> None:
-    world, _ = world_with_line(3)
+    world, _ = world_with_prefetch(3)
     assert queries.count_tasks(world.state).pending == 2
     job = world.submit_array(2)
     world.reserve(job.first_task_id)
@@ -70,12 +70,12 @@ def test_a_reserved_task_is_shown_as_pending() -> None:
 
 
 def test_the_next_reserved_attempt_runs_when_the_slot_is_vacated() -> None:
-    world, (head, second, third) = world_with_line(3)
+    world, (head, second, third) = world_with_prefetch(3)
     before = world.attempt(second)
     world.later(40)
     assert world.end(head) == Vacated(head, TaskState.SUCCEEDED)
     assert changes(world) == [(head, TaskChange.SUCCEEDED), (second, TaskChange.RUNNING)]
-    assert not world.caused(Assigned)
+    assert not world.last_effects(Assigned)
     after = world.attempt(second)
     assert (after.number, after.token, after.occupied_at_ms) == (before.number, before.token, world.now_ms)
     assert world.on_slot() == [second, third]
@@ -83,9 +83,9 @@ def test_the_next_reserved_attempt_runs_when_the_slot_is_vacated() -> None:
 
 
 def test_a_reserved_attempt_can_end_before_its_turn() -> None:
-    world, (head, second, third) = world_with_line(3)
+    world, (head, second, third) = world_with_prefetch(3)
     assert world.end(third, result=b"3") == Vacated(third, TaskState.SUCCEEDED)
-    assert [freed.task_id for freed in world.caused(SlotFreed)] == [third]
+    assert [freed.task_id for freed in world.last_effects(SlotFreed)] == [third]
     assert world.on_slot() == [head, second]
     assert world.task(third).result == b"3"
     world.end(second, AttemptOutcome.FAILED, reason="boom")
@@ -95,9 +95,9 @@ def test_a_reserved_attempt_can_end_before_its_turn() -> None:
 
 
 def test_a_reserved_attempt_ends_only_with_its_own_token() -> None:
-    world, (_, second) = world_with_line(2)
+    world, (_, second) = world_with_prefetch(2)
     for token in (FencingToken(1, 1), FencingToken(1, 3), FencingToken(2, 2)):
-        assert world.refused(Vacate(second, 1, token, AttemptOutcome.SUCCEEDED)) == "stale_token"
+        assert world.expect_rejection(Vacate(second, 1, token, AttemptOutcome.SUCCEEDED)) == "stale_token"
 
 
 @pytest.mark.parametrize(
@@ -111,14 +111,14 @@ def test_a_reserved_attempt_ends_only_with_its_own_token() -> None:
     ],
 )
 def test_an_invalid_reservation_is_refused(command: Occupy) -> None:
-    world, _ = world_with_line(3)
+    world, _ = world_with_prefetch(3)
     world.submit()
-    assert world.refused(command) == "rejected"
+    assert world.expect_rejection(command) == "rejected"
 
 
 def test_the_number_of_reservations_on_a_slot_is_limited() -> None:
-    world, _ = world_with_line(3, reserve_depth=2)
-    assert world.refused(Occupy(world.submit(), "n1", 1, 0, reserve=True)) == "rejected"
+    world, _ = world_with_prefetch(3, reserve_depth=2)
+    assert world.expect_rejection(Occupy(world.submit(), "n1", 1, 0, reserve=True)) == "rejected"
 
 
 def test_a_reservation_on_a_free_slot_starts_at_once() -> None:
@@ -147,9 +147,9 @@ def test_the_assignments_of_a_node_include_reserved_tasks_in_order() -> None:
 
 
 def test_a_cancelled_reserved_attempt_is_asked_to_stop() -> None:
-    world, (head, second, third) = world_with_line(3)
+    world, (head, second, third) = world_with_prefetch(3)
     world.cancel(second)
-    (stop,) = world.caused(StopRequested)
+    (stop,) = world.last_effects(StopRequested)
     assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.CANCELLED)
     assert world.task(second).state is TaskState.RESERVED
     world.end(head)
@@ -177,14 +177,14 @@ def test_stopping_a_job_stops_its_reserved_tasks() -> None:
     assert {world.attempt(task_id).stopping for task_id in (second, third)} == {StopReason.CANCELLED}
     world.end(third, AttemptOutcome.CANCELLED)
     world.end(second, AttemptOutcome.CANCELLED)
-    assert world.caused(JobChanged)[-1].job.cancelled == 3
+    assert world.last_effects(JobChanged)[-1].job.cancelled == 3
 
 
 def test_a_withdrawn_task_returns_to_its_position_in_the_queue() -> None:
-    world, (_, second, third) = world_with_line(3)
+    world, (_, second, third) = world_with_prefetch(3)
     later = world.submit()
     world.withdraw(second)
-    (stop,) = world.caused(StopRequested)
+    (stop,) = world.last_effects(StopRequested)
     assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.WITHDRAWN)
     assert changes(world) == []
     world.end(second, AttemptOutcome.WITHDRAWN)
@@ -197,7 +197,7 @@ def test_a_withdrawn_task_returns_to_its_position_in_the_queue() -> None:
 
 
 def test_a_withdrawn_attempt_that_had_started_ends_normally() -> None:
-    world, (head, second) = world_with_line(2)
+    world, (head, second) = world_with_prefetch(2)
     world.withdraw(second)
     world.end(second, result=b"2")
     assert world.task(second).state is TaskState.SUCCEEDED
@@ -215,7 +215,7 @@ def test_a_running_attempt_cannot_be_withdrawn() -> None:
     assert world.attempt(second).stopping is None
     attempt = world.attempt(second)
     withdraw = MarkStopping(second, attempt.number, attempt.token, StopReason.WITHDRAWN)
-    assert world.refused(withdraw) == "rejected"
+    assert world.expect_rejection(withdraw) == "rejected"
     assert [key & 0xFF for key in world.state.indexes.run_deadlines] == [second]
     # The executor may have withdrawn the attempt before it learned that the attempt runs now. Its report is accepted.
     world.end(second, AttemptOutcome.WITHDRAWN)
@@ -230,11 +230,11 @@ def test_the_run_timeout_does_not_count_while_a_task_is_reserved() -> None:
     assert not list(world.state.indexes.run_deadlines)
     attempt = world.attempt(second)
     time_out = MarkStopping(second, attempt.number, attempt.token, StopReason.TIMED_OUT)
-    assert world.refused(time_out) == "rejected"
+    assert world.expect_rejection(time_out) == "rejected"
 
 
 def test_a_cancel_replaces_a_withdrawal_but_not_vice_versa() -> None:
-    world, (_, second) = world_with_line(2)
+    world, (_, second) = world_with_prefetch(2)
     world.withdraw(second)
     world.cancel(second)
     assert world.attempt(second).stopping is StopReason.CANCELLED
@@ -246,7 +246,7 @@ def test_a_cancel_replaces_a_withdrawal_but_not_vice_versa() -> None:
 
 @pytest.mark.parametrize("how", ["lost", "restarted"])
 def test_the_loss_of_a_node_is_a_crash_only_for_the_running_task(how: str) -> None:
-    world, (head, second, third) = world_with_line(3)
+    world, (head, second, third) = world_with_prefetch(3)
     world.cancel(third)
     if how == "lost":
         world.lose("n1")
@@ -313,9 +313,9 @@ def test_tasks_that_need_several_slots_have_no_reservations() -> None:
     world = SchedulerWorld(["n1"], slots=3)
     wide, single = world.submit(slots=2), world.submit()
     world.occupy(single, "n1", 2)
-    assert world.refused(Occupy(wide, "n1", 1, 1, (2,), reserve=True)) == "rejected"
+    assert world.expect_rejection(Occupy(wide, "n1", 1, 1, (2,), reserve=True)) == "rejected"
     world.occupy(wide, "n1", 0, 1)
     for slot in (0, 1):
-        assert world.refused(Occupy(world.submit(), "n1", 1, slot, reserve=True)) == "rejected"
+        assert world.expect_rejection(Occupy(world.submit(), "n1", 1, slot, reserve=True)) == "rejected"
     world.end(wide)
     assert world.free() == {"n1": 2}

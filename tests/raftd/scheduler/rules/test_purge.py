@@ -13,14 +13,14 @@ from tests.raftd.scheduler.world import SchedulerWorld, resubmission, submission
 S, F, C = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 
 
-def purged(world: SchedulerWorld, command: Purge) -> tuple[int, dict[str, str]]:
+def apply_purge(world: SchedulerWorld, command: Purge) -> tuple[int, dict[str, str]]:
     """Apply a purge. Return the number of deleted records, and the rejection codes by id."""
     reply = world.do(command)
     assert isinstance(reply, Purged), reply
     return reply.count, {name: refusal.code for name, refusal in reply.refused}
 
 
-def kept(world: SchedulerWorld) -> list[int]:
+def retained_ids(world: SchedulerWorld) -> list[int]:
     return [task.id for task in world.state.tasks.values()]
 
 
@@ -30,11 +30,11 @@ def test_a_purge_deletes_ended_tasks_and_refuses_the_others() -> None:
     world.run(done)
     world.run(other)
     world.occupy(running)
-    assert purged(world, Purge((done, running, pending, 77, done))) == (
+    assert apply_purge(world, Purge((done, running, pending, 77, done))) == (
         1,
         {"t2": "rejected", "t3": "rejected", "t77": "task_not_found", "t1": "task_not_found"},
     )
-    assert kept(world) == [running, pending, other]
+    assert retained_ids(world) == [running, pending, other]
 
 
 def test_the_request_id_of_a_purged_task_is_remembered() -> None:
@@ -42,7 +42,7 @@ def test_the_request_id_of_a_purged_task_is_remembered() -> None:
     submit = submission("same", TaskSpec("noop"))
     task_id = world.accept(submit).first_task_id
     world.run(task_id)
-    assert purged(world, Purge((task_id,))) == (1, {})
+    assert apply_purge(world, Purge((task_id,))) == (1, {})
     assert world.accept(submit) == Accepted(task_id, 1, duplicate=True)
 
 
@@ -51,8 +51,8 @@ def test_a_job_is_purged_only_when_all_of_its_tasks_have_ended() -> None:
     done, going = world.submit_array(3), world.submit_array(2)
     for task_id in (*done.task_ids, going.task_ids[0]):
         world.run(task_id)
-    assert purged(world, Purge(job_ids=(1, 2, 77))) == (3, {"j2": "rejected", "j77": "job_not_found"})
-    assert kept(world) == list(going.task_ids)
+    assert apply_purge(world, Purge(job_ids=(1, 2, 77))) == (3, {"j2": "rejected", "j77": "job_not_found"})
+    assert retained_ids(world) == list(going.task_ids)
     assert world.state.jobs.get(1) is None
 
 
@@ -60,9 +60,9 @@ def test_a_job_is_deleted_with_its_last_purged_task() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     world.cancel_job(1)
-    assert purged(world, Purge((job.task_ids[0],))) == (1, {})
+    assert apply_purge(world, Purge((job.task_ids[0],))) == (1, {})
     assert (world.state.jobs[1].cancelled, world.state.jobs[1].forgotten) == (2, 1)
-    assert purged(world, Purge((job.task_ids[1],))) == (1, {})
+    assert apply_purge(world, Purge((job.task_ids[1],))) == (1, {})
     assert world.state.jobs.get(1) is None
 
 
@@ -75,11 +75,11 @@ def test_a_purge_by_time_deletes_only_the_requested_states() -> None:
             world.cancel(task_id)
         else:
             world.run(task_id, AttemptOutcome.SUCCEEDED if how is S else AttemptOutcome.FAILED)
-    assert purged(world, Purge(ended_before_ms=world.now_ms, states=(F, C))) == (2, {})
-    assert kept(world) == [tasks[0], tasks[3], tasks[4]]
-    assert purged(world, Purge(ended_before_ms=world.now_ms - 10)) == (1, {})
-    assert purged(world, Purge(ended_before_ms=world.now_ms + 1)) == (2, {})
-    assert kept(world) == []
+    assert apply_purge(world, Purge(ended_before_ms=world.now_ms, states=(F, C))) == (2, {})
+    assert retained_ids(world) == [tasks[0], tasks[3], tasks[4]]
+    assert apply_purge(world, Purge(ended_before_ms=world.now_ms - 10)) == (1, {})
+    assert apply_purge(world, Purge(ended_before_ms=world.now_ms + 1)) == (2, {})
+    assert retained_ids(world) == []
 
 
 def test_a_purge_deletes_a_limited_number_of_tasks_the_oldest_first(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,14 +90,14 @@ def test_a_purge_deletes_a_limited_number_of_tasks_the_oldest_first(monkeypatch:
         world.later(1)
         world.run(task_id, AttemptOutcome.FAILED if task_id % 2 else AttemptOutcome.SUCCEEDED)
     command = Purge(ended_before_ms=world.now_ms + 1)
-    assert purged(world, command) == (3, {})
-    assert kept(world) == tasks[:2]
-    assert purged(world, command) == (2, {})
+    assert apply_purge(world, command) == (3, {})
+    assert retained_ids(world) == tasks[:2]
+    assert apply_purge(world, command) == (2, {})
     job = world.submit_array(5)
     world.cancel_job(job.job_id or 0)
-    assert purged(world, Purge(job_ids=(1,))) == (3, {})
-    assert purged(world, Purge(job_ids=(1,))) == (2, {})
-    assert world.refused(Purge((1, 2, 3), (4,))) == "invalid_request"
+    assert apply_purge(world, Purge(job_ids=(1,))) == (3, {})
+    assert apply_purge(world, Purge(job_ids=(1,))) == (2, {})
+    assert world.expect_rejection(Purge((1, 2, 3), (4,))) == "invalid_request"
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_a_purge_deletes_a_limited_number_of_tasks_the_oldest_first(monkeypatch:
     ],
 )
 def test_an_ambiguous_purge_is_refused(command: Purge) -> None:
-    assert SchedulerWorld(["n1"]).refused(command) == "invalid_request"
+    assert SchedulerWorld(["n1"]).expect_rejection(command) == "invalid_request"
 
 
 @pytest.mark.parametrize("how", [S, F, C])
@@ -125,7 +125,7 @@ def test_a_retry_creates_a_new_task(how: TaskState) -> None:
         world.run(old, AttemptOutcome.SUCCEEDED if how is S else AttemptOutcome.FAILED)
     before = world.task(old)
     assert world.accept(resubmission("b", old)) == Accepted(2, 1)
-    assert [effect.change for effect in world.caused(TaskChanged)] == [TaskChange.SUBMITTED]
+    assert [effect.change for effect in world.last_effects(TaskChanged)] == [TaskChange.SUBMITTED]
     new = world.task(2)
     assert (new.spec, new.request_id, new.attempts) == (spec, "b", ())
     assert new.not_before_ms == world.now_ms + 50
@@ -149,21 +149,21 @@ def test_a_repeated_retry_creates_one_task() -> None:
     world.run(second)
     again = world.accept(resubmission("b", first))
     assert world.accept(resubmission("b", first)) == Accepted(again.first_task_id, 1, duplicate=True)
-    assert world.refused(resubmission("b", second)) == "request_id_conflict"
-    assert world.refused(resubmission("request-1", first)) == "request_id_conflict"
+    assert world.expect_rejection(resubmission("b", second)) == "request_id_conflict"
+    assert world.expect_rejection(resubmission("request-1", first)) == "request_id_conflict"
 
 
 def test_a_retry_of_an_unfinished_or_unknown_task_is_refused() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=1))
     pending = world.submit()
-    assert world.refused(resubmission("a", pending)) == "rejected"
+    assert world.expect_rejection(resubmission("a", pending)) == "rejected"
     world.occupy(pending)
-    assert world.refused(resubmission("a", pending)) == "rejected"
+    assert world.expect_rejection(resubmission("a", pending)) == "rejected"
     world.end(pending)
-    assert world.refused(resubmission("a", 77)) == "task_not_found"
-    assert world.refused(resubmission("", pending)) == "invalid_request"
+    assert world.expect_rejection(resubmission("a", 77)) == "task_not_found"
+    assert world.expect_rejection(resubmission("", pending)) == "invalid_request"
     world.submit()
-    assert world.refused(resubmission("a", pending)) == "queue_full"
+    assert world.expect_rejection(resubmission("a", pending)) == "queue_full"
 
 
 def test_dependents_do_not_wait_for_a_retry() -> None:

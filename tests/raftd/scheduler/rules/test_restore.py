@@ -107,7 +107,7 @@ def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:
     assert record.holders == ("n1", "n2")
     assert [is_missing_from_backup(world.state, ref.digest) for ref in (kept, lost)] == [False, True]
     # A client sends this command to ask whether it must send the bytes again.
-    assert world.refused(RecordBlob(lost, ())) == "blob_not_found"
+    assert world.expect_rejection(RecordBlob(lost, ())) == "blob_not_found"
     world.do(RecordBlob(lost, ("n1",)))
     assert not is_missing_from_backup(world.state, lost.digest)
 

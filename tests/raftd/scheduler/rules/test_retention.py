@@ -7,7 +7,7 @@ from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def kept(world: SchedulerWorld) -> list[int]:
+def retained_ids(world: SchedulerWorld) -> list[int]:
     return [task.id for task in world.state.tasks.values()]
 
 
@@ -17,7 +17,7 @@ def test_the_oldest_ended_tasks_are_deleted_when_there_are_too_many() -> None:
     for task_id in (tasks[1], tasks[0], tasks[2]):
         world.later(1)
         world.run(task_id)
-    assert kept(world) == [tasks[0], tasks[2], tasks[3]]
+    assert retained_ids(world) == [tasks[0], tasks[2], tasks[3]]
 
 
 def test_old_ended_tasks_are_deleted() -> None:
@@ -27,10 +27,10 @@ def test_old_ended_tasks_are_deleted() -> None:
     world.occupy(running)
     world.later(1_000)
     world.apply()
-    assert kept(world) == [old, running, pending]
+    assert retained_ids(world) == [old, running, pending]
     world.later(1)
     world.apply()
-    assert kept(world) == [running, pending]
+    assert retained_ids(world) == [running, pending]
 
 
 def test_an_entry_deletes_only_a_few_records() -> None:
@@ -77,14 +77,14 @@ def test_request_ids_are_remembered_longer_than_their_tasks() -> None:
     world.run(world.submit(request_id="a"))
     world.later(1_001)
     world.apply()
-    assert kept(world) == []
+    assert retained_ids(world) == []
     assert world.state.requests.get("a") is not None, "the id is kept longer than its task"
     world.later(4_000)
     world.apply()
     assert world.state.requests.get("a") is None
 
 
-def cancelled(world: SchedulerWorld, owner: str, count: int = 1, **fields: Any) -> list[int]:
+def submit_and_cancel(world: SchedulerWorld, owner: str, count: int = 1, **fields: Any) -> list[int]:
     """Submit an array, cancel it, and return the ids of its tasks."""
     world.later(1)
     spec = TaskSpec("noop", owner=owner, **fields)
@@ -95,23 +95,23 @@ def cancelled(world: SchedulerWorld, owner: str, count: int = 1, **fields: Any) 
 
 def test_only_your_own_tasks_push_out_yours() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=5))
-    of_anna = cancelled(world, "anna", 3)
-    of_sam = [cancelled(world, "sam", 5) for _ in range(3)]
-    assert kept(world) == of_anna + of_sam[-1]
+    of_anna = submit_and_cancel(world, "anna", 3)
+    of_sam = [submit_and_cancel(world, "sam", 5) for _ in range(3)]
+    assert retained_ids(world) == of_anna + of_sam[-1]
 
 
 def test_above_the_limit_in_bytes_the_owner_with_the_most_loses_the_oldest_tasks() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
-    of_anna = cancelled(world, "anna", args=("x" * 30_000,))
-    of_sam = [cancelled(world, "sam", args=("x" * 20_000,)) for _ in range(9)]
-    assert kept(world) == [*of_anna, *of_sam[-3], *of_sam[-2], *of_sam[-1]]
+    of_anna = submit_and_cancel(world, "anna", args=("x" * 30_000,))
+    of_sam = [submit_and_cancel(world, "sam", args=("x" * 20_000,)) for _ in range(9)]
+    assert retained_ids(world) == [*of_anna, *of_sam[-3], *of_sam[-2], *of_sam[-1]]
 
 
 def test_a_tie_in_bytes_goes_by_name() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
-    of_ben = cancelled(world, "ben", args=("x" * 60_000,))
-    cancelled(world, "ada", args=("x" * 60_000,))
-    assert kept(world) == of_ben
+    of_ben = submit_and_cancel(world, "ben", args=("x" * 60_000,))
+    submit_and_cancel(world, "ada", args=("x" * 60_000,))
+    assert retained_ids(world) == of_ben
 
 
 def test_results_count_towards_the_limit_in_bytes() -> None:
@@ -120,15 +120,15 @@ def test_results_count_towards_the_limit_in_bytes() -> None:
     for task_id in tasks:
         world.occupy(task_id)
         world.end(task_id, result=bytes(4_000))
-    assert kept(world) == list(tasks[-2:])
+    assert retained_ids(world) == list(tasks[-2:])
 
 
 def test_one_large_task_makes_room_for_itself_at_once() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=70_000))
-    cancelled(world, "sam", 500)
-    large = cancelled(world, "sam", args=("x" * 60_000,))
+    submit_and_cancel(world, "sam", 500)
+    large = submit_and_cancel(world, "sam", args=("x" * 60_000,))
     assert world.state.indexes.finished_sizes.size_bytes <= 70_000
-    assert kept(world)[-1:] == large
+    assert retained_ids(world)[-1:] == large
 
 
 def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
@@ -147,7 +147,7 @@ def test_the_files_that_a_job_keeps_of_deleted_tasks_count_too() -> None:
     first, last = job.task_ids
     world.occupy(first)
     world.end(first, output_files=tuple([(f"{number:0200}", BlobRef("a" * 64, 1)) for number in range(100)]))
-    assert first not in kept(world)
+    assert first not in retained_ids(world)
     assert world.state.indexes.inputs.memory_bytes > 20_000
     world.occupy(last)
     world.end(last)
@@ -158,6 +158,6 @@ def test_very_many_short_arguments_count_with_their_size_in_memory() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     args = ("ab",) * 1_000
     first = world.submit(args=args)
-    assert world.refused(submission("second", TaskSpec("noop", args=args))) == "queue_full"
+    assert world.expect_rejection(submission("second", TaskSpec("noop", args=args))) == "queue_full"
     world.cancel(first)
-    assert cancelled(world, "", args=args) == kept(world)
+    assert submit_and_cancel(world, "", args=args) == retained_ids(world)

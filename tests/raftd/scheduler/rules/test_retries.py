@@ -93,7 +93,7 @@ def test_a_retry_waits_for_a_task_that_already_has_a_slot(is_prefetched: bool) -
     else:
         world.occupy(2, slot=1)
     new = world.retry_task(1).first_task_id
-    world.refused(Occupy(new, "n1", 1, 2))
+    world.expect_rejection(Occupy(new, "n1", 1, 2))
     world.end(other)
     assert world.peak_concurrency() == 1
     assert not world.state.pending_count

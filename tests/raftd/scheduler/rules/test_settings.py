@@ -28,7 +28,7 @@ def test_settings_change_together() -> None:
 def test_one_invalid_change_refuses_all_changes() -> None:
     world = SchedulerWorld()
     for bad in (("no_such_setting", 1), ("max_queue", 0), ("max_queue", 5), ("placement", 3)):
-        assert world.refused(SetSettings((("max_queue", 9), bad))) == "invalid_request"
+        assert world.expect_rejection(SetSettings((("max_queue", 9), bad))) == "invalid_request"
 
 
 @pytest.mark.parametrize("name", list(SETTING_RANGES))
@@ -45,18 +45,18 @@ def test_a_value_outside_of_the_limits_is_refused(name: str) -> None:
 def test_lease_ms_can_only_be_raised() -> None:
     world = SchedulerWorld()
     assert world.do(SetSettings((("lease_ms", 12_000),))) == SettingsUpdated()
-    assert world.refused(SetSettings((("lease_ms", 6_000),))) == "rejected"
+    assert world.expect_rejection(SetSettings((("lease_ms", 6_000),))) == "rejected"
 
 
 def test_request_retention_ms_can_only_be_lowered() -> None:
     world = SchedulerWorld()
     assert world.do(SetSettings((("request_retention_ms", 600_000),))) == SettingsUpdated()
-    assert world.refused(SetSettings((("request_retention_ms", 3_600_000),))) == "rejected"
+    assert world.expect_rejection(SetSettings((("request_retention_ms", 3_600_000),))) == "rejected"
 
 
 def test_a_lower_queue_limit_keeps_accepted_tasks() -> None:
     world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(3)]
     world.do(SetSettings((("max_queue", 2),)))
-    assert world.refused(submission("more", TaskSpec("noop"))) == "queue_full"
+    assert world.expect_rejection(submission("more", TaskSpec("noop"))) == "queue_full"
     assert world.queue() == tasks

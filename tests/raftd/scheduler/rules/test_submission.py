@@ -22,8 +22,8 @@ def test_a_submission_creates_one_pending_task() -> None:
     assert reply == Accepted(first_task_id=1, count=1)
     task = world.task(1)
     assert (task.state, task.request_id, task.submitted_at_ms) == (TaskState.PENDING, "a", START_MS)
-    assert [change.change for change in world.caused(TaskChanged)] == [TaskChange.SUBMITTED]
-    assert world.caused(TaskChanged)[0].task == task
+    assert [change.change for change in world.last_effects(TaskChanged)] == [TaskChange.SUBMITTED]
+    assert world.last_effects(TaskChanged)[0].task == task
 
 
 def test_a_request_that_is_repeated_twenty_times_creates_one_task() -> None:
@@ -57,8 +57,10 @@ def test_a_repeated_request_is_answered_after_its_task_was_deleted() -> None:
 def test_another_request_with_the_same_id_is_refused() -> None:
     world = SchedulerWorld(["n1"])
     world.accept(submission("same", TaskSpec("noop")))
-    assert world.refused(submission("same", TaskSpec("sleep"))) == "request_id_conflict"
-    assert world.refused(submission("same", TaskSpec("noop"), ArraySpec(0, 0))) == "request_id_conflict"
+    assert world.expect_rejection(submission("same", TaskSpec("sleep"))) == "request_id_conflict"
+    assert (
+        world.expect_rejection(submission("same", TaskSpec("noop"), ArraySpec(0, 0))) == "request_id_conflict"
+    )
 
 
 def test_an_id_with_an_age_above_the_retention_is_refused() -> None:
@@ -76,7 +78,7 @@ def test_an_id_with_an_age_above_the_retention_is_refused() -> None:
     world.later(10_000)
     world.apply()
     assert not len(world.state.requests)
-    assert world.refused(submit) == "request_expired"
+    assert world.expect_rejection(submit) == "request_expired"
 
 
 @pytest.mark.parametrize("transit_ms", [0, 1, 250, 499, 500])
@@ -105,7 +107,9 @@ def test_an_id_without_an_age_is_new_again_after_its_task_was_deleted() -> None:
     world.run(1)
     world.later(4_000)
     world.apply()
-    assert world.refused(submission("nightly", TaskSpec("noop", priority=1))) == "request_id_conflict"
+    assert (
+        world.expect_rejection(submission("nightly", TaskSpec("noop", priority=1))) == "request_id_conflict"
+    )
     world.later(1_001)
     world.apply()
     assert world.accept(submit) == Accepted(2, 1)
@@ -162,8 +166,8 @@ def test_an_array_is_one_job_with_contiguous_task_ids() -> None:
     assert [world.task(task_id).array_index for task_id in reply.task_ids] == [10, 11, 12, 13]
     job = world.state.jobs[1]
     assert (job.total, job.pending, list(job.task_ids)) == (4, 4, [2, 3, 4, 5])
-    assert world.caused(JobChanged)[0].job == job
-    assert len(world.caused(TaskChanged)) == 4
+    assert world.last_effects(JobChanged)[0].job == job
+    assert len(world.last_effects(TaskChanged)) == 4
     # All tasks share one spec.
     assert len({id(world.task(task_id).spec) for task_id in reply.task_ids}) == 1
 
@@ -184,7 +188,7 @@ def test_an_array_that_does_not_fit_into_the_queue_can_be_retried() -> None:
 def test_a_full_queue_does_not_affect_accepted_tasks() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
     kept = [world.submit(), world.submit()]
-    assert world.refused(submission("more", TaskSpec("noop"))) == "queue_full"
+    assert world.expect_rejection(submission("more", TaskSpec("noop"))) == "queue_full"
     assert world.queue() == kept
 
 
@@ -222,13 +226,13 @@ def test_a_submission_over_a_limit_is_refused_and_changes_nothing(
     spec: TaskSpec, array: ArraySpec | None, code: str
 ) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_payload_bytes=10, max_args_bytes=100, max_queue=100))
-    assert world.refused(submission("a", spec, array)) == code
+    assert world.expect_rejection(submission("a", spec, array)) == code
 
 
 def test_the_number_of_required_labels_is_limited() -> None:
     world = SchedulerWorld(["n1"])
     labels = tuple((f"label-{number:02}", "") for number in range(65))
-    assert world.refused(submission("a", TaskSpec("noop", require=labels))) == "invalid_request"
+    assert world.expect_rejection(submission("a", TaskSpec("noop", require=labels))) == "invalid_request"
     assert world.accept(submission("a", TaskSpec("noop", require=labels[:64], slots=1_024))).count == 1
 
 
@@ -243,14 +247,14 @@ def test_equal_specs_of_one_entry_are_stored_once() -> None:
 def test_empty_and_long_request_ids_are_refused() -> None:
     world = SchedulerWorld(["n1"])
     for request_id in ("", "x" * 129):
-        assert world.refused(submission(request_id, TaskSpec("noop"))) == "invalid_request"
+        assert world.expect_rejection(submission(request_id, TaskSpec("noop"))) == "invalid_request"
 
 
 def test_a_refused_request_is_not_remembered() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=1))
     world.submit()
     submit = submission("later", TaskSpec("noop"))
-    assert world.refused(submit) == "queue_full"
+    assert world.expect_rejection(submit) == "queue_full"
     world.run(1)
     assert not world.accept(submit).duplicate
 

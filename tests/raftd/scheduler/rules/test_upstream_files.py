@@ -34,7 +34,7 @@ def digest(number: int) -> str:
     return f"{number:064x}"
 
 
-def returning(world: SchedulerWorld, task_id: int, *names: str, first: int | None = None) -> None:
+def run_with_outputs(world: SchedulerWorld, task_id: int, *names: str, first: int | None = None) -> None:
     """Run a task that outputs files. Their digests count up from ``first``, which defaults to the task id."""
     refs = [BlobRef(digest((task_id if first is None else first) + at), 7) for at in range(len(names))]
     for ref in refs:
@@ -65,7 +65,7 @@ def files(world: SchedulerWorld, task_id: int) -> dict[str, int]:
     return found
 
 
-def reloaded(world: SchedulerWorld) -> None:
+def reload_state(world: SchedulerWorld) -> None:
     """Round-trip the state through a snapshot."""
     world.machine = StateMachine(decode_snapshot([*encode_snapshot(world.state.freeze())]))
 
@@ -75,10 +75,10 @@ def test_a_task_waits_for_its_file_and_gets_it() -> None:
     first = world.submit()
     second = submit(world, f"t{first}:model.bin").first_task_id
     assert world.queue() == [first]
-    reloaded(world)
-    returning(world, first, "log.txt", "model.bin", first=20)
+    reload_state(world)
+    run_with_outputs(world, first, "log.txt", "model.bin", first=20)
     assert world.queue() == [second]
-    reloaded(world)
+    reload_state(world)
     assert files(world, second) == {"model.bin": 21}
     assert files(world, submit(world, f"t{first}").first_task_id) == {"log.txt": 20, "model.bin": 21}
 
@@ -86,7 +86,7 @@ def test_a_task_waits_for_its_file_and_gets_it() -> None:
 def test_a_task_gets_a_file_that_exists_already() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    returning(world, first, "model.bin")
+    run_with_outputs(world, first, "model.bin")
     second = submit(world, f"t{first}:model.bin").first_task_id
     assert world.task(second).after == ()
     assert files(world, second) == {"model.bin": first}
@@ -112,7 +112,7 @@ def test_a_missing_file_fails_the_task_and_the_reason_names_the_others() -> None
     world = SchedulerWorld(["n1"])
     first = world.submit()
     array = submit(world, f"t{first}:modle.bin", indexes=range(2))
-    returning(world, first, "model.bin", "log.txt")
+    run_with_outputs(world, first, "model.bin", "log.txt")
     task = world.task(array.first_task_id)
     assert (task.state, task.reason) == (
         F,
@@ -130,25 +130,27 @@ def test_a_task_is_refused_if_its_file_will_never_exist() -> None:
     world = SchedulerWorld(["n1"])
     world.register("n2", kinds=("noop", "shell"))
     first = world.submit()
-    returning(world, first, "a-1", "a-2")
+    run_with_outputs(world, first, "a-1", "a-2")
     for wanted in (f"t{first}:b", f"t{first}:a-{{}}"):
-        assert world.refused(submission("r", TaskSpec("noop", inputs=(wanted,)))) == "blob_not_found"
+        assert world.expect_rejection(submission("r", TaskSpec("noop", inputs=(wanted,)))) == "blob_not_found"
     array = submission("r", TaskSpec("noop", inputs=(f"t{first}:a-{{}}",)), ArraySpec(2, 3))
     states = [world.task(task_id).state for task_id in world.accept(array).task_ids]
     assert states == [P, F], "only the first task of an array is checked before"
     program = world.submit("shell")
     programs = world.accept(submission("j", TaskSpec("shell"), ArraySpec(0, 1))).job_id
     for source in (f"t{program}", f"j{programs}"):
-        assert world.refused(submission("s", TaskSpec("noop", inputs=(source,)))) == "invalid_request"
+        assert (
+            world.expect_rejection(submission("s", TaskSpec("noop", inputs=(source,)))) == "invalid_request"
+        )
 
 
 def test_a_pattern_takes_the_files_of_all_tasks_of_a_job() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     later = submit(world, f"j{job.job_id}:part-*.csv").first_task_id
-    returning(world, job.task_ids[0], "part-0.csv", "log")
+    run_with_outputs(world, job.task_ids[0], "part-0.csv", "log")
     assert world.queue() == [job.task_ids[1]]
-    returning(world, job.task_ids[1], "part-1.csv", "log")
+    run_with_outputs(world, job.task_ids[1], "part-1.csv", "log")
     assert files(world, later) == {"part-0.csv": job.task_ids[0], "part-1.csv": job.task_ids[1]}
 
 
@@ -156,7 +158,7 @@ def test_files_with_the_same_name_are_in_directories() -> None:
     world = SchedulerWorld(["n1"])
     job, other = world.submit_array(2), world.submit_array(1)
     for task_id in (*job.task_ids, *other.task_ids):
-        returning(world, task_id, "out.csv")
+        run_with_outputs(world, task_id, "out.csv")
     first, second, third = (*job.task_ids, *other.task_ids)
     assert files(world, submit(world, f"j{job.job_id}:out.csv").first_task_id) == {
         "0/out.csv": first,
@@ -178,7 +180,7 @@ def test_in_an_array_each_task_gets_the_file_with_its_index() -> None:
     later = submit(world, f"j{job.job_id}:part-{{}}.csv", indexes=range(2))
     same_name = submit(world, f"j{job.job_id}:{{}}/out.csv", indexes=range(2))
     for index, task_id in enumerate(job.task_ids):
-        returning(world, task_id, f"part-{index}.csv", "out.csv", first=10 * index)
+        run_with_outputs(world, task_id, f"part-{index}.csv", "out.csv", first=10 * index)
     for index in range(2):
         assert files(world, later.task_ids[index]) == {f"part-{index}.csv": 10 * index}
         assert files(world, same_name.task_ids[index]) == {f"{index}/out.csv": 10 * index + 1}
@@ -201,7 +203,7 @@ def test_in_an_array_each_task_gets_the_file_with_its_index() -> None:
 def test_a_file_in_a_returned_directory_brings_the_whole_directory(returned: str, wanted: str) -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    returning(world, first, returned)
+    run_with_outputs(world, first, returned)
     assert files(world, submit(world, f"t{first}:{wanted}").first_task_id) == {returned: first}
 
 
@@ -209,7 +211,7 @@ def test_directories_with_the_same_name_are_in_directories() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     for task_id in job.task_ids:
-        returning(world, task_id, "./")
+        run_with_outputs(world, task_id, "./")
     later = submit(world, f"j{job.job_id}:frame.png").first_task_id
     assert files(world, later) == {"0/": job.task_ids[0], "1/": job.task_ids[1]}
     one = submit(world, f"j{job.job_id}:1/frame.png").first_task_id
@@ -220,9 +222,9 @@ def test_a_waiting_task_keeps_its_files_when_the_earlier_task_is_deleted() -> No
     world = SchedulerWorld(["n1"])
     first, other = world.submit(), world.submit()
     second = submit(world, f"t{first}:a", after=(Dependency(other),)).first_task_id
-    returning(world, first, "a")
+    run_with_outputs(world, first, "a")
     world.do(Purge((first,)))
-    reloaded(world)
+    reload_state(world)
     world.do(ForgetBlobs((digest(first),), at_once=True))
     assert world.state.blob(digest(first)) is not None
     world.run(other)
@@ -238,13 +240,13 @@ def test_the_files_of_a_job_are_kept_until_it_has_ended(how: str) -> None:
     job = world.submit_array(3)
     later = submit(world, f"j{job.job_id}:*").first_task_id
     for task_id in job.task_ids[:2]:
-        returning(world, task_id, f"of-t{task_id}")
+        run_with_outputs(world, task_id, f"of-t{task_id}")
     if how == "purge":
         world.do(Purge(tuple(job.task_ids[:2])))
     assert [task_id in world.state.tasks for task_id in job.task_ids] == [False, False, True]
-    reloaded(world)
+    reload_state(world)
     world.do(ForgetBlobs(tuple(map(digest, job.task_ids)), at_once=True))
-    returning(world, job.task_ids[2], "last")
+    run_with_outputs(world, job.task_ids[2], "last")
     one, two, three = job.task_ids
     assert files(world, later) == {f"of-t{one}": one, f"of-t{two}": two, "last": three}
 
@@ -254,7 +256,7 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_waits_for_them_any_more() ->
     job = world.submit_array(3)
     later = submit(world, f"j{job.job_id}:*").first_task_id
     first, second, third = job.task_ids
-    returning(world, first, "a")
+    run_with_outputs(world, first, "a")
     world.do(Purge((first,)))
     world.cancel(later)
     world.run(second)
@@ -263,7 +265,7 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_waits_for_them_any_more() ->
     assert world.state.blob(digest(first)) is None
 
 
-def kept_files(world: SchedulerWorld, job_id: int | None) -> int:
+def retained_file_count(world: SchedulerWorld, job_id: int | None) -> int:
     """Count the files that a job retains for its evicted tasks."""
     return len(world.state.jobs[job_id or 0].returned)
 
@@ -273,8 +275,8 @@ def test_the_files_of_a_job_are_not_kept_for_its_own_tasks() -> None:
     array = ArraySpec(0, 4, max_running=1)
     job = world.accept(submission("r", TaskSpec("noop"), array))
     for task_id in job.task_ids[:3]:
-        returning(world, task_id, "a")
-    assert kept_files(world, job.job_id) == 0
+        run_with_outputs(world, task_id, "a")
+    assert retained_file_count(world, job.job_id) == 0
 
 
 @pytest.mark.parametrize(("limit", "kept"), [("MAX_TASKS", 0), ("MAX_SOURCE_FILES", 2)])
@@ -286,15 +288,15 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_may_get_them(
     job = world.submit_array(6)
     world.submit_after(Dependency(job.job_id or 0, job=True))
     for task_id in job.task_ids[:4]:
-        returning(world, task_id, "a")
-    assert kept_files(world, job.job_id) == kept
+        run_with_outputs(world, task_id, "a")
+    assert retained_file_count(world, job.job_id) == kept
 
 
 def test_a_task_with_inputs_can_be_retried() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = submit(world, f"t{first}:a", retries=1).first_task_id
-    returning(world, first, "a")
+    run_with_outputs(world, first, "a")
     world.run(second, AttemptOutcome.FAILED)
     world.later(60_000)
     assert files(world, second) == {"a": first}
@@ -315,7 +317,7 @@ def test_a_retried_task_waits_for_an_earlier_task_that_still_runs() -> None:
     world.cancel_job(array.job_id)
     again = world.accept(job_resubmission("again", array.job_id))
     assert world.queue() == [first]
-    returning(world, first, "a")
+    run_with_outputs(world, first, "a")
     assert world.queue() == [*again.task_ids]
     assert files(world, again.task_ids[1]) == {"a": first}
 
@@ -323,7 +325,7 @@ def test_a_retried_task_waits_for_an_earlier_task_that_still_runs() -> None:
 def test_the_tasks_of_a_graph_get_files_of_each_other() -> None:
     world = SchedulerWorld(["n1"])
     before = world.submit()
-    returning(world, before, "config")
+    run_with_outputs(world, before, "config")
     first, second = (
         GraphTask(TaskSpec("noop")),
         GraphTask(TaskSpec("noop", inputs=("#0:a", f"t{before}:config"))),
@@ -331,7 +333,7 @@ def test_the_tasks_of_a_graph_get_files_of_each_other() -> None:
     made = world.accept(graph("g", first, second))
     assert world.queue() == [made.task_ids[0]]
     assert world.task(made.task_ids[1]).spec.inputs == (f"t{made.task_ids[0]}:a", f"t{before}:config")
-    returning(world, made.task_ids[0], "a", first=30)
+    run_with_outputs(world, made.task_ids[0], "a", first=30)
     assert files(world, made.task_ids[1]) == {"a": 30, "config": before}
 
 
@@ -351,25 +353,27 @@ def test_a_graph_whose_files_form_a_cycle_is_refused() -> None:
     world = SchedulerWorld(["n1"])
     first = GraphTask(TaskSpec("noop", inputs=("#1:b",)))
     second = GraphTask(TaskSpec("noop"), (GraphEdge(0),))
-    assert world.refused(graph("g", first, second)) == "invalid_request"
-    assert world.refused(graph("g", GraphTask(TaskSpec("noop", inputs=("#7:b",))))) == "invalid_request"
+    assert world.expect_rejection(graph("g", first, second)) == "invalid_request"
+    assert (
+        world.expect_rejection(graph("g", GraphTask(TaskSpec("noop", inputs=("#7:b",))))) == "invalid_request"
+    )
 
 
 @pytest.mark.parametrize("text", ["model.bin", "t1:", "x1:a", "t1.bin", "#0:a", "t-1:a", "t1" * 20])
 def test_an_input_that_names_no_task_is_refused(text: str) -> None:
     world = SchedulerWorld(["n1"])
     world.submit()
-    assert world.refused(submission("r", TaskSpec("noop", inputs=(text,)))) == "invalid_request"
+    assert world.expect_rejection(submission("r", TaskSpec("noop", inputs=(text,)))) == "invalid_request"
 
 
 def test_inputs_from_unknown_tasks_and_incomplete_jobs_are_refused() -> None:
     world = SchedulerWorld(["n1"])
-    assert world.refused(submission("r", TaskSpec("noop", inputs=("t7:a",)))) == "task_not_found"
+    assert world.expect_rejection(submission("r", TaskSpec("noop", inputs=("t7:a",)))) == "task_not_found"
     job = world.submit_array(2)
-    returning(world, job.task_ids[0], "a")
+    run_with_outputs(world, job.task_ids[0], "a")
     world.do(Purge((job.task_ids[0],)))
     reader = submission("r", TaskSpec("noop", inputs=(f"j{job.job_id}:*",)))
-    assert world.refused(reader) == "task_not_found"
+    assert world.expect_rejection(reader) == "task_not_found"
 
 
 def test_too_many_files_fail_the_task(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -377,7 +381,7 @@ def test_too_many_files_fail_the_task(monkeypatch: pytest.MonkeyPatch) -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     task_id = submit(world, f"t{first}:*").first_task_id
-    returning(world, first, "a", "b")
+    run_with_outputs(world, first, "a", "b")
     task = world.task(task_id)
     assert (task.state, task.reason) == (F, "its inputs are 2 files, the limit is 1")
 
@@ -389,12 +393,12 @@ def test_the_number_of_files_that_later_tasks_get_together_is_limited(
     world = SchedulerWorld(["n1"])
     first = world.submit()
     later = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("*", "?", "[ab]")]
-    returning(world, first, "a", "b")
+    run_with_outputs(world, first, "a", "b")
     assert [world.task(task_id).state for task_id in later] == [P, P, F]
     assert "too many files of t1, the limit is 3" in world.task(later[2]).reason
     # A graph with the same tasks is refused at once, because the files exist now.
     again = [GraphTask(TaskSpec("noop", (str(number),), inputs=(f"t{first}:*",))) for number in range(3)]
-    assert world.refused(graph("g", *again)) == "blob_not_found"
+    assert world.expect_rejection(graph("g", *again)) == "blob_not_found"
     world.accept(graph("g2", *again[:2]))
 
 
@@ -409,7 +413,7 @@ def test_equal_tasks_get_the_same_files_after_a_snapshot(
         later = world.accept(graph("g", *[GraphTask(TaskSpec("noop", inputs=(f"t{first}:*",)))] * 3))
         if has_restarted:
             world.machine = StateMachine(decode_snapshot(encode_snapshot(world.state.freeze())))
-        returning(world, first, "a", "b")
+        run_with_outputs(world, first, "a", "b")
         assert [world.task(task_id).state for task_id in later.task_ids] == states
 
 
@@ -418,7 +422,7 @@ def test_the_names_of_the_files_of_a_task_must_fit_into_a_message(monkeypatch: p
     world = SchedulerWorld(["n1"])
     first = world.submit()
     later = submit(world, f"t{first}:*").first_task_id
-    returning(world, first, "\U0001f600" * 250)
+    run_with_outputs(world, first, "\U0001f600" * 250)
     assert world.task(later).state is F
     assert "too long" in world.task(later).reason
 
@@ -427,7 +431,7 @@ def test_files_of_earlier_tasks_count_as_inputs_in_memory() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=500))
     first = world.submit()
     later = submit(world, f"t{first}:*").first_task_id
-    returning(world, first, *"abcdefgh")
+    run_with_outputs(world, first, *"abcdefgh")
     refused = world.do(submission("r", TaskSpec("noop", ("x",))))
     assert isinstance(refused, Rejection)
     assert "max_queue_memory_bytes" in refused.message
@@ -435,7 +439,7 @@ def test_files_of_earlier_tasks_count_as_inputs_in_memory() -> None:
     submit(world)
 
 
-class Pipelines:
+class PipelineFuzzer:
     """Random pipelines of tasks that produce and consume files.
 
     Each file contains its producer's task id, which identifies the inputs that a downstream task must receive.
@@ -493,20 +497,20 @@ class Pipelines:
         self.world.do(Purge(tuple(self.random.sample(tasks, min(len(tasks), 2)))))
 
     def reload(self) -> None:
-        reloaded(self.world)
+        reload_state(self.world)
 
 
 @pytest.mark.ci
 @given(st.integers(0, 1 << 64))
 @settings(max_examples=20 * EFFORT)
 def test_every_later_task_gets_all_of_its_files(seed: int) -> None:
-    pipelines = Pipelines(seed)
+    pipelines = PipelineFuzzer(seed)
     for _ in range(60):
         pipelines.step()
 
 
 def test_the_random_pipelines_pass_files_on() -> None:
-    pipelines = Pipelines(1)
+    pipelines = PipelineFuzzer(1)
     for _ in range(200):
         pipelines.step()
     assert pipelines.checked_count > 20
@@ -521,7 +525,7 @@ def test_a_slow_pattern_fails_its_tasks_and_does_not_stall_the_nodes(pattern: st
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = submit(world, f"t{first}:{pattern}", indexes=[0]).first_task_id
-    returning(world, first, "a")
+    run_with_outputs(world, first, "a")
     assert reason in world.task(second).reason
 
 
@@ -530,5 +534,5 @@ def test_the_patterns_of_all_waiting_tasks_have_a_limit(monkeypatch: pytest.Monk
     world = SchedulerWorld(["n1"])
     first = world.submit()
     tasks = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("mod*", "mode*", "m*")]
-    returning(world, first, "model")
+    run_with_outputs(world, first, "model")
     assert [world.task(one).state for one in tasks] == [P, P, F]

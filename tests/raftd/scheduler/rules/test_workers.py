@@ -29,7 +29,7 @@ def with_worker(command: RegisterNode) -> SchedulerWorld:
     return world
 
 
-def timed(world: SchedulerWorld, run_timeout_ms: int, grace_ms: int = 0) -> int:
+def submit_with_timeout(world: SchedulerWorld, run_timeout_ms: int, grace_ms: int = 0) -> int:
     """Submit a task with this timeout and grace period, and return its id."""
     spec = TaskSpec("noop", run_timeout_ms=run_timeout_ms, grace_ms=grace_ms)
     return world.accept(submission(world.new_request_id(), spec)).first_task_id
@@ -88,8 +88,11 @@ def test_a_temporary_worker_never_counts_as_the_holder_of_a_blob() -> None:
 def test_a_task_that_is_too_long_for_a_worker_does_not_block_shorter_ones_and_says_why() -> None:
     world = with_worker(worker(left_ms=HOUR_MS))
     world.later(10 * MINUTE_MS)
-    long, graceful = timed(world, 51 * MINUTE_MS), timed(world, 50 * MINUTE_MS, grace_ms=1)
-    fitting, unlimited = timed(world, 50 * MINUTE_MS), timed(world, 0)
+    long, graceful = (
+        submit_with_timeout(world, 51 * MINUTE_MS),
+        submit_with_timeout(world, 50 * MINUTE_MS, grace_ms=1),
+    )
+    fitting, unlimited = submit_with_timeout(world, 50 * MINUTE_MS), submit_with_timeout(world, 0)
     for expected in (fitting, unlimited):
         world.place()
         assert world.on_slot("w7") == [expected]
@@ -109,7 +112,11 @@ def test_a_task_that_is_too_long_is_neither_reserved_nor_placed_with_its_submiss
     measured = world.submit()
     leader.place()
     leader.end(measured)
-    first, _, short = world.submit(), timed(world, 2 * MINUTE_MS), timed(world, 1_000)
+    first, _, short = (
+        world.submit(),
+        submit_with_timeout(world, 2 * MINUTE_MS),
+        submit_with_timeout(world, 1_000),
+    )
     leader.place()
     assert world.on_slot("w7") == [first, short]
 

@@ -67,7 +67,7 @@ def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
         assert tracemalloc.get_traced_memory()[0] / TASKS < pending_bytes
         for first in range(1, TASKS + 1, SLOTS):
             placed = apply([Occupy(first + slot, "n1", 1, slot) for slot in range(SLOTS)])
-            apply([end_of(reply) for reply in placed])
+            apply([make_vacate(reply) for reply in placed])
         gc.collect()
         assert tracemalloc.get_traced_memory()[0] / TASKS < finished_bytes
     finally:
@@ -75,7 +75,7 @@ def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
     assert machine.state.indexes.finished_count == TASKS
 
 
-def end_of(placed: Reply) -> Vacate:
+def make_vacate(placed: Reply) -> Vacate:
     assert isinstance(placed, Occupied)
     outcome, times = AttemptOutcome.SUCCEEDED, (START_MS + placed.task_id, START_MS + placed.task_id + 9)
     return Vacate(placed.task_id, placed.attempt, placed.token, outcome, "", b"ok", (), *times)

@@ -15,7 +15,7 @@ from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubm
 NAMES = st.text("ab{}$.*\\", max_size=3)
 
 
-def tasks_of(array: ArraySpec, spec: TaskSpec) -> SchedulerWorld:
+def world_with_array(array: ArraySpec, spec: TaskSpec) -> SchedulerWorld:
     world = SchedulerWorld(["n1"])
     world.accept(submission("r", spec, array))
     return world
@@ -76,7 +76,7 @@ def test_an_array_has_every_combination_once_and_in_order(columns: list[list[str
 
 def test_each_task_gets_its_values() -> None:
     spec = TaskSpec("noop", ("--lr", "{lr}", "{depth}"), outputs=("{lr}.csv",))
-    world = tasks_of(ArraySpec.each({"lr": [0.1, 0.01], "depth": [3, 5]}), spec)
+    world = world_with_array(ArraySpec.each({"lr": [0.1, 0.01], "depth": [3, 5]}), spec)
     assert [task_args(world.task(task_id))[1:] for task_id in (1, 2, 3, 4)] == [
         ("0.1", "3"),
         ("0.1", "5"),
@@ -89,7 +89,7 @@ def test_each_task_gets_its_values() -> None:
 
 
 def test_a_retry_keeps_the_values() -> None:
-    world = tasks_of(ArraySpec.each(["a", "b", "c"]), TaskSpec("noop", ("{}",)))
+    world = world_with_array(ArraySpec.each(["a", "b", "c"]), TaskSpec("noop", ("{}",)))
     world.run(1)
     world.cancel(2)
     world.cancel(3)
@@ -132,7 +132,7 @@ def test_a_program_is_shown_without_its_kind() -> None:
 def test_zipped_values_are_rows_and_a_part_of_an_array_keeps_them() -> None:
     array = ArraySpec.each({"a": list("12"), "k": list("xy"), "b": list("34")}, zipped=("a", "b"))
     spec = TaskSpec("noop", ("{a}{b}{k}",))
-    whole, part = tasks_of(array, spec), tasks_of(array.only([1, 2]), spec)
+    whole, part = world_with_array(array, spec), world_with_array(array.only([1, 2]), spec)
     assert [task_args(whole.task(number)) for number in (1, 2, 3, 4)] == [
         ("13x",),
         ("13y",),
@@ -148,4 +148,4 @@ def test_zipped_values_are_rows_and_a_part_of_an_array_keeps_them() -> None:
         replace(array, parameters=(second, first, third)),
         replace(array.only([0]), parameters=(first, replace(second, values=()), third)),
     ):
-        assert whole.refused(submission("wrong", spec, wrong)) == "invalid_request"
+        assert whole.expect_rejection(submission("wrong", spec, wrong)) == "invalid_request"

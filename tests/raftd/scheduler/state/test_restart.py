@@ -23,7 +23,7 @@ def many_tasks_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 0)
 
 
-def snapshot_of(state: State) -> list[bytes]:
+def snapshot_chunks(state: State) -> list[bytes]:
     return list(encode_snapshot(state.freeze()))
 
 
@@ -37,10 +37,10 @@ def test_tasks_that_differ_in_any_way_get_the_same_indexes_as_before() -> None:
     world.occupy(7)
     world.cancel(20)
     world.cancel(21)
-    restored = decode_snapshot(snapshot_of(world.state))
+    restored = decode_snapshot(snapshot_chunks(world.state))
     invariants.check_step(world.attempt(7).token, restored)
     assert len(restored.tasks) == 328
-    assert snapshot_of(restored) == snapshot_of(world.state)
+    assert snapshot_chunks(restored) == snapshot_chunks(world.state)
 
 
 def test_tasks_that_an_earlier_version_has_encoded_are_encoded_again() -> None:
@@ -55,7 +55,7 @@ def test_tasks_that_an_earlier_version_has_encoded_are_encoded_again() -> None:
 
     frozen = world.state.freeze()
     earlier = tuple({key: without_last_field(one) for key, one in chunk.items()} for chunk in frozen.tasks)
-    assert snapshot_of(State.thaw(replace(frozen, tasks=earlier))) == snapshot_of(world.state)
+    assert snapshot_chunks(State.thaw(replace(frozen, tasks=earlier))) == snapshot_chunks(world.state)
 
 
 def test_a_task_of_an_array_needs_few_calls_both_from_the_log_and_from_a_snapshot() -> None:
@@ -67,5 +67,5 @@ def test_a_task_of_an_array_needs_few_calls_both_from_the_log_and_from_a_snapsho
             world.machine.apply(world.state.applied_index + 1, Batch(Header(world.now_ms, 0), (array,)))
 
     assert count_calls(apply_arrays) < 15 * count
-    snapshot = snapshot_of(world.state)
+    snapshot = snapshot_chunks(world.state)
     assert count_calls(lambda: decode_snapshot(snapshot)) < 22 * count

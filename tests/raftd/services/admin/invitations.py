@@ -8,5 +8,5 @@ from tests.raftd.services.members import ServedMember
 
 async def invite(served: ServedMember, name: str = "anna", role: str = "viewer") -> str:
     request = pb.InviteRequest(name=name, role=role, duration_ms=60_000)
-    answer: pb.InviteResponse = await served.admin.Invite(request)
-    return answer.token
+    response: pb.InviteResponse = await served.admin.Invite(request)
+    return response.token

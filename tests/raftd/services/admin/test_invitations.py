@@ -19,7 +19,7 @@ from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.servers import channel_to
 
 
-async def code_of(served: ServedMember, token: str) -> str:
+async def token_error(served: ServedMember, token: str) -> str:
     """Return the error code with which a member rejects a token, or "" if it is accepted."""
     async with channel_to(served.address, token) as channel:
         try:
@@ -33,15 +33,15 @@ async def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         token = await invite(leader)
-        assert await code_of(leader, token) == ""
+        assert await token_error(leader, token) == ""
         another = InvitationToken.make_secret("viewer", "anna")
         for forged in (another, token.replace("viewer", "operator"), token.replace("anna", "ben")):
-            assert await code_of(leader, forged) == "unauthenticated"
+            assert await token_error(leader, forged) == "unauthenticated"
         listed = await leader.admin.GetInvitations(pb.GetInvitationsRequest())
         assert [(one.name, one.role) for one in listed.invitations] == [("anna", "viewer")]
         await leader.admin.Uninvite(pb.UninviteRequest(name="anna"))
         await invite(leader)
-        assert await code_of(leader, token) == "unauthenticated", "a new invitation has the same name"
+        assert await token_error(leader, token) == "unauthenticated", "a new invitation has the same name"
 
 
 async def test_a_member_with_an_old_log_sends_a_new_token_to_the_leader_without_waiting(
@@ -51,8 +51,11 @@ async def test_a_member_with_an_old_log_sends_a_new_token_to_the_leader_without_
         leader, follower = await served.leader(), await served.follower()
         served.cluster.wire.isolate(follower.member.store_id)
         token = await invite(leader)
-        assert await code_of(follower, token) == "no_leader"
-        assert await code_of(follower, f"{InvitationToken.make_secret('viewer', 'x')}@0") == "unauthenticated"
+        assert await token_error(follower, token) == "no_leader"
+        assert (
+            await token_error(follower, f"{InvitationToken.make_secret('viewer', 'x')}@0")
+            == "unauthenticated"
+        )
 
 
 async def test_wrong_invitations_are_refused(tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ from raftd.transport.peer_client import RpcFailed
 from tests.raftd.scheduler.world import registration
 from tests.raftd.services.members import STARTED_AT_MS, ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import make_task, ready, submit
-from tests.raftd.services.servers import failure_of
+from tests.raftd.services.servers import rpc_failure
 from tests.support.waiting import eventually
 
 
@@ -46,7 +46,7 @@ async def add_lost_worker(leader: ServedMember) -> None:
 async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, follower = await served.leader(), await served.follower()
-        await served.cluster.agree()
+        await served.cluster.converge()
         name, store_id = follower.member.name, follower.member.store_id
         follower.faults.change([("n9", name)], [], heal=False)
         taken = await follower.admin.TakeSnapshot(pb.TakeSnapshotRequest())
@@ -161,11 +161,11 @@ async def test_members_are_changed_through_any_node(tmp_path: Path) -> None:
         ]
         assert (list(told.removed_stores), told.joint) == (["0000000000000006"], False)
 
-        code, trailing = await failure_of(stub.RemoveMember(pb.RemoveMemberRequest(name="n9")))
+        code, trailing = await rpc_failure(stub.RemoveMember(pb.RemoveMemberRequest(name="n9")))
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.NOT_FOUND, "node_not_found")
         for store_id, address in (("xyz", "h:7"), ("0", "h:7"), ("7", "h"), ("7", "h:0")):
             wrong = pb.AddMemberRequest(name="n7", store_id=store_id, address=address)
-            assert (await failure_of(stub.AddMember(wrong)))[0] is grpc.StatusCode.INVALID_ARGUMENT
+            assert (await rpc_failure(stub.AddMember(wrong)))[0] is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_a_backup_is_sent_in_parts_and_fails_if_blobs_are_missing(tmp_path: Path) -> None:
@@ -175,7 +175,7 @@ async def test_a_backup_is_sent_in_parts_and_fails_if_blobs_are_missing(tmp_path
         assert parts == [b"a backup", b" without two blobs"]
         call = stub.Backup(pb.BackupRequest())
         assert await call.read() == pb.BackupResponse(data=b"a backup")
-        code, _ = await failure_of(call.read())
+        code, _ = await rpc_failure(call.read())
         assert code is grpc.StatusCode.NOT_FOUND
 
 
@@ -228,10 +228,10 @@ async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Pa
         assert changes[-1].by == "anna"
         labelled = await stub.SetLabels(pb.SetLabelsRequest(node="n1", remove=["gpu"]))
         assert dict(labelled.labels) == {"zone": "a"}
-        code, _ = await failure_of(stub.DeclareDead(pb.DeclareDeadRequest(node="n1")))
+        code, _ = await rpc_failure(stub.DeclareDead(pb.DeclareDeadRequest(node="n1")))
         assert code is grpc.StatusCode.FAILED_PRECONDITION, "its lease has not expired"
         await stub.DeclareDead(pb.DeclareDeadRequest(node="w9"))
-        code, _ = await failure_of(stub.ForgetNode(pb.ForgetNodeRequest(node="n1")))
+        code, _ = await rpc_failure(stub.ForgetNode(pb.ForgetNodeRequest(node="n1")))
         assert code is grpc.StatusCode.FAILED_PRECONDITION, "it is a member"
         await stub.ForgetNode(pb.ForgetNodeRequest(node="w9"), metadata=((USER_KEY, "ben"),))
         assert "w9" not in member.state.nodes
@@ -248,7 +248,7 @@ async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Pa
             (stub.SetLabels(pb.SetLabelsRequest(node="n1", set={"": "a"})), "invalid_request"),
             (stub.ForgetNode(pb.ForgetNodeRequest(node="n8")), "node_not_found"),
         ):
-            assert (await failure_of(call))[1]["raftd-error"] == wanted
+            assert (await rpc_failure(call))[1]["raftd-error"] == wanted
 
 
 async def test_settings_are_listed_with_their_limits_and_changed_together(tmp_path: Path) -> None:
@@ -264,7 +264,7 @@ async def test_settings_are_listed_with_their_limits_and_changed_together(tmp_pa
         now = {setting.name: setting.value for setting in changed.settings}
         assert (now["max_queue"], now["placement"]) == (7, 2)
         for changes in ({}, {"max_queue": 8, "nonsense": 1}, {"max_queue": 0}):
-            refused = await failure_of(stub.SetSettings(pb.SetSettingsRequest(changes=changes)))
+            refused = await rpc_failure(stub.SetSettings(pb.SetSettingsRequest(changes=changes)))
             assert refused[0] is grpc.StatusCode.INVALID_ARGUMENT
         settings = (await stub.GetSettings(pb.GetSettingsRequest())).settings
         assert {setting.name: setting.value for setting in settings} == now
@@ -291,7 +291,7 @@ async def test_a_change_whose_answer_was_lost_is_not_repeated(tmp_path: Path) ->
         leader, follower = await served.leader(), await served.follower()
         leader.faults.change([(leader.member.name, follower.member.name)], [], heal=False)
         asked = follower.admin.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 9}), timeout=20)
-        code, trailing = await failure_of(asked)
+        code, trailing = await rpc_failure(asked)
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.ABORTED, "outcome_unknown")
         assert "request id" not in trailing["raftd-try"], "a change has no request id"
         contents = [summarize_entry(entry) for entry in leader.member.node.last_entries(100)]

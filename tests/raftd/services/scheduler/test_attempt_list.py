@@ -12,7 +12,7 @@ from raftd.services.scheduler.attempt_list import list_attempts
 from tests.raftd.scheduler.world import SchedulerWorld
 
 
-async def messages_of(world: SchedulerWorld) -> list[pb.ListAttemptsResponse]:
+async def list_responses(world: SchedulerWorld) -> list[pb.ListAttemptsResponse]:
     return [message async for message in list_attempts(world.state)]
 
 
@@ -28,7 +28,7 @@ async def test_the_list_contains_each_attempt_that_has_begun() -> None:
     heard_ms = world.now_ms
     world.later(6_000)
     world.do(NodeLost("n2", 1, heard_ms=heard_ms))
-    (message,) = await messages_of(world)
+    (message,) = await list_responses(world)
     texts = list(message.new_texts)
     assert list(message.task_ids) == [first, second], f"t{alone} has no attempt yet"
     assert [texts[position] for position in message.nodes] == ["n1", "n2"]
@@ -48,7 +48,7 @@ async def test_long_lists_are_sent_in_parts_and_each_text_once(monkeypatch: pyte
     last = first + 299
     for task_id in (first, last):
         world.run(task_id)
-    parts = await messages_of(world)
+    parts = await list_responses(world)
     assert [list(part.task_ids) for part in parts] == [[first], [last], []]
     assert [list(part.new_texts) for part in parts] == [
         ["n1", world.task(1).spec.kind],

@@ -16,7 +16,7 @@ from raftd.services.worker import WorkerService
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.services.members import served_cluster
 from tests.raftd.services.scheduler.requests import make_task, submit
-from tests.raftd.services.servers import failure_of
+from tests.raftd.services.servers import rpc_failure
 from tests.support.certificates import worker_node
 from tests.support.waiting import eventually
 
@@ -44,7 +44,7 @@ async def test_signals_and_confirmations_reach_the_node_that_runs_the_task(tmp_p
         (reply,) = await submit(leader, make_task("b"))  # the only slot is occupied
         for unknown, code in ((reply.accepted.task_id, "not_running"), ("t999", "task_not_found")):
             call = leader.stub.Signal(pb.SignalRequest(task_id=unknown, signal="INT"), timeout=30)
-            assert (await failure_of(call))[1]["raftd-error"] == code
+            assert (await rpc_failure(call))[1]["raftd-error"] == code
         await executor.detach()
 
 

@@ -16,7 +16,7 @@ HOUR_MS = 3_600_000
 ERRORS_MS = {"ahead": 2 * HOUR_MS, "behind": -2 * HOUR_MS, "in 1970": -1_700_000_000_000}
 
 
-def a_graph(request_id: str, age_ms: int) -> pb.SubmitGraphRequest:
+def graph_request(request_id: str, age_ms: int) -> pb.SubmitGraphRequest:
     task = pb.GraphTask(submission=pb.Submission(kind="noop"))
     return pb.SubmitGraphRequest(graph=pb.Graph(request_id=request_id, request_age_ms=age_ms, tasks=[task]))
 
@@ -54,7 +54,9 @@ async def test_only_the_age_of_a_request_id_decides_whether_it_is_refused(tmp_pa
             for age_ms in (HOUR_MS // 4, HOUR_MS, (1 << 64) - 1):
                 name = f"{to.member.name}-{age_ms}"
                 replies = await submit(to, make_task(name, request_age_ms=age_ms))
-                replies.append((await to.stub.SubmitGraph(a_graph(f"g{name}", age_ms), timeout=30)).reply)
+                replies.append(
+                    (await to.stub.SubmitGraph(graph_request(f"g{name}", age_ms), timeout=30)).reply
+                )
                 item = pb.RetryItem(task_id="t1", request_id=f"r{name}", request_age_ms=age_ms)
                 replies += (await to.stub.Retry(pb.RetryRequest(items=[item]), timeout=30)).replies
                 codes.append([reply.refusal.code for reply in replies])

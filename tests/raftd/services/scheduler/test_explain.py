@@ -9,7 +9,7 @@ import grpc
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftd.services.members import served_cluster
 from tests.raftd.services.scheduler.requests import STALE, make_task, ready, submit
-from tests.raftd.services.servers import failure_of
+from tests.raftd.services.servers import rpc_failure
 from tests.support.waiting import eventually
 
 
@@ -42,7 +42,7 @@ async def test_any_node_explains_a_task_with_the_information_of_the_leader(tmp_p
             "only the leader knows which streams are open"
         )
         assert told.read.stale
-        unknown = await failure_of(leader.stub.Explain(pb.ExplainRequest(task_id="t99"), timeout=30))
+        unknown = await rpc_failure(leader.stub.Explain(pb.ExplainRequest(task_id="t99"), timeout=30))
         assert unknown[0] is grpc.StatusCode.NOT_FOUND
 
 

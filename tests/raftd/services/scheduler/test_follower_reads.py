@@ -11,7 +11,7 @@ import pytest
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftd.services.members import served_cluster
 from tests.raftd.services.scheduler.requests import STALE, make_array, make_task, ready, submit
-from tests.raftd.services.servers import failure_of
+from tests.raftd.services.servers import rpc_failure
 from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
@@ -34,7 +34,7 @@ async def test_a_follower_answers_linearizable_reads_itself(tmp_path: Path) -> N
         assert (job.read.answered_by, page.read.answered_by, len(page.tasks)) == (me, me, 3)
         assert job.job.title.split()[0] == page.tasks[0].kind
         logs = follower.stub.Logs(pb.LogsRequest(task_id="t999"), timeout=30)
-        assert (await failure_of(logs.read()))[1]["raftd-error"] == "task_not_found"
+        assert (await rpc_failure(logs.read()))[1]["raftd-error"] == "task_not_found"
 
 
 async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -> None:
@@ -50,9 +50,9 @@ async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -
             follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
         )
         logs = follower.stub.Logs(pb.LogsRequest(task_id=reply.accepted.task_id), timeout=30)
-        logs_read = asyncio.ensure_future(failure_of(logs.read()))
+        logs_read = asyncio.ensure_future(rpc_failure(logs.read()))
         stale = follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id, options=STALE), timeout=30)
-        assert (await failure_of(stale))[1]["raftd-error"] == "task_not_found"
+        assert (await rpc_failure(stale))[1]["raftd-error"] == "task_not_found"
         wire.heal()
         got = await read
         assert got.read.answered_by == follower.member.name
@@ -76,7 +76,7 @@ async def test_a_follower_without_a_leader_answers_only_stale_reads(
         cuts = [(me, other), (other, me)] if both_ways else [(other, me)]
         monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)
         follower.faults.change(cuts, [], heal=False)
-        code, trailing = await failure_of(follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30))
+        code, trailing = await rpc_failure(follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "peer_unreachable")
         stale = await follower.stub.Get(pb.GetRequest(task_id=asked, options=STALE), timeout=30)
         assert stale.read.stale
@@ -92,11 +92,11 @@ async def test_reads_continue_after_a_change_of_leader(tmp_path: Path) -> None:
         (reply,) = await submit(old, make_task("a"))
         follower = await served.follower()
         served.cluster.wire.isolate(old.member.store_id)
-        new = await served.cluster.leader(but=old.member.store_id)
+        new = await served.cluster.leader(exclude=old.member.store_id)
         third = next(one for one in served.served.values() if one is not old and one.member is not new)
         got = await third.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
         assert got.read.answered_by == third.member.name
         await eventually(lambda: not old.member.node.is_leader, 10, "it steps down")
-        code, _ = await failure_of(old.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=0.5))
+        code, _ = await rpc_failure(old.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=0.5))
         assert code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
         assert follower.member in served.cluster.members

@@ -31,7 +31,7 @@ from tests.support.host_faults import exhausted_descriptors
 from tests.support.waiting import eventually
 
 
-class Net:
+class LogNetwork:
     """Nodes connected by direct calls.
 
     Attributes:
@@ -48,7 +48,7 @@ class Net:
         self.frozen: set[str] = set()
         self.calls: Counter[str] = Counter()
         self.catch_up: Callable[[], object] = lambda: None
-        self.nodes = {name: OneNode(self, path / name, name) for name in names}
+        self.nodes = {name: LogNode(self, path / name, name) for name in names}
 
     def remove(self, name: str) -> None:
         """Remove a node from the cluster."""
@@ -79,10 +79,10 @@ class Net:
         return self.nodes[node].control
 
 
-class NetMembers(MemberDirectory):
+class FakeMemberDirectory(MemberDirectory):
     """The member directory of a ``LogNetwork``."""
 
-    def __init__(self, net: Net) -> None:
+    def __init__(self, net: LogNetwork) -> None:
         super().__init__(StateMachine(net.world.state), 0)
         self._net = net
 
@@ -93,10 +93,10 @@ class NetMembers(MemberDirectory):
         return self._net.members
 
 
-class NetCaller:
+class FakePeerClient:
     """A ``raftd.transport.peer_client.PeerClient`` for a ``LogNetwork``."""
 
-    def __init__(self, net: Net, name: str) -> None:
+    def __init__(self, net: LogNetwork, name: str) -> None:
         self._net = net
         self.local = SimpleNamespace(name=name)
 
@@ -119,15 +119,15 @@ class NetCaller:
             raise RpcFailed(status_code(error), error.message, trailing_metadata(error)) from None
 
 
-class OneNode:
+class LogNode:
     """A node with its task output, output replicas and services."""
 
-    def __init__(self, net: Net, path: Path, name: str) -> None:
+    def __init__(self, net: LogNetwork, path: Path, name: str) -> None:
         self.own = OutputStore(path / "own", 2048)
         self.own.load()
         self.copies = ReplicaStore(path / "copies", max_attempts=3)
         self.copies.load()
-        members, caller = NetMembers(net), cast("PeerClient", NetCaller(net, name))
+        members, caller = FakeMemberDirectory(net), cast("PeerClient", FakePeerClient(net, name))
         member = SimpleNamespace(
             local=caller.local,
             node=net,
@@ -146,12 +146,12 @@ class OneNode:
             retry_delay_s=0.01,
         )
 
-    async def hand_over(self, *voters: str) -> int:
+    async def hand_off(self, *voters: str) -> int:
         """Hand off all output to two of these voters. Return the number of under-replicated outputs."""
         request = pb.HandOverLogsRequest(voters=voters, wanted_count=2, is_repeated=True)
         return [answer async for answer in self.control.hand_off(request)][-1].lacking_count
 
-    def has_copy(self, task_id: int) -> bool:
+    def has_replica(self, task_id: int) -> bool:
         """Return whether this node has a replica of a task's output."""
         try:
             self.copies.open(task_id, 1)
@@ -168,7 +168,7 @@ class OneNode:
 
 
 @asynccontextmanager
-async def copying(node: OneNode) -> AsyncIterator[None]:
+async def replicating(node: LogNode) -> AsyncIterator[None]:
     """Run a node's output replicator."""
     task = asyncio.create_task(node.copier.run())
     try:
@@ -189,16 +189,16 @@ def test_output_is_copied_to_a_majority_and_each_voter_gets_the_same_amount(size
 
 
 async def test_output_survives_the_loss_of_its_node_and_of_a_node_with_a_copy(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3", "n4", "n5")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3", "n4", "n5")
     reader, ran_it, away, holder = (net.nodes[name] for name in ("n1", "n2", "n3", "n4"))
     net.down.add("n3")
     task_id = net.run("n2", b"first\nsecond\n")
-    async with copying(ran_it):
-        await eventually(lambda: holder.has_copy(task_id), 20, "n4 has a copy")
+    async with replicating(ran_it):
+        await eventually(lambda: holder.has_replica(task_id), 20, "n4 has a copy")
         await eventually(lambda: net.calls["n3"] > 1, 20, "n3 is tried again")
-        assert not away.has_copy(task_id)
+        assert not away.has_replica(task_id)
         net.down.clear()
-        await eventually(lambda: away.has_copy(task_id), 20, "n3 gets its copy later")
+        await eventually(lambda: away.has_replica(task_id), 20, "n3 gets its copy later")
     assert not net.calls["n1"] + net.calls["n5"], "two other nodes are enough"
 
     calls = net.calls.total()
@@ -210,7 +210,7 @@ async def test_output_survives_the_loss_of_its_node_and_of_a_node_with_a_copy(tm
 
 
 async def test_a_reader_waits_until_the_attempt_begins(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
     task_id = net.world.submit()
     net.world.occupy(task_id, "n2")
     reading = [asyncio.create_task(net.nodes[name].read(task_id, follow=True)) for name in ("n1", "n2")]
@@ -223,20 +223,20 @@ async def test_a_reader_waits_until_the_attempt_begins(tmp_path: Path) -> None:
 
 
 async def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"true\n")
     outbox = Outbox(net.nodes["n2"].own)
     (batch,) = outbox.batches(outbox.watermark_ns(1) or 0)
     request = pb.StoreLogsRequest(batch=batch.read())
     with pytest.raises(Refused, match="n2 ran attempt 1"):
         await net.nodes["n1"].control.store(request, 3)
-    assert not net.nodes["n1"].has_copy(task_id)
+    assert not net.nodes["n1"].has_replica(task_id)
     await net.nodes["n1"].control.store(request, 2)
-    assert net.nodes["n1"].has_copy(task_id)
+    assert net.nodes["n1"].has_replica(task_id)
 
 
 async def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
     own_id, next_id = net.world.submit(), net.world.submit()
     for task_id, text in ((next_id, b"forged\n"), (own_id, b"own\n")):
         output = net.nodes["n3"].own.begin(task_id, 1)
@@ -244,7 +244,7 @@ async def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(
         output.end()
     net.catch_up = lambda: net.world.occupy(own_id, "n3")
     await net.nodes["n3"].copier.flush()
-    assert not net.nodes["n1"].has_copy(next_id)
+    assert not net.nodes["n1"].has_replica(next_id)
     net.down.add("n3")
     assert await net.nodes["n1"].read(own_id) == b"own\n"
 
@@ -253,21 +253,21 @@ async def test_a_worker_that_ends_copies_its_output_to_a_majority_whichever_vote
     tmp_path: Path,
 ) -> None:
     for down in ("n1", "n2", "n3", "none"):
-        net = Net(tmp_path / down, "n1", "n2", "n3", "w7")
+        net = LogNetwork(tmp_path / down, "n1", "n2", "n3", "w7")
         task_id = net.run("w7", b"why\n")
         net.down.add(down)
         await net.nodes["w7"].copier.replicate_to_quorum()
-        assert sum(node.has_copy(task_id) for node in net.nodes.values()) == 2
+        assert sum(node.has_replica(task_id) for node in net.nodes.values()) == 2
 
 
 async def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"why\n")
-    async with copying(net.nodes["n2"]):
+    async with replicating(net.nodes["n2"]):
         with exhausted_descriptors():
             await net.nodes["n2"].copier.flush()
         assert not net.calls.total()
-        await eventually(lambda: net.nodes["n3"].has_copy(task_id), 20, "n3 has a copy")
+        await eventually(lambda: net.nodes["n3"].has_replica(task_id), 20, "n3 has a copy")
 
 
 @pytest.mark.steady_time
@@ -275,7 +275,7 @@ async def test_a_node_that_does_not_answer_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logs_module, "FIRST_RESPONSE_S", 0.01)
-    net = Net(tmp_path, "n1", "n2", "n3")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"why\n")
     await net.nodes["n2"].copier.flush()
     net.frozen.add("n2")
@@ -287,7 +287,7 @@ async def test_a_node_that_does_not_answer_is_left_out(
 
 
 async def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"not copied\n")
     net.down.add("n2")
     with pytest.raises(PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which") as caught:
@@ -300,7 +300,7 @@ async def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_pa
 
 
 async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
     ended, running = net.run("n2", b"not copied\n"), net.world.submit()
     net.world.occupy(running, "n2")
     net.down.add("n2")
@@ -311,25 +311,25 @@ async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) 
 
 
 async def test_only_a_departing_member_hands_over_and_it_sends_nothing_twice(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3", "n4", "n5")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3", "n4", "n5")
     leaving, voters = net.nodes["n2"], ("n5", "n4", "n3")
     copied, own = net.run("n1", b"copied\n"), net.run("n2", b"own\n")
     await net.nodes["n1"].copier.flush()
     net.remove("n1")
-    assert await leaving.hand_over(*voters) == 2
+    assert await leaving.hand_off(*voters) == 2
     net.catch_up = lambda: net.world.do(SetDeparting("n2", True))
     net.down |= {"n4", "n3"}
-    assert await leaving.hand_over(*voters) == 2
+    assert await leaving.hand_off(*voters) == 2
     net.down.remove("n4")
     net.calls.clear()
-    assert await leaving.hand_over(*voters) == await leaving.hand_over(*voters) == 0
+    assert await leaving.hand_off(*voters) == await leaving.hand_off(*voters) == 0
     assert net.calls == {"n4": 1}
     net.remove("n2")
     assert [await net.nodes["n5"].read(one) for one in (copied, own)] == [b"copied\n", b"own\n"]
 
 
 async def test_a_departing_member_cannot_invent_output_that_is_still_to_come(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
     running, pending = net.world.submit(), net.world.submit()
     net.world.occupy(running, "n3")
     for task_id in (running, pending):
@@ -337,16 +337,16 @@ async def test_a_departing_member_cannot_invent_output_that_is_still_to_come(tmp
         output.write("stderr", b"forged\n")
         output.end()
     net.world.do(SetDeparting("n2", True))
-    await net.nodes["n2"].hand_over("n1", "n3")
+    await net.nodes["n2"].hand_off("n1", "n3")
     assert not list(net.nodes["n1"].copies.outputs())
 
 
 async def test_the_oldest_output_is_reported_if_not_all_fits(tmp_path: Path) -> None:
-    net = Net(tmp_path, "n1", "n2", "n3")
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
     tasks = [net.run("n2", b"why\n") for _ in range(4)]
     net.world.do(SetDeparting("n2", True))
-    assert await net.nodes["n2"].hand_over("n1", "n3") == 1
-    assert list(filter(net.nodes["n1"].has_copy, tasks)) == tasks[1:]
+    assert await net.nodes["n2"].hand_off("n1", "n3") == 1
+    assert list(filter(net.nodes["n1"].has_replica, tasks)) == tasks[1:]
 
 
 def test_an_attempt_that_ends_during_a_hand_over_counts_until_the_next_one() -> None:

@@ -30,7 +30,7 @@ from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import make_array, make_task, ready, submit
-from tests.raftd.services.servers import failure_of
+from tests.raftd.services.servers import rpc_failure
 from tests.support.certificates import TOKEN, signer_of
 from tests.support.waiting import eventually
 
@@ -44,7 +44,7 @@ class Client:
         self.call = node.stub.Run()
         self.responses: list[pb.RunResponse] = []
         self._stream = Stream(self.call)
-        self._reading = asyncio.create_task(failure_of(self._read()))
+        self._reading = asyncio.create_task(rpc_failure(self._read()))
 
     async def _read(self) -> None:
         while True:
@@ -71,7 +71,7 @@ class Client:
         return (await asyncio.wait_for(self._reading, 20))[1]
 
 
-def end_all(executor: FakeExecutor) -> None:
+def finish_all(executor: FakeExecutor) -> None:
     """Finish every started task."""
     for assignment in executor.started.values():
         executor.end(assignment, AttemptOutcome.SUCCEEDED, b"done")
@@ -85,7 +85,7 @@ async def test_results_come_on_the_stream_that_submitted_the_tasks(tmp_path: Pat
         await eventually(lambda: len(executor.started) == 2, 10, "two assignments")
         await other.submit(make_task("c"))
         await eventually(lambda: len(executor.started) == 3, 10, "three assignments")
-        end_all(executor)
+        finish_all(executor)
         await eventually(lambda: len(client.ended()) == 2 and other.ended(), 10, "the results")
         ends = [end for response in client.responses for end in response.ended]
         assert {(end.request_id, end.task_id, end.state, end.inline) for end in ends} == {
@@ -135,7 +135,7 @@ async def test_a_task_that_ends_at_once_makes_one_response(
         client = Client(leader)
         await client.submit(make_task("a"))
         await eventually(lambda: executor.started, 10, "the assignment")
-        end_all(executor)
+        finish_all(executor)
         await eventually(client.ended, 10, "the result")
         assert len(client.responses) == 1
         client.call.cancel()
@@ -196,14 +196,14 @@ async def test_another_stream_continues_on_any_node(tmp_path: Path) -> None:
         await client.submit(make_task("a"), make_task("b"), make_task("c"), make_task("d"))
         await eventually(lambda: len(executor.started) == 2, 10, "two assignments")
         client.call.cancel()
-        end_all(executor)
+        finish_all(executor)
         await eventually(lambda: len(executor.started) == 4, 10, "the others")
         follower = await served.follower()
         again = Client(follower)
         await again.send(pb.RunRequest(wait_for=["t1", "t3", "t99"]))
         await again.submit(make_task("b"), make_task("d"))
         await eventually(lambda: sorted(again.ended()) == ["t1", "t2"], 10, "the results that were missed")
-        end_all(executor)
+        finish_all(executor)
         await eventually(lambda: len(again.ended()) == 4, 10, "all results")
         assert [one for response in again.responses for one in response.missing] == ["t99"]
         again.call.cancel()
@@ -263,7 +263,7 @@ async def test_all_requests_are_handled_although_they_must_wait(
         for number in range(24):
             await client.submit(make_task(f"r{number}"))
         await eventually(lambda: len(client.replies()) == 24, 20, "all replies")
-        end_all(executor)
+        finish_all(executor)
         await eventually(client.ended, 10, "a result")
         client.call.cancel()
         await executor.detach()
@@ -278,7 +278,7 @@ async def test_a_stream_ends_when_the_client_closes_its_side(tmp_path: Path) -> 
         await executor.detach()
 
 
-async def is_held_back(stream: Stream[pb.RunRequest, pb.RunResponse], request: pb.RunRequest) -> bool:
+async def hits_backpressure(stream: Stream[pb.RunRequest, pb.RunResponse], request: pb.RunRequest) -> bool:
     """Resend a request, up to 40 MB in total. Return whether a write blocked for half a second."""
     for _ in range(40_000_000 // request.ByteSize()):
         writing = asyncio.create_task(stream.write(request))
@@ -294,7 +294,7 @@ async def test_a_client_that_reads_no_responses_is_held_back(tmp_path: Path) -> 
         leader, executor = await ready(served)
         refused = make_task("x" * 500_000, "bad")  # the reply repeats the long request id
         request = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[refused]))
-        assert await is_held_back(Stream(leader.stub.Run()), request)
+        assert await hits_backpressure(Stream(leader.stub.Run()), request)
         await executor.detach()
 
 
@@ -308,7 +308,7 @@ async def test_a_client_is_held_back_while_its_requests_are_not_answered(
     async with served_cluster(tmp_path, 1) as served:
         large = pb.Submission(request_id="a", kind="noop", payload=bytes(1_000_000))
         request = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[large]))
-        assert await is_held_back(Stream((await served.leader()).stub.Run()), request)
+        assert await hits_backpressure(Stream((await served.leader()).stub.Run()), request)
 
 
 async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
@@ -323,7 +323,7 @@ async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
         assert [reply.accepted.task_id for reply in answer.replies] == ["t1", "", ""]
         assert answer.replies[1].accepted.task_count == 3
         assert answer.replies[2].refusal.code == "invalid_arguments"
-        end_all(executor)
+        finish_all(executor)
         await client.submit(make_task("d"))
         await eventually(client.replies, 10, "a later reply")
         assert not client.ended()
@@ -471,7 +471,7 @@ async def test_the_sdk_sends_few_tasks_again_while_the_queue_is_full(
                 client._connection.driver.start(call)
 
             def all_ended() -> bool:
-                end_all(executor)
+                finish_all(executor)
                 executor.started.clear()
                 return all(call.future.done() for call in calls)
 

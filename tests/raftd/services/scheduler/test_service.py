@@ -26,7 +26,7 @@ from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.node.proposals import make_submit
 from tests.raftd.services.members import served_cluster
 from tests.raftd.services.scheduler.requests import STALE, make_array, make_task, ready, submit
-from tests.raftd.services.servers import failure_of
+from tests.raftd.services.servers import rpc_failure
 from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
@@ -103,7 +103,7 @@ async def test_each_submission_of_a_batch_has_its_answer_at_the_same_position(tm
 async def test_the_size_of_a_batch_is_limited(tmp_path: Path, request_: pb.SubmitRequest) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
-        code, trailing = await failure_of(leader.stub.Submit(request_, timeout=30))
+        code, trailing = await rpc_failure(leader.stub.Submit(request_, timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
@@ -120,7 +120,7 @@ async def test_a_task_without_a_record_is_said_to_be_pending(tmp_path: Path) -> 
         leader, executor = await ready(served)
         [reply] = await submit(leader, make_array("large", 10_005))
         assert reply.accepted.task_count == 10_005
-        code, trailing = await failure_of(leader.stub.Get(pb.GetRequest(task_id="t10005"), timeout=30))
+        code, trailing = await rpc_failure(leader.stub.Get(pb.GetRequest(task_id="t10005"), timeout=30))
         assert (code, trailing["raftd-try"]) == (Code.NOT_FOUND, "raftctl job info j1")
         await executor.detach()
 
@@ -132,7 +132,7 @@ async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> Non
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await submit(leader, make_task("a"))
-        code, trailing = await failure_of(leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30))
+        code, trailing = await rpc_failure(leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
         assert leader.member.state.tasks[1].reason == ""
         await executor.detach()
@@ -213,7 +213,7 @@ async def test_a_call_that_has_ended_makes_room_for_the_next(
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         for number in range(1, 4):
-            code, _ = await failure_of(leader.stub.Submit(pb.SubmitRequest()))
+            code, _ = await rpc_failure(leader.stub.Submit(pb.SubmitRequest()))
             assert code is Code.INVALID_ARGUMENT
             (reply,) = await submit(leader, make_task())
             assert reply.accepted.task_id == f"t{number}"
@@ -293,7 +293,7 @@ async def test_a_change_that_is_made_in_part_is_not_repeated(
 
         monkeypatch.setattr(leader.member.node, "propose", propose_once)
         request = pb.SetPriorityRequest(ids=["j1", "t1"], priority=5)
-        _, trailing = await failure_of(leader.stub.SetPriority(request, timeout=30))
+        _, trailing = await rpc_failure(leader.stub.SetPriority(request, timeout=30))
         assert trailing["raftd-error"] == "outcome_unknown"
         assert len(proposed) == 2
         await executor.detach()
@@ -352,7 +352,7 @@ async def test_pages_stay_in_order_while_the_record_changes(tmp_path: Path) -> N
 async def test_an_invalid_page_request_is_refused(tmp_path: Path, request_: pb.ListRequest) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
-        code, trailing = await failure_of(leader.stub.List(request_, timeout=30))
+        code, trailing = await rpc_failure(leader.stub.List(request_, timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
@@ -442,7 +442,7 @@ async def test_a_dead_voter_is_shown_before_its_lease_ends(tmp_path: Path) -> No
 # --- watch --------------------------------------------------------------------------------------------------------
 
 
-async def changes_of(
+async def read_changes(
     call: grpc.aio.UnaryStreamCall[pb.WatchRequest, pb.WatchResponse], count: int
 ) -> list[pb.WatchResponse]:
     """Read responses until they contain this many task changes."""
@@ -461,11 +461,11 @@ async def test_a_watch_can_continue_on_any_node(tmp_path: Path) -> None:
         call = leader.stub.Watch(pb.WatchRequest())
         await call.read()
         await submit(leader, make_task("a"))
-        last = (await changes_of(call, 1))[-1]
+        last = (await read_changes(call, 1))[-1]
         call.cancel()
         await submit(leader, make_task("b"), make_task("c"))
         again = (await served.follower()).stub.Watch(pb.WatchRequest(from_index=last.next_index))
-        responses = await changes_of(again, 2)
+        responses = await read_changes(again, 2)
         seen = [c.task.task_id for r in responses for c in r.changes if c.HasField("task")]
         assert seen == ["t2", "t3"]
         assert not any(response.gap for response in responses)
@@ -494,7 +494,7 @@ async def test_a_change_wakes_only_the_clients_that_wait_for_it(tmp_path: Path) 
         for number in range(20):
             await submit(leader, make_task(f"other-{number}"))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t7"]), timeout=30)
-        (response,) = await changes_of(watches[6], 1)
+        (response,) = await read_changes(watches[6], 1)
         assert response.changes[0].task.task_id == "t7"
         assert 1 <= wake_ups <= 2, "the stream looks once more after it has sent the change"
         for watch in watches:
@@ -513,7 +513,7 @@ async def test_a_watch_pauses_only_after_a_message(tmp_path: Path, monkeypatch: 
         watch = leader.stub.Watch(request, timeout=10)
         await watch.read()
         await submit(leader, make_task("awaited"))
-        (response,) = await changes_of(watch, 1)
+        (response,) = await read_changes(watch, 1)
         assert response.changes[0].task.task_id == "t2"
         watch.cancel()
 
@@ -536,7 +536,7 @@ async def test_a_change_is_encoded_once_for_all_who_watch(
         request = pb.WatchRequest(from_index=1, to_index=leader.member.state.applied_index)
         watches = [leader.stub.Watch(request) for _ in range(10)]
         for watch in watches:
-            changes = [one for response in await changes_of(watch, 5) for one in response.changes]
+            changes = [one for response in await read_changes(watch, 5) for one in response.changes]
             assert [one.task.task_id for one in changes if one.HasField("task")] == [
                 "t1",
                 "t2",
@@ -556,7 +556,7 @@ async def test_an_entry_with_many_large_changes_is_sent_in_several_messages(tmp_
         call = leader.stub.Watch(pb.WatchRequest())
         await call.read()
         await submit(leader, make_array("a", 400, "x" * 60_000))
-        responses = await changes_of(call, 400)
+        responses = await read_changes(call, 400)
         index = responses[0].changes[0].index
         assert [response.next_index for response in responses[:-1]] == [index] * (len(responses) - 1)
         assert max(response.ByteSize() for response in responses) < 2 * WATCH_BYTES
@@ -577,7 +577,7 @@ async def test_a_watch_from_a_dropped_index_reports_a_gap(tmp_path: Path) -> Non
         for number in range(6):
             await submit(leader, make_task(f"r{number}"))
         call = leader.stub.Watch(pb.WatchRequest(from_index=1))
-        responses = await changes_of(call, 3)
+        responses = await read_changes(call, 3)
         gaps = [
             response.gap
             for response in responses
@@ -610,7 +610,7 @@ async def test_a_watch_of_a_job_can_leave_out_its_tasks(tmp_path: Path) -> None:
 async def test_a_watch_with_invalid_ids_is_refused(tmp_path: Path, request_: pb.WatchRequest) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
-        code, trailing = await failure_of(leader.stub.Watch(request_).read())
+        code, trailing = await rpc_failure(leader.stub.Watch(request_).read())
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
@@ -624,6 +624,6 @@ async def test_watchers_that_do_not_read_use_no_memory_and_delay_no_calls(tmp_pa
         await reads.read()
         for number in range(40):
             await submit(leader, make_array(f"r{number}", 5, "x" * 50_000))
-        await changes_of(reads, 200)
+        await read_changes(reads, 200)
         for call in (*deaf, reads):
             call.cancel()

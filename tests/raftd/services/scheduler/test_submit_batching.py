@@ -22,11 +22,11 @@ from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import ready, submit
 
 
-def later(request_id: str, *args: str, payload: bytes = b"") -> pb.Submission:
+def delayed_task(request_id: str, *args: str, payload: bytes = b"") -> pb.Submission:
     return pb.Submission(kind="noop", request_id=request_id, args=args, payload=payload, delay_ms=3_600_000)
 
 
-def logged(leader: ServedMember) -> list[list[str]]:
+def logged_request_ids(leader: ServedMember) -> list[list[str]]:
     """Return the request ids of each Submit in the log."""
     entries = [one for one in leader.member.node.last_entries(100) if one.index > 1 and one.data]
     commands = [command for entry in entries for command in decode_batch(entry.data).commands]
@@ -43,15 +43,20 @@ async def test_each_merged_submission_has_its_own_answer(tmp_path: Path) -> None
     large = bytes(INLINE_PAYLOAD_BYTES + 1)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        a, b, c, d = later("a", "1"), later("b", "2"), later("c", "3", payload=large), later("d", "4")
+        a, b, c, d = (
+            delayed_task("a", "1"),
+            delayed_task("b", "2"),
+            delayed_task("c", "3", payload=large),
+            delayed_task("d", "4"),
+        )
         assert outcomes(await submit(leader, a)) == ["t1"]
-        huge = later("huge", "1", payload=bytes(300_000))
-        replies = await submit(leader, b, later("bad", "bad"), a, huge, later("a", "9"), c, b)
+        huge = delayed_task("huge", "1", payload=bytes(300_000))
+        replies = await submit(leader, b, delayed_task("bad", "bad"), a, huge, delayed_task("a", "9"), c, b)
         assert outcomes(replies) == [
             "t2", "invalid_arguments", "t1 again", "payload_too_large", "request_id_conflict", "t3", "t2 again",
         ]  # fmt: skip
         assert outcomes(await submit(leader, c)) == ["t3 again"]
-        assert logged(leader) == [["a"], ["b", "a", "c", "b"], ["c"]], (
+        assert logged_request_ids(leader) == [["a"], ["b", "a", "c", "b"], ["c"]], (
             "nothing that was refused is in the log"
         )
         specs = [task.spec for task in leader.member.state.tasks.values()]
@@ -60,18 +65,18 @@ async def test_each_merged_submission_has_its_own_answer(tmp_path: Path) -> None
         ]  # fmt: skip
 
         await leader.member.node.propose((SetSettings((("max_queue", 4),)),), timeout=30)
-        e, f = later("e", "5"), later("f", "6")
+        e, f = delayed_task("e", "5"), delayed_task("f", "6")
         assert outcomes(await submit(leader, d, e, f)) == ["t4", "queue_full", "queue_full"]
-        before = logged(leader)
+        before = logged_request_ids(leader)
         assert outcomes(await submit(leader, e, f)) == ["queue_full", "queue_full"]
-        assert logged(leader) == before
+        assert logged_request_ids(leader) == before
         await executor.detach()
 
 
 async def test_a_small_request_does_not_overtake_a_large_one(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        wanted = [later(f"r{number}", str(number)) for number in range(502)]
+        wanted = [delayed_task(f"r{number}", str(number)) for number in range(502)]
         stream = leader.stub.Run()
         for number, part in enumerate((wanted[:500], wanted[500:501], wanted[501:]), 1):
             await stream.write(pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=part)))
@@ -122,7 +127,7 @@ async def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
 
         vars(leader.serving.node)["propose"] = slowly
         first = asyncio.create_task(
-            submissions.submit(pb.SubmitRequest(submissions=[later("a")]), local_context())
+            submissions.submit(pb.SubmitRequest(submissions=[delayed_task("a")]), local_context())
         )
         await has_arrived.wait()
         vars(leader.serving.node)["propose"] = propose
@@ -130,5 +135,5 @@ async def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
         with pytest.raises(ZeroDivisionError):
             await submissions.submit(second, local_context())
         first.cancel()
-        assert logged(leader) == []
+        assert logged_request_ids(leader) == []
         await executor.detach()

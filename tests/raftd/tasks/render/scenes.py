@@ -78,11 +78,11 @@ def write_scene(directory: Path) -> Path:
         path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    (directory / "parts/checks.png").write_bytes(checks_png(4))
+    (directory / "parts/checks.png").write_bytes(checkerboard_png(4))
     return directory / "scene.xml"
 
 
-def checks_png(side: int) -> bytes:
+def checkerboard_png(side: int) -> bytes:
     """Return a checkerboard as an 8-bit RGB PNG."""
 
     def chunk(kind: bytes, data: bytes) -> bytes:
@@ -133,7 +133,7 @@ def write_formats_scene(directory: Path) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
     colours = bytes(range(40, 64))  # 4 x 2 pixels of three bytes
     textures = {
-        "a.png": checks_png(4),
+        "a.png": checkerboard_png(4),
         "a.exr": exr(4, 2),
         "a.hdr": b"#?RADIANCE\nFORMAT=32-bit_rle_rgbe\n\n-Y 2 +X 4\n" + b"\x50\x60\x70\x80" * 8,
         "a.pfm": b"PF\n4 2\n-1.0\n" + struct.pack("<24f", *(part / 64 for part in colours)),

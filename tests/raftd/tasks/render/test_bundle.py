@@ -23,7 +23,7 @@ from tests.raftd.tasks.render.scenes import write_scene
 EMPTY = b'<scene version="3.0.0"><sensor type="perspective"/></scene>'
 
 
-def zipped(files: Mapping[str, bytes]) -> bytes:
+def make_zip(files: Mapping[str, bytes]) -> bytes:
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
         for name, data in files.items():
@@ -31,14 +31,14 @@ def zipped(files: Mapping[str, bytes]) -> bytes:
     return buffer.getvalue()
 
 
-def unpacked(tmp_path: Path, archive: bytes) -> Path:
+def unpack_bundle(tmp_path: Path, archive: bytes) -> Path:
     file = tmp_path / "bundle.zip"
     file.write_bytes(archive)
     return bundle.unpack(file, tmp_path / "into")
 
 
 def prepared(tmp_path: Path, xml: str, files: Mapping[str, bytes] | None = None) -> Path:
-    directory = unpacked(tmp_path, zipped({"scene.xml": xml.encode(), **(files or {})}))
+    directory = unpack_bundle(tmp_path, make_zip({"scene.xml": xml.encode(), **(files or {})}))
     return bundle.prepare(directory, 64, 36, 16)
 
 
@@ -70,7 +70,7 @@ def test_a_bundle_includes_files_outside_of_the_scenes_directory(tmp_path: Path)
     shutil.move(scene.parent / "meshes/floor.obj", tmp_path / "floor.obj")
     text = scene.read_text().replace("meshes/triangle.ply", "../my triangle.ply")
     scene.write_text(text.replace("./meshes/../meshes/floor.obj", str(tmp_path / "floor.obj")))
-    directory = unpacked(tmp_path, make_bundle(scene))
+    directory = unpack_bundle(tmp_path, make_bundle(scene))
     xml = bundle.prepare(directory, 64, 36, 16)
     assert str(tmp_path / "floor.obj") not in xml.read_text()
     assert {path.suffix for path in (directory / "files").iterdir()} == {".ply", ".obj", ".png", ".xml"}
@@ -103,7 +103,7 @@ def test_the_error_for_a_scene_that_cannot_be_packed_names_the_reason(
 )
 def test_paths_that_leave_the_directory_are_refused(tmp_path: Path, name: str) -> None:
     with pytest.raises(InvalidRequest, match="unsafe path"):
-        unpacked(tmp_path, zipped({"scene.xml": EMPTY, name: b"x"}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, name: b"x"}))
     assert {path.name for path in tmp_path.iterdir()} == {"bundle.zip", "into"}
     assert list((tmp_path / "into").iterdir()) == []
 
@@ -118,7 +118,7 @@ def test_links_and_devices_are_refused(tmp_path: Path, kind: int) -> None:
         entry.external_attr = (kind | 0o777) << 16
         archive.writestr(entry, "/etc/passwd")
     with pytest.raises(InvalidRequest, match="neither file nor directory: 'link'"):
-        unpacked(tmp_path, buffer.getvalue())
+        unpack_bundle(tmp_path, buffer.getvalue())
 
 
 def test_zip_bombs_are_refused_by_their_unpacked_size(
@@ -128,15 +128,15 @@ def test_zip_bombs_are_refused_by_their_unpacked_size(
     half = bytes(1 << 19)
     fits = tmp_path / "fits"
     fits.mkdir()
-    unpacked(fits, zipped({"scene.xml": b"", "a.vol": half, "b.vol": half}))
+    unpack_bundle(fits, make_zip({"scene.xml": b"", "a.vol": half, "b.vol": half}))
     with pytest.raises(InvalidRequest, match="unpacks to more than 1048576 bytes"):
-        unpacked(tmp_path, zipped({"scene.xml": EMPTY, "a.vol": half, "b.vol": half}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, "a.vol": half, "b.vol": half}))
 
 
 def test_too_many_files_are_refused(tmp_path: Path) -> None:
     files = {"scene.xml": EMPTY} | {f"f{number}": b"" for number in range(bundle.MAX_FILES)}
     with pytest.raises(InvalidRequest, match="has 4097 files, the limit is 4096"):
-        unpacked(tmp_path, zipped(files))
+        unpack_bundle(tmp_path, make_zip(files))
 
 
 @pytest.mark.parametrize(
@@ -155,12 +155,12 @@ def test_too_many_files_are_refused(tmp_path: Path) -> None:
 )
 def test_unsafe_contents_are_refused(tmp_path: Path, files: dict[str, bytes], message: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
-        unpacked(tmp_path, zipped(files))
+        unpack_bundle(tmp_path, make_zip(files))
     assert message in str(refused.value)
 
 
 def test_a_damaged_or_invalid_zip_file_is_refused(tmp_path: Path) -> None:
-    good = zipped({"scene.xml": EMPTY * 100})
+    good = make_zip({"scene.xml": EMPTY * 100})
     flipped = bytearray(good)
     flipped[45] ^= 0xFF
     encrypted = bytearray(good)
@@ -179,17 +179,17 @@ def test_a_damaged_or_invalid_zip_file_is_refused(tmp_path: Path) -> None:
         place = tmp_path / str(number)
         place.mkdir()
         with pytest.raises(InvalidRequest, match="cannot be unpacked"):
-            unpacked(place, data)
+            unpack_bundle(place, data)
 
 
 @given(st.data())
 def test_any_damage_raises_invalid_request(data: st.DataObject) -> None:
-    archive = bytearray(zipped({"scene.xml": EMPTY, "files/a.ply": b"ply" * 50}))
+    archive = bytearray(make_zip({"scene.xml": EMPTY, "files/a.ply": b"ply" * 50}))
     for _ in range(data.draw(st.integers(1, 4))):
         archive[data.draw(st.integers(0, len(archive) - 1))] = data.draw(st.integers(0, 255))
     with tempfile.TemporaryDirectory() as place:
         try:
-            directory = unpacked(Path(place), bytes(archive))
+            directory = unpack_bundle(Path(place), bytes(archive))
             prepared = bundle.prepare(directory, 64, 36, 16)
         except InvalidRequest:
             return
@@ -198,11 +198,11 @@ def test_any_damage_raises_invalid_request(data: st.DataObject) -> None:
 
 def test_names_that_are_too_long_for_a_file_system_are_refused(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="a path of more than 240 bytes"):
-        unpacked(tmp_path, zipped({"scene.xml": EMPTY, "x" * 300: b""}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, "x" * 300: b""}))
 
 
 def test_the_frame_determines_film_sampler_and_blocks(tmp_path: Path) -> None:
-    xml = bundle.prepare(unpacked(tmp_path, make_bundle(write_scene(tmp_path / "mine"))), 64, 36, 16)
+    xml = bundle.prepare(unpack_bundle(tmp_path, make_bundle(write_scene(tmp_path / "mine"))), 64, 36, 16)
     (camera,) = xml.parent.glob("files/*camera.xml")
     sensor = ET.parse(camera).find("sensor")
     assert sensor is not None
@@ -275,7 +275,7 @@ def test_unsafe_xml_and_scenes_that_cannot_be_tiled_are_refused(
 def test_a_document_type_is_detected_in_every_encoding(tmp_path: Path) -> None:
     text = '<?xml version="1.0" encoding="utf-16"?><!DOCTYPE scene [<!ENTITY a "b">]><scene>&a;</scene>'
     with pytest.raises(InvalidRequest, match="declares a document type"):
-        bundle.prepare(unpacked(tmp_path, zipped({"scene.xml": text.encode("utf-16")})), 64, 36, 16)
+        bundle.prepare(unpack_bundle(tmp_path, make_zip({"scene.xml": text.encode("utf-16")})), 64, 36, 16)
 
 
 @pytest.mark.parametrize(
@@ -293,13 +293,13 @@ def test_a_document_type_is_detected_in_every_encoding(tmp_path: Path) -> None:
 )
 def test_files_that_are_not_scene_data_are_refused(tmp_path: Path, name: str) -> None:
     with pytest.raises(InvalidRequest, match="not scene data"):
-        unpacked(tmp_path, zipped({"scene.xml": EMPTY, name: b"x"}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, name: b"x"}))
 
 
 def test_a_program_with_the_name_of_an_image_is_refused(tmp_path: Path) -> None:
     library = Path(sys.executable).read_bytes()[:4096]
     with pytest.raises(InvalidRequest, match=r"a program instead of data: 'sky\.png'"):
-        unpacked(tmp_path, zipped({"scene.xml": EMPTY, "sky.png": library}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, "sky.png": library}))
 
 
 @pytest.mark.parametrize(
@@ -376,7 +376,7 @@ def test_parameters_replace_the_defaults_of_the_scene(tmp_path: Path) -> None:
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
     assert read_frame_settings(read_bundle(make_bundle(scene, {"spp": "4"}))) == {"samples": 4}
-    packed = ET.parse(unpacked(tmp_path, make_bundle(scene, {"spp": "4"})) / "scene.xml")
+    packed = ET.parse(unpack_bundle(tmp_path, make_bundle(scene, {"spp": "4"})) / "scene.xml")
     assert [one.get("value") for one in packed.iter("default")] == ["4"]
     with pytest.raises(BundleError, match="has no parameter sp; it needs <default"):
         make_bundle(scene, {"sp": "4"})
