@@ -6,6 +6,7 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
+from raftctl.base.hints import qualify
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify, progress, suggest
@@ -53,7 +54,7 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
                 "raftctl cluster invite NAME --role operator",
             )
         waiting = "".join(f"; waiting for {name}: {reason}" for name, reason in step.missing.items())
-        return f"the old key is still accepted{waiting}"
+        return f"the old key is still accepted{qualify(waiting)}"
 
     with progress(options) as show:
         await Poller(options.timeout_s(TIMEOUT_S), show).until(poll, interval_s=POLL_INTERVAL_S)

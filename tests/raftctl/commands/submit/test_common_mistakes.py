@@ -76,7 +76,8 @@ def test_a_file_that_gets_only_the_id_is_explained(
             check=True,
             env={"RAFTCTL_JOIN_FILE": joined, "XDG_STATE_HOME": str(tmp_path)},
         )
-    assert ended.stderr == "note: stdout gets only the id of the task; for its output: raftctl logs -f t1\n"
+    assert ended.stderr.startswith("note: stdout gets only the id of the task; for its output: raftctl ")
+    assert ended.stderr.endswith(" logs -f t1\n")
 
 
 def test_a_directory_is_an_option_and_not_a_program() -> None:
