@@ -14,7 +14,7 @@ from rich.style import Style
 from rich.terminal_theme import TerminalTheme
 from rich.text import Text
 
-from tests.e2e.live_screen import watching
+from tests.e2e.live_screen import watch_status
 from tests.support import ROOT
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.waiting import wait_until
@@ -51,7 +51,7 @@ _WORD = f"[^ {''.join((*_BARS, *_STROKES))}]+"
 _PIECE = re.compile(rf"([{''.join(_BARS)}])\1*|{_WORD}(?: {_WORD})*|\S")
 
 
-def _shapes(line: Text, theme: TerminalTheme) -> Iterator[str]:
+def _render_line(line: Text, theme: TerminalTheme) -> Iterator[str]:
     """Yield the SVG elements of a line whose characters are all one cell wide."""
     column = 0
     for segment in line.render(Console()):
@@ -72,19 +72,22 @@ def _shapes(line: Text, theme: TerminalTheme) -> Iterator[str]:
         column += segment.cell_length
 
 
-def as_svg(frames: Sequence[Sequence[Text]], theme: TerminalTheme = THEME) -> str:
+def render_svg(frames: Sequence[Sequence[Text]], theme: TerminalTheme = THEME) -> str:
     """Render the frames as a looping SVG animation. Repeated lines are stored once."""
     width = max(line.cell_len for line in frames[0]) * _CELL_WIDTH + 2 * _MARGIN
     height = len(frames[0]) * _CELL_HEIGHT + 2 * _MARGIN
-    numbers: dict[str, int] = {}
+    line_ids: dict[str, int] = {}
     film = []
     for position, frame in enumerate(frames):
-        used = [numbers.setdefault("".join(_shapes(line, theme)), len(numbers)) for line in frame]
+        frame_line_ids = [
+            line_ids.setdefault("".join(_render_line(line, theme)), len(line_ids)) for line in frame
+        ]
         uses = "".join(
-            f'<use href="#l{number}" y="{row * _CELL_HEIGHT}"/>' for row, number in enumerate(used)
+            f'<use href="#l{line_id}" y="{row * _CELL_HEIGHT}"/>'
+            for row, line_id in enumerate(frame_line_ids)
         )
         film.append(f'<g transform="translate({position * width + _MARGIN} {_MARGIN})">{uses}</g>\n')
-    lines = "".join(f'<g id="l{number}">{shapes}</g>\n' for shapes, number in numbers.items())
+    lines = "".join(f'<g id="l{line_id}">{shapes}</g>\n' for shapes, line_id in line_ids.items())
     return f"""<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">
 <style>
 text {{ font: 15px Menlo, "DejaVu Sans Mono", Consolas, monospace }}
@@ -109,7 +112,7 @@ def _pause(seconds: float) -> None:
     wait_until(lambda: time.monotonic() >= end, seconds + 60, "the end of the pause")
 
 
-def _kill_the_leader(cluster: ProcessCluster, typed: list[str]) -> None:
+def _play_demo(cluster: ProcessCluster, typed: list[str]) -> None:
     """Run the demo commands, pausing for the viewer, and append each to `typed`."""
     _pause(3)
     for command, seconds in (("kill leader", 13), ("cluster start", 6)):
@@ -124,7 +127,7 @@ def record() -> list[list[Text]]:
     with new_home() as home:
         cluster = ProcessCluster("default", home)
         cluster.run("cluster", "up", "-n", "5", "--slots", "2")
-        with watching(cluster, COLUMNS, ROWS) as screen, ThreadPoolExecutor() as threads:
+        with watch_status(cluster, COLUMNS, ROWS) as screen, ThreadPoolExecutor() as threads:
             # The limits leave some slots free, so that both tables have rows.
             for job in (
                 "--name train --each lr=0.1,0.03,0.01,0.003 --each depth=3..12 --at-once 3 sleep {depth} {lr}",
@@ -132,13 +135,13 @@ def record() -> list[list[Text]]:
             ):
                 cluster.run("run", "-d", *job.split())
             _pause(31)  # fills the lanes
-            story = threads.submit(_kill_the_leader, cluster, typed)
-            while not wait([story], FRAME_S).done:
+            demo = threads.submit(_play_demo, cluster, typed)
+            while not wait([demo], FRAME_S).done:
                 prompt = Text.assemble(("$ ", "green"), (typed[-1], "bold"))
                 frames.append([*map(Text.from_ansi, screen.frames()[-1]), prompt])
-            story.result()
+            demo.result()
     return frames
 
 
 if __name__ == "__main__":
-    (ROOT / "docs" / "images" / "watch.svg").write_text(as_svg(record()), encoding="utf-8")
+    (ROOT / "docs" / "images" / "watch.svg").write_text(render_svg(record()), encoding="utf-8")

@@ -20,10 +20,10 @@ def kill_on_exit(process: subprocess.Popen[str]) -> Iterator[None]:
         process.kill()
 
 
-def loaded_files(page: Page) -> list[int]:
+def get_asset_sizes(page: Page) -> list[int]:
     """Return the sizes of the dashboard's static assets, excluding the feed and task details."""
-    found = page.run(
+    sizes = page.run(
         "performance.getEntries().filter(one => one.encodedBodySize && /\\/(page\\/.*|#.*)?$/.test(one.name))"
         ".map(one => one.encodedBodySize)"
     )
-    return [int(size) for size in found]
+    return [int(size) for size in sizes]

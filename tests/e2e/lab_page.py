@@ -17,8 +17,8 @@ from urllib.parse import quote
 from tests.support.browser import Page, browser, find_chromium
 
 ROOT = Path(__file__).parent.parent.parent
-PICTURE = ROOT / "docs" / "images" / "lab.png"
-PICTURE_ADDRESS = "lesson=cut-off&at=22"
+SCREENSHOT = ROOT / "docs" / "images" / "lab.png"
+SCREENSHOT_FRAGMENT = "lesson=cut-off&at=22"
 PATH = "a course/week 3"
 PROJECTOR = (1280, 720)
 TIMEOUT_S = 300.0  # on a busy machine, loading Python takes more than a minute
@@ -59,16 +59,16 @@ class LabPage:
 
     def click(self, selector: str) -> None:
         """Click an element with the mouse. Fail if it is hidden or covered."""
-        place = self.page.run(f"""{{
+        point = self.page.run(f"""{{
             const element = document.querySelector({json.dumps(selector)})
             element.scrollIntoView({{ block: 'nearest' }})
             const box = element.getBoundingClientRect()
             const x = box.x + box.width / 2, y = box.y + box.height / 2
             element.contains(document.elementFromPoint(x, y)) && {{ x, y }}
         }}""")
-        assert place, f"the mouse cannot reach {selector}"
+        assert point, f"the mouse cannot reach {selector}"
         for kind in ("mousePressed", "mouseReleased"):
-            self.page.send("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **place)
+            self.page.send("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **point)
 
     def press(self, key: str) -> None:
         event = {"key": key, "windowsVirtualKeyCode": KEY_CODES.get(key, 0)}
@@ -96,7 +96,7 @@ class PlainHandler(SimpleHTTPRequestHandler):
 
 
 @contextmanager
-def served_lab() -> Iterator[LabPage]:
+def serve_lab() -> Iterator[LabPage]:
     """Build the lab, serve it under a path, and load it in a browser."""
     program = find_chromium()
     assert program, "this needs the browser Chromium (package chromium)"
@@ -117,16 +117,16 @@ def served_lab() -> Iterator[LabPage]:
                 server.shutdown()
 
 
-def take_picture() -> None:
+def take_screenshot() -> None:
     """Write the screenshot for docs/learn-raft.md."""
-    with served_lab() as lab:
+    with serve_lab() as lab:
         lab.page.resize(*PROJECTOR, scale=1.5)  # also enables animations
-        lab.open(PICTURE_ADDRESS)
-        assert not lab.text("#notice"), "choose another PICTURE_ADDRESS"
+        lab.open(SCREENSHOT_FRAGMENT)
+        assert not lab.text("#notice"), "choose another SCREENSHOT_FRAGMENT"
         lab.page.wait("!document.getAnimations().length", TIMEOUT_S)
-        lab.page.picture(PICTURE, *PROJECTOR, scale=1.5)
-    print(f"wrote {PICTURE}")
+        lab.page.screenshot(SCREENSHOT, *PROJECTOR, scale=1.5)
+    print(f"wrote {SCREENSHOT}")
 
 
 if __name__ == "__main__":
-    take_picture()
+    take_screenshot()

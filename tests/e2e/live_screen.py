@@ -31,9 +31,9 @@ class LiveScreen:
 
         The command redraws each frame from the top and skips unchanged lines.
         """
-        written, has_ended, _ = self.terminal.text().partition(_RESTORE)
+        written, has_exited, _ = self.terminal.text().partition(_RESTORE)
         updates = [update.replace("\r", "").split("\n") for update in written.split(_HOME)[1:]]
-        if updates and not has_ended and not self._is_complete(updates[-1]):
+        if updates and not has_exited and not self._is_complete(updates[-1]):
             updates.pop()
         frames = [[""] * self.rows]
         for update in updates:
@@ -42,16 +42,18 @@ class LiveScreen:
         return list(dropwhile(lambda frame: not frame[-1], frames))  # skip the startup message
 
     def _is_complete(self, update: list[str]) -> bool:
-        return len(update) >= self.rows and (not update[-1] or len(plain(update[-1:])) >= self.columns)
+        return len(update) >= self.rows and (
+            not update[-1] or len(strip_colours(update[-1:])) >= self.columns
+        )
 
 
-def plain(frame: list[str]) -> str:
+def strip_colours(frame: list[str]) -> str:
     """Return a frame's text without ANSI colours."""
     return re.sub(r"\x1b\[[\d;]*m", "", "\n".join(frame))
 
 
 @contextmanager
-def watching(cluster: ProcessCluster, columns: int, rows: int, **variables: str) -> Iterator[LiveScreen]:
+def watch_status(cluster: ProcessCluster, columns: int, rows: int, **variables: str) -> Iterator[LiveScreen]:
     """Run the live screen during the block. Then press ``q`` and assert that the terminal was restored."""
     environment = cluster.environment
     for name in ("NO_COLOR", "COLORTERM", "COLUMNS", "LINES"):

@@ -76,9 +76,9 @@ def nested(executor: Executor) -> str:
 
 
 def large(executor: Executor) -> str:
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     assert executor.submit(len, bytes(100_000_000)).result() == 100_000_000
-    return f"{time.monotonic() - began_s:.1f} s"
+    return f"{time.monotonic() - start_s:.1f} s"
 
 
 def exception(executor: Executor) -> str:
@@ -116,7 +116,7 @@ def many(executor: Executor) -> str:
 
 
 @contextmanager
-def program(directory: Path, case: str, pool: str) -> Iterator[subprocess.Popen[str]]:
+def start_program(directory: Path, case: str, pool: str) -> Iterator[subprocess.Popen[str]]:
     """Start a program as a shell would: in its directory, with its own process group for Ctrl-C."""
     shutil.copy(__file__, directory / "program.py")
     with subprocess.Popen(
@@ -127,112 +127,124 @@ def program(directory: Path, case: str, pool: str) -> Iterator[subprocess.Popen[
         stderr=subprocess.DEVNULL,
         text=True,
         start_new_session=True,
-    ) as started:
+    ) as process:
         try:
-            yield started
+            yield process
         finally:
-            if started.poll() is None:
-                os.killpg(started.pid, signal.SIGKILL)
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
 
 
-def said(directory: Path, case: str, pool: str) -> str:
+def run_program(directory: Path, case: str, pool: str) -> str:
     """Run a program to completion and return its stdout."""
-    with program(directory, case, pool) as running:
-        return running.communicate(timeout=DEADLINE_S)[0].strip()
+    with start_program(directory, case, pool) as process:
+        return process.communicate(timeout=DEADLINE_S)[0].strip()
 
 
-def edited(directory: Path, pool: str) -> str:
+def run_after_edit(directory: Path, pool: str) -> str:
     """Run a program, edit a module that it imports, and return the output of a second run."""
-    said(directory, "module", pool)
+    run_program(directory, "module", pool)
     (directory / "model.py").write_text("def version(number): return 'the new version is used'")
-    return said(directory, "module", pool)
+    return run_program(directory, "module", pool)
 
 
-def count(directory: Path, what: str) -> int:
+def count_markers(directory: Path, what: str) -> int:
     return len(list(directory.glob(f"{what}_*")))
 
 
 def ctrl_c(directory: Path, pool: str) -> str:
     """Send Ctrl-C while calls are running, and describe how the program reacts."""
-    with program(directory, "many", pool) as running:
-        wait_until(lambda: count(directory, "began") >= WORKERS, DEADLINE_S, "calls run")
-        os.killpg(running.pid, signal.SIGINT)
+    with start_program(directory, "many", pool) as process:
+        wait_until(lambda: count_markers(directory, "began") >= WORKERS, DEADLINE_S, "calls run")
+        os.killpg(process.pid, signal.SIGINT)
         if pool == "ProcessPoolExecutor":
-            wait_until(lambda: count(directory, "began") > WORKERS, DEADLINE_S, "it runs further calls")
+            wait_until(
+                lambda: count_markers(directory, "began") > WORKERS, DEADLINE_S, "it runs further calls"
+            )
             (directory / "end").touch()
-        running.wait(DEADLINE_S)
+        process.wait(DEADLINE_S)
         (directory / "end").touch()
     if pool != "ProcessPoolExecutor":
         wait_until(
-            lambda: not unended(), DEADLINE_S, "the calls that ran have ended, and write no more files"
+            lambda: not count_unfinished(),
+            DEADLINE_S,
+            "the calls that ran have ended, and write no more files",
         )
-    if count(directory, "began") == CALLS:
+    if count_markers(directory, "began") == CALLS:
         return "the program first runs all other calls"
     return "the program ends at once, and other calls never start"
 
 
-def unended() -> int:
+def count_unfinished() -> int:
     """Return the number of pending and running tasks."""
     with Client() as client:
         status = client.status()
         return status.pending + status.running
 
 
-def killed(directory: Path, pool: str) -> str:
+def kill_client(directory: Path, pool: str) -> str:
     """Kill the client while its calls are running, and describe what happens to them."""
-    with program(directory, "many", pool) as running:
-        wait_until(lambda: count(directory, "began"), DEADLINE_S, "calls run")
+    with start_program(directory, "many", pool) as process:
+        wait_until(lambda: count_markers(directory, "began"), DEADLINE_S, "calls run")
         if pool != "ProcessPoolExecutor":
-            wait_until(lambda: unended() == CALLS, DEADLINE_S, "the cluster has all calls")
-        running.kill()
-        running.wait()
+            wait_until(lambda: count_unfinished() == CALLS, DEADLINE_S, "the cluster has all calls")
+        process.kill()
+        process.wait()
         if pool != "cancelling":
             (directory / "end").touch()
         if pool == "ProcessPoolExecutor":
-            wait_until(lambda: count(directory, "began") == count(directory, "ended"), DEADLINE_S, "they end")
-            os.killpg(running.pid, signal.SIGKILL)  # raises if no process survived
+            wait_until(
+                lambda: count_markers(directory, "began") == count_markers(directory, "ended"),
+                DEADLINE_S,
+                "they end",
+            )
+            os.killpg(process.pid, signal.SIGKILL)  # raises if no process survived
             return "its processes are left, and wait forever"
-    wait_until(lambda: not unended(), DEADLINE_S, "all end")
-    return "its calls run to their end" if count(directory, "ended") == CALLS else "its calls are cancelled"
+    wait_until(lambda: not count_unfinished(), DEADLINE_S, "all end")
+    return (
+        "its calls run to their end"
+        if count_markers(directory, "ended") == CALLS
+        else "its calls are cancelled"
+    )
 
 
 CASES: dict[str, Callable[[Path, str], str]] = {
-    "a module beside the program": lambda directory, pool: said(directory, "module", pool),
-    "the module was edited since the last run": edited,
-    "relative files": lambda directory, pool: said(directory, "files", pool),
-    "`os.environ`": lambda directory, pool: said(directory, "environment", pool),
-    "functions that submit calls themselves": lambda directory, pool: said(directory, "nested", pool),
-    LARGE: lambda directory, pool: said(directory, "large", pool),
-    "an exception": lambda directory, pool: said(directory, "exception", pool),
-    "a function that returns a generator": lambda directory, pool: said(directory, "generator", pool),
+    "a module beside the program": lambda directory, pool: run_program(directory, "module", pool),
+    "the module was edited since the last run": run_after_edit,
+    "relative files": lambda directory, pool: run_program(directory, "files", pool),
+    "`os.environ`": lambda directory, pool: run_program(directory, "environment", pool),
+    "functions that submit calls themselves": lambda directory, pool: run_program(directory, "nested", pool),
+    LARGE: lambda directory, pool: run_program(directory, "large", pool),
+    "an exception": lambda directory, pool: run_program(directory, "exception", pool),
+    "a function that returns a generator": lambda directory, pool: run_program(directory, "generator", pool),
     "Ctrl-C": ctrl_c,
-    "the program is killed": killed,
+    "the program is killed": kill_client,
     "the same with `cancel_on_disconnect=True`": lambda directory, pool: (
-        killed(directory, "cancelling") if pool == "RaftExecutor" else "-"
+        kill_client(directory, "cancelling") if pool == "RaftExecutor" else "-"
     ),
 }
 
 
-def table() -> Iterator[str]:
+def render_table() -> Iterator[str]:
     """Run every case under both executors and yield a Markdown table line by line."""
     yield "| | `ProcessPoolExecutor` | `RaftExecutor` |"
     yield "|---|---|---|"
     for title, run in CASES.items():
-        yield f"| {title} | {' | '.join(outcome(run, pool) for pool in ('ProcessPoolExecutor', 'RaftExecutor'))} |"
+        yield f"| {title} | {' | '.join(run_case(run, pool) for pool in ('ProcessPoolExecutor', 'RaftExecutor'))} |"
 
 
-def outcome(run: Callable[[Path, str], str], pool: str) -> str:
+def run_case(run: Callable[[Path, str], str], pool: str) -> str:
     """Run one case in a new directory."""
-    with tempfile.TemporaryDirectory() as made:
-        Path(made, "model.py").write_text(MODEL)
-        Path(made, "constants.py").write_text("VERSION = 'found'")
-        Path(made, "in.txt").write_text("read and written")
-        return run(Path(made), pool)
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "model.py").write_text(MODEL)
+        Path(directory, "constants.py").write_text("VERSION = 'found'")
+        Path(directory, "in.txt").write_text("read and written")
+        return run(Path(directory), pool)
 
 
 if __name__ == "__main__":
     if len(sys.argv) == 1:
-        for line in table():
+        for line in render_table():
             print(line, flush=True)
     else:
         with POOLS[sys.argv[2]]() as found:

@@ -17,11 +17,11 @@ with open("capture", "wb", buffering=0) as file:
 """Shell command that captures all of a host's network traffic to a file."""
 
 
-def files_that_contain(text: str, directory: Path) -> set[Path]:
+def find_files_containing(text: str, directory: Path) -> set[Path]:
     """Search a cluster directory for `text`, tolerating concurrent deletions by the nodes."""
-    found = set()
+    matches = set()
     for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
         with suppress(FileNotFoundError):
             if path.is_file() and not path.is_symlink() and text.encode() in path.read_bytes():
-                found.add(path)
-    return found
+                matches.add(path)
+    return matches

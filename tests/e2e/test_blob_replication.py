@@ -13,7 +13,7 @@ import pytest
 from raftctl import Client
 from raftctl.client.errors import Unavailable
 from raftd.base.digests import digest_of
-from tests.support.deployment_guide import FOUNDERS, PAGE, documented_commands, follow
+from tests.support.deployment_guide import INITIAL_MEMBERS, PAGE, documented_commands, replay_commands
 from tests.support.hosts import network
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
@@ -21,14 +21,14 @@ from tests.support.waiting import wait_until
 SIZE_BYTES = 300_000
 
 
-def copies_of(made: ProcessCluster, digest: str) -> dict[str, Path]:
+def find_replicas(made: ProcessCluster, digest: str) -> dict[str, Path]:
     """Return a blob's intact pinned replicas by node name."""
     paths = [path for node in made.directory.glob("n[0-9]") for path in node.glob(f"*/blobs/pinned/{digest}")]
     return {path.parents[3].name: path for path in paths if digest_of(path.read_bytes()) == digest}
 
 
 @contextmanager
-def storing(made: ProcessCluster) -> Iterator[list[str]]:
+def background_uploads(made: ProcessCluster) -> Iterator[list[str]]:
     """Upload blobs continuously during the block. Yield the acknowledged digests."""
     digests: list[str] = []
     stop = threading.Event()
@@ -54,13 +54,13 @@ def test_each_change_under_load_leaves_copies_on_a_majority(
 ) -> None:
     made, digests = cluster(3, *patient), []
     for command in ("remove n1", "replace n2 n4", "remove n3", "replace n4 n5"):
-        with storing(made) as new:
+        with background_uploads(made) as new:
             digests += new
             changed = made.json("node", *command.split())
             assert changed["data_dir"] is None
-            assert all(copies_of(made, digest).keys() == set(changed["voters"]) for digest in digests)
+            assert all(find_replicas(made, digest).keys() == set(changed["voters"]) for digest in digests)
         digests += new
-    assert all(copies_of(made, digest) for digest in digests)
+    assert all(find_replicas(made, digest) for digest in digests)
 
 
 def test_no_member_leaves_with_the_only_good_copy(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
@@ -70,7 +70,7 @@ def test_no_member_leaves_with_the_only_good_copy(cluster: ClusterFactory, patie
         """Store a blob, and damage all its copies but one. Return its digest, and the follower that still has it."""
         with Client(made.endpoints()) as client:
             digest = client.blob_put(os.urandom(SIZE_BYTES)).digest
-        copies = copies_of(made, digest)
+        copies = find_replicas(made, digest)
         good = min(copies.keys() - {made.leader()})
         made.run("node", "stop", good)  # otherwise the others might repair their copies
         for name in copies.keys() - {good}:
@@ -80,17 +80,17 @@ def test_no_member_leaves_with_the_only_good_copy(cluster: ClusterFactory, patie
     digest, old = only_good_copy()
     assert digest[:12] in made.run("node", "replace", old, "n4", code=6).stderr
     made.run("node", "start", old, code=None)  # it may be removed before it is ready
-    wait_until(lambda: len(copies_of(made, digest)) > 1, 60, "a second copy")
+    wait_until(lambda: len(find_replicas(made, digest)) > 1, 60, "a second copy")
     made.run("node", "replace", old, "n4")
-    assert len(copies_of(made, digest).keys() - {old}) >= 2
+    assert len(find_replicas(made, digest).keys() - {old}) >= 2
 
     digest, dead = only_good_copy()
     shutil.rmtree(made.directory / dead / "data")
     made.run("node", "remove", dead, code=6)
-    with storing(made) as new:
+    with background_uploads(made) as new:
         digests = list(new)
         made.run("node", "replace", "leader", "n5")
-        assert all(len(copies_of(made, one)) == 2 for one in digests)
+        assert all(len(find_replicas(made, one)) == 2 for one in digests)
     made.run("node", "replace", dead, "n6", "--force")
     assert made.json("blob", "stat", digest)["holders"] == []
 
@@ -99,8 +99,8 @@ def test_no_member_leaves_with_the_only_good_copy(cluster: ClusterFactory, patie
 @pytest.mark.nightly
 @pytest.mark.parametrize(("rate", "size_bytes"), [("2mbit", 4_000_000), ("100mbit", 200_000_000)])
 def test_files_cross_a_slow_link_once_for_each_copy(tmp_path: Path, rate: str, size_bytes: int) -> None:
-    with network(*FOUNDERS, "w1", directory=tmp_path) as hosts:
-        settings, _ = follow(hosts, documented_commands(PAGE, "Three machines"))
+    with network(*INITIAL_MEMBERS, "w1", directory=tmp_path) as hosts:
+        settings, _ = replay_commands(hosts, documented_commands(PAGE, "Three machines"))
         m1, w1 = hosts["m1"], hosts["w1"]
         m1.run(f"{settings}; raftctl cluster invite workers --role worker; scp workers.join m1.join w1:")
         m1.run(f"{settings}; for name in m1 m2 m3; do raftctl node cordon $name; done")
@@ -116,7 +116,7 @@ def test_files_cross_a_slow_link_once_for_each_copy(tmp_path: Path, rate: str, s
         print(f"sent {sent_bytes / size_bytes:.2f} times the size of a file, for five copies")
         assert 5 * size_bytes < sent_bytes < 6.5 * size_bytes, "headers and lost packets count, too"
 
-        for name in FOUNDERS:
+        for name in INITIAL_MEMBERS:
             hosts[name].run(limit)
         w1.run(f"{settings}; raftctl run --in in --out copy 'cp in copy' && cmp in copy", timeout_s=200)
 

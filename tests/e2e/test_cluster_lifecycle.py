@@ -16,27 +16,27 @@ from pathlib import Path
 import pytest
 
 from raftctl.discovery.process import ProcessIdentity, identify, is_alive
-from tests.support.cluster_fixtures import lend
+from tests.support.cluster_fixtures import lend_cluster
 from tests.support.ports import free_port
-from tests.support.process_cluster import ClusterFactory, ProcessCluster, patient_cluster
+from tests.support.process_cluster import ClusterFactory, ProcessCluster, stable_cluster
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
 def shared_three() -> Iterator[ProcessCluster]:
     """Three nodes shared by the tests that do not modify them."""
-    with patient_cluster(3) as made:
+    with stable_cluster(3) as made:
         yield made
 
 
 @pytest.fixture
 def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Iterator[ProcessCluster]:
     """The shared cluster, restored after each test."""
-    yield from lend(request, shared_three)
+    yield from lend_cluster(request, shared_three)
 
 
 @contextmanager
-def swapped(one: Path, other: Path) -> Iterator[None]:
+def swap_directories(one: Path, other: Path) -> Iterator[None]:
     """Swap two directories during the block."""
     kept = one.with_name("kept")
 
@@ -107,9 +107,7 @@ def test_stop_and_start_keep_tasks_and_results(three: ProcessCluster) -> None:
     assert three.json("task", "info", task["task_id"])["state"] == "succeeded"
 
 
-def check_events_of_election(
-    cluster: ProcessCluster, victim: str, leader: str, killed_after: datetime
-) -> None:
+def check_election_events(cluster: ProcessCluster, victim: str, leader: str, killed_after: datetime) -> None:
     """Assert that `events` shows the killed leader, the votes and the new leader in order, with correct times."""
     shown = [
         json.loads(line)
@@ -135,7 +133,7 @@ def test_a_killed_node_stays_down_until_it_is_started(three: ProcessCluster) -> 
     assert "already down" in three.run("kill", victim).stdout
     successor = three.leader()
     assert successor != victim
-    check_events_of_election(three, victim, successor, before)
+    check_election_events(three, victim, successor, before)
     assert three.nodes()[victim]["process"] == "down"
     three.run("node", "start", victim)
     assert three.pid(victim) != pids[victim]
@@ -245,7 +243,7 @@ def test_an_emptied_directory_and_that_of_another_node_are_refused(three: Proces
         (three.directory / "n2" / "data", "belongs to node n2"),
         (empty, "is missing or empty"),
     ):
-        with swapped(own, other):
+        with swap_directories(own, other):
             refused = three.run("node", "start", "n1", code=1)
         assert reason in refused.stderr
         assert three.nodes()["n1"]["process"] == "down"

@@ -9,8 +9,8 @@ from pathlib import Path
 from raftd.base.filesystem import RealFileSystem
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.storage.snapshot_files import open_snapshots
-from tests.e2e.writes import isolate_amid_writes
-from tests.support.process_cluster import PATIENT, ClusterFactory, ProcessCluster
+from tests.e2e.writes import isolate_during_writes
+from tests.support.process_cluster import STABLE_LEADER_CONFIG, ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
 SECTOR_BYTES = 512
@@ -57,7 +57,7 @@ def test_a_torn_last_record_is_removed_and_the_node_starts(
     made = cluster(3, *patient)
     made.run("submit", "noop", "--array", "0-49", "--wait")
     victim = made.leader()
-    written = isolate_amid_writes(made, victim, payload=bytes(range(1, 251)) * 10)
+    written = isolate_during_writes(made, victim, payload=bytes(range(1, 251)) * 10)
     made.run("kill", victim)
     segment = segments(made, victim)[-1]
     end = used_bytes(segment)
@@ -124,7 +124,7 @@ def change_state(cluster: ProcessCluster, node: str) -> None:
 
 def test_a_node_with_a_changed_state_ends_and_is_replaced(cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
-    settings.write_text(f"{PATIENT}comparison_s = 1\n")
+    settings.write_text(f"{STABLE_LEADER_CONFIG}comparison_s = 1\n")
     made = cluster(3, "--config", str(settings))
     victim = next(name for name in ("n1", "n2", "n3") if name != made.leader())
     made.run("raft", "snapshot", victim)

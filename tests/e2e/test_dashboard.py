@@ -14,7 +14,7 @@ import pytest
 from raftctl.dashboard.recording import read_messages
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
-from tests.e2e.dashboard import TIMEOUT_S, kill_on_exit, loaded_files
+from tests.e2e.dashboard import TIMEOUT_S, get_asset_sizes, kill_on_exit
 from tests.support.browser import Page, browser, find_chromium
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.waiting import wait_until
@@ -38,7 +38,7 @@ def three() -> Iterator[ProcessCluster]:
 
 
 @contextmanager
-def noting_browser(home: Path) -> Iterator[Path]:
+def recording_browser(home: Path) -> Iterator[Path]:
     """Point ``--open`` at a fake browser. Yield the file in which it records its arguments."""
     program, arguments = home / "browser", home / "arguments"
     program.write_text(f'#!/bin/sh\necho "$@" >{arguments}.new\nmv {arguments}.new {arguments}\n')
@@ -51,12 +51,12 @@ def noting_browser(home: Path) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def page(three: ProcessCluster) -> Iterator[Page]:
-    with page_of(three) as opened:
+    with open_dashboard(three) as opened:
         yield opened
 
 
 @contextmanager
-def page_of(cluster: ProcessCluster) -> Iterator[Page]:
+def open_dashboard(cluster: ProcessCluster) -> Iterator[Page]:
     """Open a cluster's dashboard as ``--open`` does.
 
     On exit, Ctrl-C must stop the server even though the page is still open.
@@ -64,7 +64,7 @@ def page_of(cluster: ProcessCluster) -> Iterator[Page]:
     program = find_chromium()
     assert program is not None
     with (
-        noting_browser(cluster.home) as arguments,
+        recording_browser(cluster.home) as arguments,
         cluster.start("dashboard", "--port", "0", "--open") as server,
         kill_on_exit(server),
         browser(program) as opened,
@@ -147,7 +147,7 @@ def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "3", "--slots", "2", "--slow")
-        with page_of(cluster) as page:
+        with open_dashboard(cluster) as page:
             cluster.run("submit", "--array", "0-199", "sleep", "1")
             page.wait("document.querySelector('#job-rows').textContent.includes('of 200')", TIMEOUT_S)
             old = page.press("#faults button:nth-child(3)").removeprefix("Cut off ")
@@ -184,7 +184,7 @@ SHOWN_WORK = (
 """Extracts the job labels, the task counts and the task with an unusual name."""
 
 
-def recorded(path: Path) -> tuple[list[int], set[int]]:
+def read_recording(path: Path) -> tuple[list[int], set[int]]:
     """Return the succeeded-task counts and the finished tasks recorded so far."""
     try:
         messages = [json.loads(line) for line in read_messages(path)]
@@ -197,11 +197,11 @@ def recorded(path: Path) -> tuple[list[int], set[int]]:
 def test_a_recording_shows_the_same_without_a_server(three: ProcessCluster, page: Page) -> None:
     path = three.home / "run.gz"
     with three.start("record", str(path)) as recorder, kill_on_exit(recorder):
-        [before, *_] = wait_until(lambda: recorded(path)[0], TIMEOUT_S, "a state in the recording")
+        [before, *_] = wait_until(lambda: read_recording(path)[0], TIMEOUT_S, "a state in the recording")
         task = int(three.submit("--name", "</script><b>", "noop").removeprefix("t"))
 
         def has_task() -> bool:
-            counts, ended = recorded(path)
+            counts, ended = read_recording(path)
             return counts[-1] == before + 1 and task in ended
 
         wait_until(has_task, TIMEOUT_S, "the end of the task in the recording")
@@ -345,7 +345,7 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
             )  # not in the command, where a search would find it, too
             cluster.submit("shell", "--", "sh", "-c", f"[ -e {repaired} ] || ! cat {tmp_path}/{number} >&2")
         cluster.run("submit", "--array", "1-12997", "noop")
-        with page_of(cluster) as page:
+        with open_dashboard(cluster) as page:
             page.wait(f"{NUMBERS} === '0 waiting, 0 running, 19,997 succeeded, 3 failed'", 5 * TIMEOUT_S)
             assert not page.run("document.querySelector('#logs').checkVisibility()"), "Raft is folded"
             assert not page.run("document.querySelector('#faults').checkVisibility()")
@@ -399,7 +399,7 @@ def test_buttons_that_would_be_refused_are_not_shown(
 
 def test_the_page_is_small_and_asks_no_other_server(page: Page) -> None:
     """The first load needs at most 24 requests and 130 kB."""
-    sizes = loaded_files(page)
+    sizes = get_asset_sizes(page)
     assert 10 < len(sizes) <= 21, "the messages, the tasks and the failures need a request each"
     assert sum(sizes) < 130_000
     own = page.run("location.origin")

@@ -19,9 +19,9 @@ import pytest
 
 from raftctl.dashboard.access import TOKEN_HEADER
 from scripts.lib.bench.processes import cpu_ms, descendants
-from tests.e2e.dashboard import TIMEOUT_S, kill_on_exit, loaded_files
+from tests.e2e.dashboard import TIMEOUT_S, get_asset_sizes, kill_on_exit
 from tests.support.browser import Page, browser, find_chromium
-from tests.support.process_cluster import ProcessCluster, patient_cluster
+from tests.support.process_cluster import ProcessCluster, stable_cluster
 
 pytestmark = [pytest.mark.check("page"), pytest.mark.browser, pytest.mark.nightly]
 
@@ -34,7 +34,7 @@ PICTURES = 50
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class OpenDashboard:
     """An open dashboard and its browser processes."""
 
     cluster: ProcessCluster
@@ -54,12 +54,12 @@ class Opened:
 
 
 @pytest.fixture(scope="module")
-def opened() -> Iterator[Opened]:
+def dashboard() -> Iterator[OpenDashboard]:
     """The dashboard of an idle five-node cluster."""
     program = find_chromium()
     assert program is not None
     with (
-        patient_cluster(5) as cluster,
+        stable_cluster(5) as cluster,
         cluster.start("dashboard", "--port", "0") as server,
         kill_on_exit(server),
     ):
@@ -69,19 +69,19 @@ def opened() -> Iterator[Opened]:
             address = server.stdout.readline().strip()
             page.open(address)
             page.wait(ALL_UP, TIMEOUT_S)
-            yield Opened(cluster, address, page, sorted(set(descendants(os.getpid())) - before))
+            yield OpenDashboard(cluster, address, page, sorted(set(descendants(os.getpid())) - before))
 
 
-def check(what: str, value: float, most: float, unit: str) -> None:
+def check_limit(what: str, value: float, most: float, unit: str) -> None:
     """Print a measurement and assert that it is within its limit."""
     print(f"\n{what}: {value:.1f} {unit}, at most {most:.1f}")
     assert value <= most
 
 
-def test_first_load(opened: Opened) -> None:
-    sizes = loaded_files(opened.page)
-    check("first load", sum(sizes) / 1000, 130, "kB")
-    check("first load", len(sizes), 24, "requests")
+def test_first_load(dashboard: OpenDashboard) -> None:
+    sizes = get_asset_sizes(dashboard.page)
+    check_limit("first load", sum(sizes) / 1000, 130, "kB")
+    check_limit("first load", len(sizes), 24, "requests")
 
 
 HISTORY = """(async () => {
@@ -109,8 +109,8 @@ HISTORY = """(async () => {
 })()"""
 
 
-def test_drawing_100_000_attempts(opened: Opened) -> None:
-    page = opened.page
+def test_drawing_100_000_attempts(dashboard: OpenDashboard) -> None:
+    page = dashboard.page
 
     def thread_ms() -> float:
         """Return the processor time of the thread that runs the scripts of the page."""
@@ -121,26 +121,26 @@ def test_drawing_100_000_attempts(opened: Opened) -> None:
     page.run(HISTORY)
     before_ms = thread_ms()
     page.run(f"for (let picture = 0; picture < {PICTURES}; picture++) window.large.draw()")
-    check("one picture of 100,000 attempts", (thread_ms() - before_ms) / PICTURES, 20, "ms")
+    check_limit("one picture of 100,000 attempts", (thread_ms() - before_ms) / PICTURES, 20, "ms")
 
 
-def test_an_idle_page(opened: Opened) -> None:
+def test_an_idle_page(dashboard: OpenDashboard) -> None:
     """A browser also works while it shows an empty page. So compare both."""
-    page, pids = opened.page, opened.browser_pids
+    page, pids = dashboard.page, dashboard.browser_pids
     page.open("about:blank")
     wait_idle(page)
-    empty = share_of_core(page, pids)
-    page.open(opened.address)  # without the history of another test
+    empty = measure_cpu_percent(page, pids)
+    page.open(dashboard.address)  # without the history of another test
     page.wait(ALL_UP, TIMEOUT_S)
     wait_idle(page)  # until the work after the start is done
-    used = share_of_core(page, pids)
+    used = measure_cpu_percent(page, pids)
     print(f"\nempty page and idle page: {empty:.1f} and {used:.1f} %")
-    check("browser with an idle page, more than with an empty one", used - empty, 1, "% of a core")
+    check_limit("browser with an idle page, more than with an empty one", used - empty, 1, "% of a core")
 
 
-def test_the_leader_with_ten_pages(opened: Opened) -> None:
+def test_the_leader_with_ten_pages(dashboard: OpenDashboard) -> None:
     """Compare the leader without and with pages in turn, while tasks end all the time."""
-    cluster, page = opened.cluster, opened.page
+    cluster, page = dashboard.cluster, dashboard.page
     page.open("about:blank")
     leader = [cluster.pid(cluster.leader())]
     cluster.submit("--array", "0-9999", "sleep", "0.5")
@@ -148,12 +148,14 @@ def test_the_leader_with_ten_pages(opened: Opened) -> None:
     for has_pages in (False, True) * ROUNDS:
         with ExitStack() as stack:
             for _ in range(10 * has_pages):
-                stack.enter_context(urlopen(Request(f"{opened.server}/messages", headers=opened.headers)))
+                stack.enter_context(
+                    urlopen(Request(f"{dashboard.server}/messages", headers=dashboard.headers))
+                )
             wait_idle(page, ROUND_WINDOW_S / 2)
-            shares[has_pages].append(share_of_core(page, leader, ROUND_WINDOW_S))
+            shares[has_pages].append(measure_cpu_percent(page, leader, ROUND_WINDOW_S))
     cluster.run("cancel", "j1")
     print(f"\nwithout and with ten pages: {shares}")
-    check("leader, for ten pages", median(map(sub, shares[True], shares[False])), 2.5, "% of a core")
+    check_limit("leader, for ten pages", median(map(sub, shares[True], shares[False])), 2.5, "% of a core")
 
 
 def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
@@ -161,7 +163,7 @@ def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
     page.run(f"new Promise(resolve => setTimeout(resolve, {1000 * window_s}))")
 
 
-def share_of_core(page: Page, pids: list[int], window_s: float = WINDOW_S) -> float:
+def measure_cpu_percent(page: Page, pids: list[int], window_s: float = WINDOW_S) -> float:
     """Return the processes' CPU usage as a percentage of one core."""
     before_ms, began_s = cpu_ms(pids), time.monotonic()
     wait_idle(page, window_s)

@@ -17,26 +17,26 @@ from tests.support.ports import free_port
 from tests.support.process_cluster import (
     COMMAND_TIMEOUT_S,
     ClusterFactory,
+    MemberStarter,
     ProcessCluster,
-    RunByHand,
     wait_for_log,
 )
 from tests.support.waiting import wait_until
 
 
-def files(cluster: ProcessCluster, node: str) -> Path:
+def data_dir(cluster: ProcessCluster, node: str) -> Path:
     """Return a node's data directory."""
     return cluster.directory / node / "data"
 
 
 def test_the_directory_of_a_removed_node_is_refused(
-    cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
+    cluster: ClusterFactory, start_member: MemberStarter, tmp_path: Path
 ) -> None:
     made = cluster(2)
     address = made.nodes()["n2"]["address"]
     kept = Path(made.json("node", "remove", "n2", "--keep-data")["data_dir"]) / "data"
     said = tmp_path / "said"
-    ended = by_hand(made, kept, said, address)
+    ended = start_member(made, kept, said, address)
     assert ended.wait(COMMAND_TIMEOUT_S) == 3
     assert "n2" in said.read_text()
     assert "was removed from its cluster" in said.read_text()
@@ -48,7 +48,7 @@ def test_the_directory_of_a_removed_node_is_refused(
 def test_a_cluster_that_was_moved_to_another_disk_starts_with_moved(cluster: ClusterFactory) -> None:
     made = cluster(1)
     made.run("submit", "noop", "--wait")
-    data = files(made, "n1")
+    data = data_dir(made, "n1")
     early, late = data.with_name("early"), data.with_name("late")
     shutil.copytree(data, early)
     made.run("cluster", "stop")
@@ -71,9 +71,9 @@ def test_a_cluster_that_was_moved_to_another_disk_starts_with_moved(cluster: Clu
     )
 
 
-def put_copy_back(made: ProcessCluster, node: str) -> None:
+def restore_copy(made: ProcessCluster, node: str) -> None:
     """Replace a node's data directory with the copy saved next to it."""
-    data = files(made, node)
+    data = data_dir(made, node)
     shutil.rmtree(data)
     data.with_name("copy").rename(data)
 
@@ -83,25 +83,25 @@ def test_a_backup_that_lacks_a_later_start_is_refused_and_a_moved_cluster_starts
 ) -> None:
     made = cluster(3)
     made.run("node", "stop", "n2")
-    shutil.copytree(files(made, "n2"), files(made, "n2").with_name("copy"))
+    shutil.copytree(data_dir(made, "n2"), data_dir(made, "n2").with_name("copy"))
     made.run("node", "start", "n2")
     made.run("submit", "noop", "--wait")
     made.run("cluster", "stop")
-    original = files(made, "n2").with_name("original")
-    shutil.copytree(files(made, "n2"), original)
+    original = data_dir(made, "n2").with_name("original")
+    shutil.copytree(data_dir(made, "n2"), original)
 
-    put_copy_back(made, "n2")
+    restore_copy(made, "n2")
     made.run("node", "start", "n1", "n3")
     refused = made.run("node", "start", "n2", "--moved", code=1)
     assert "old copy of the data directory of n2" in refused.stderr
     assert "node replace n2" in refused.stderr
     made.run("cluster", "stop")
 
-    original.rename(files(made, "n2").with_name("copy"))
-    put_copy_back(made, "n2")
+    original.rename(data_dir(made, "n2").with_name("copy"))
+    restore_copy(made, "n2")
     for node in ("n1", "n3"):
-        shutil.copytree(files(made, node), files(made, node).with_name("copy"))
-        put_copy_back(made, node)
+        shutil.copytree(data_dir(made, node), data_dir(made, node).with_name("copy"))
+        restore_copy(made, node)
     made.run("cluster", "start", "--moved")
     assert [task["state"] for task in made.tasks()] == ["succeeded"]
 
@@ -109,7 +109,7 @@ def test_a_backup_that_lacks_a_later_start_is_refused_and_a_moved_cluster_starts
 def test_an_old_copy_of_a_data_directory_is_refused(cluster: ClusterFactory) -> None:
     made = cluster(3)
     victim = next(name for name in ("n1", "n2", "n3") if name != made.leader())
-    data = files(made, victim)
+    data = data_dir(made, victim)
     made.run("node", "stop", victim)
     shutil.copytree(data, data.with_name("copy"))
     made.run("node", "start", victim)
@@ -139,7 +139,7 @@ def test_an_old_copy_is_refused_by_a_node_that_was_restarted(
     made = cluster(3, *patient)
     leader = made.leader()
     victim, behind = (name for name in ("n1", "n2", "n3") if name != leader)
-    data = files(made, victim)
+    data = data_dir(made, victim)
     made.run("node", "stop", victim)
     shutil.copytree(data, data.with_name("copy"))
     for _ in range(3):
@@ -161,13 +161,13 @@ def test_an_old_copy_is_refused_by_a_node_that_was_restarted(
 
 
 def test_a_node_is_found_after_its_address_has_changed(
-    cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
+    cluster: ClusterFactory, start_member: MemberStarter, tmp_path: Path
 ) -> None:
     made = cluster(3)
     moved = next(name for name in ("n1", "n2", "n3") if name != made.leader())
     made.run("node", "stop", moved)
     address = f"127.0.0.1:{free_port()}"
-    by_hand(made, files(made, moved), tmp_path / "said", address)
+    start_member(made, data_dir(made, moved), tmp_path / "said", address)
 
     def found() -> bool:
         members = made.json("raft", "members")["members"]
@@ -181,13 +181,13 @@ def test_a_node_is_found_after_its_address_has_changed(
 
 
 def test_tasks_run_after_the_address_of_the_leader_has_changed(
-    cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
+    cluster: ClusterFactory, start_member: MemberStarter, tmp_path: Path
 ) -> None:
     """The only node restarts at another address. Its executor connects before the cluster has recorded this address."""
     made = cluster(1)
     made.run("node", "stop", "n1")
     address = f"127.0.0.1:{free_port()}"
-    by_hand(made, files(made, "n1"), tmp_path / "said", address)
+    start_member(made, data_dir(made, "n1"), tmp_path / "said", address)
     wait_for_log(tmp_path / "said", "serving on")
     with Client(made.endpoints(address)) as client:
         client.submit(Submission("noop"))

@@ -39,20 +39,20 @@ def three() -> Iterator[ProcessCluster]:
         yield made
 
 
-def result_of(cluster: ProcessCluster, task: str, file: Path) -> bytes:
+def fetch_result(cluster: ProcessCluster, task: str, file: Path) -> bytes:
     cluster.run("task", "result", task, "-o", str(file))
     return file.read_bytes()
 
 
 def test_an_installed_package_offers_its_kinds(three: ProcessCluster, tmp_path: Path) -> None:
     task = three.run("submit", "-q", "--wait", "count-primes", "--", "0", "3000").stdout.strip()
-    assert json.loads(result_of(three, task, tmp_path / "one")) == {"from": 0, "to": 3000, "primes": 430}
+    assert json.loads(fetch_result(three, task, tmp_path / "one")) == {"from": 0, "to": 3000, "primes": 430}
     refused = three.run("submit", "count-primes", "--", "3", "2", code=2)
     assert "the smaller one first" in refused.stderr
     job = three.submit("count-primes", "--array", "1-3", "--wait", "--", "{}000", "{}999")
     assert [one["state"] for one in three.tasks("--job", job)] == ["succeeded"] * 3
     task = three.run("submit", "-q", "--wait", "list-primes", "--", "0", "100").stdout.strip()
-    listed = json.loads(result_of(three, task, tmp_path / "two"))
+    listed = json.loads(fetch_result(three, task, tmp_path / "two"))
     digest = bytes.fromhex(listed["blob"])
     held = [pack for pack in three.directory.glob("*/**/*.pack") if digest in pack.read_bytes()]
     assert len(held) >= 2, "a blob that a task stores is on a majority of the nodes"
@@ -78,7 +78,7 @@ def test_a_function_runs_only_on_nodes_that_allow_it(
         task = client.submit(Submission("python", (VERSION,), payload=call)).task_id
         wrong = client.submit(Submission("python", (VERSION,), payload=b"nonsense")).task_id
     wait_until(lambda: three.task(task)["state"] == "succeeded", 60, "the function has returned")
-    assert cloudpickle.loads(result_of(three, task, tmp_path / "value"))[0] == 42
+    assert cloudpickle.loads(fetch_result(three, task, tmp_path / "value"))[0] == 42
     assert "multiplies" in three.run("task", "logs", task).stderr
     wait_until(lambda: three.task(wrong)["state"] == "failed", 60, "what is no function has failed")
 

@@ -9,7 +9,7 @@ from urllib.request import urlopen
 import pytest
 
 from docs.lab.lessons import LESSONS, RULES
-from tests.e2e.lab_page import ROOT, TIMEOUT_S, LabPage, served_lab
+from tests.e2e.lab_page import ROOT, TIMEOUT_S, LabPage, serve_lab
 
 pytestmark = [pytest.mark.check("lab"), pytest.mark.browser, pytest.mark.nightly, pytest.mark.requires("npm")]
 
@@ -26,7 +26,7 @@ LOADING_TEXT = "document.querySelector('#loading-text')?.textContent"
 
 @pytest.fixture(scope="module")
 def loaded() -> Iterator[LabPage]:
-    with served_lab() as lab:
+    with serve_lab() as lab:
         yield lab
 
 

@@ -15,12 +15,12 @@ from tests.support.process_cluster import ProcessCluster, fencing_token, shell
 from tests.support.waiting import wait_until
 
 
-def says_its_process(directory: Path) -> tuple[str, ...]:
+def pid_writing_task(directory: Path) -> tuple[str, ...]:
     """Return a task that writes its pid to a file, ignores SIGTERM, and runs until something kills it."""
     return shell(f"echo $$ > {directory}/$RAFTD_ATTEMPT; trap '' TERM; while :; do sleep 0.05; done")
 
 
-def alive(pid: int) -> bool:
+def is_pid_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
@@ -37,9 +37,9 @@ def attempt_pid(directory: Path, attempt: int) -> int:
     )
 
 
-def slots_of(cluster: ProcessCluster, node: str) -> tuple[ProcessIdentity, ...]:
+def find_slot_processes(cluster: ProcessCluster, node: str) -> tuple[ProcessIdentity, ...]:
     """Return a node's slot and supervisor processes, identified by an environment variable."""
-    marked = find_by_marker("RAFTD_SLOT_OF", [cluster.of_raft()[node]["store_id"]])
+    marked = find_by_marker("RAFTD_SLOT_OF", [cluster.raft_status()[node]["store_id"]])
     return tuple(
         one for one in marked if b"raftd.slot.main\0" in Path(f"/proc/{one.pid}/cmdline").read_bytes()
     )
@@ -58,7 +58,7 @@ def test_the_attempt_of_a_paused_node_ends_before_the_task_runs_elsewhere(
     own, in_slot = five.submit(*shell(body)), five.submit("sleep", "60")
     nodes = {task: five.wait_running(task)["node"] for task in (own, in_slot)}
     first = attempt_pid(tmp_path, 1)
-    slots = slots_of(five, nodes[in_slot])
+    slots = find_slot_processes(five, nodes[in_slot])
     assert slots
     five.run("node", "pause", *nodes.values())
 
@@ -70,7 +70,7 @@ def test_the_attempt_of_a_paused_node_ends_before_the_task_runs_elsewhere(
     assert not any(is_alive(slot) for slot in slots)
     five.run("task", "wait", own, "--timeout", "40s")
     assert (tmp_path / "verdict").read_text().strip() == "dead"
-    assert not alive(first)
+    assert not is_pid_alive(first)
     five.run("task", "cancel", in_slot)
     attempts[own] = five.task(own)["attempts"]
     for task, last in ((own, "succeeded"), (in_slot, "running")):
@@ -113,17 +113,17 @@ def test_cancel_kills_the_process_tree_of_a_task_that_ignores_sigterm(
     five.run("task", "cancel", task)
     five.run("task", "wait", task, "--timeout", "30s", code=5)
     assert five.task(task)["state"] == "cancelled"
-    wait_until(lambda: not alive(child), 30, "its child is gone")
+    wait_until(lambda: not is_pid_alive(child), 30, "its child is gone")
 
 
 def test_the_task_of_a_killed_node_runs_again_after_the_lease(five: ProcessCluster, tmp_path: Path) -> None:
-    task = five.submit(*says_its_process(tmp_path))
+    task = five.submit(*pid_writing_task(tmp_path))
     node = five.wait_running(task)["node"]
     first = attempt_pid(tmp_path, 1)
     os.kill(five.pid(node), signal.SIGKILL)
     second = attempt_pid(tmp_path, 2)
-    assert not alive(first), "the old attempt had ended before the new one started"
-    assert alive(second)
+    assert not is_pid_alive(first), "the old attempt had ended before the new one started"
+    assert is_pid_alive(second)
     five.run("task", "cancel", task)
     five.run("task", "wait", task, "--timeout", "30s", code=5)
 
@@ -137,7 +137,7 @@ def test_a_long_attempt_survives_a_cut_that_is_longer_than_the_lease_of_its_node
     five.run(
         "node", "cordon", leader
     )  # if the leader were cut off, another one would wait for its whole lease
-    task = five.submit(*says_its_process(tmp_path))
+    task = five.submit(*pid_writing_task(tmp_path))
     node = five.wait_running(task)["node"]
     first = attempt_pid(tmp_path, 1)
 
@@ -151,7 +151,7 @@ def test_a_long_attempt_survives_a_cut_that_is_longer_than_the_lease_of_its_node
     assert "to come back" in str(five.run("task", "explain", task))
     five.run("heal")
     wait_until(lambda: five.nodes()[node]["health"] == "up", 60, "its node is back")
-    assert alive(first)
+    assert is_pid_alive(first)
     assert len(five.task(task)["attempts"]) == 1
     five.run("task", "cancel", task)
     five.run("task", "wait", task, "--timeout", "30s", code=5)

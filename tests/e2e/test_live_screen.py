@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from rich.cells import cell_len
 
-from tests.e2e.live_screen import LiveScreen, plain, watching
+from tests.e2e.live_screen import LiveScreen, strip_colours, watch_status
 from tests.support import ROOT
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
@@ -37,7 +37,7 @@ def count_nodes(frame: str, states: str) -> int:
 def check_layout(screen: LiveScreen, nodes: int) -> None:
     """Assert the layout invariants on every frame."""
     places = set()
-    for frame in map(plain, screen.frames()):
+    for frame in map(strip_colours, screen.frames()):
         lines, rows = frame.split("\n"), node_rows(frame)
         assert max(map(cell_len, lines)) <= screen.columns, frame
         assert lines[-1].startswith("╰"), frame
@@ -53,7 +53,7 @@ def check_layout(screen: LiveScreen, nodes: int) -> None:
 def checked_screens(cluster: ProcessCluster, nodes: int) -> Iterator[list[LiveScreen]]:
     """Watch a cluster at every terminal size, and check all frame layouts on exit."""
     with ExitStack() as stack:
-        screens = [stack.enter_context(watching(cluster, *size)) for size in SIZES]
+        screens = [stack.enter_context(watch_status(cluster, *size)) for size in SIZES]
         yield screens
     for screen in screens:
         check_layout(screen, nodes)
@@ -64,18 +64,20 @@ def wait_for(screens: Sequence[LiveScreen], condition: Condition) -> list[int]:
 
     def frame_count(screen: LiveScreen) -> int:
         frames = screen.frames()
-        return len(frames) if condition(plain(frames[-1])) else 0
+        return len(frames) if condition(strip_colours(frames[-1])) else 0
 
     try:
         return [wait_until(partial(frame_count, screen), 120, "the expected frame") - 1 for screen in screens]
     finally:
-        print(*(plain(screen.frames()[-1]) for screen in screens), sep="\n")  # for the report of a failure
+        print(
+            *(strip_colours(screen.frames()[-1]) for screen in screens), sep="\n"
+        )  # for the report of a failure
 
 
 def check_since(screens: Sequence[LiveScreen], positions: Sequence[int], condition: Condition) -> None:
     """Assert `condition` on every frame from these indexes onwards."""
     for screen, position in zip(screens, positions, strict=True):
-        for frame in map(plain, screen.frames()[position:]):
+        for frame in map(strip_colours, screen.frames()[position:]):
             assert condition(frame), frame
 
 
@@ -109,7 +111,7 @@ def test_each_step_of_the_readme_fault_injection_is_visible(cluster: ClusterFact
         step("wait last")
         wait_for(screens, lambda frame: frame.startswith("All 5 nodes are up.") and "50 succeeded" in frame)
         ended = re.compile(r"\d+ +Vacate +t\d+ on n\d")
-        wait_until(lambda: ended.search(plain([screens[-1].terminal.text()])), 120, "a Vacate in Log")
+        wait_until(lambda: ended.search(strip_colours([screens[-1].terminal.text()])), 120, "a Vacate in Log")
 
 
 @pytest.mark.nightly

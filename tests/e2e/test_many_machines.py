@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.backups import Source
-from tests.support.deployment_guide import FOUNDERS, PAGE, documented_commands, follow
+from tests.support.backups import BackupSource
+from tests.support.deployment_guide import INITIAL_MEMBERS, PAGE, documented_commands, replay_commands
 from tests.support.hosts import Host, network
 from tests.support.process_cluster import wait_for_log
 from tests.support.waiting import wait_until
@@ -31,8 +31,8 @@ def join(hosts: dict[str, Host], command: str, new: str) -> str:
 
 @pytest.mark.hosts
 def test_three_empty_machines_run_a_task_and_others_join(tmp_path: Path) -> None:
-    with network(*FOUNDERS, "m4", "laptop", "w1", directory=tmp_path) as hosts:
-        settings, output = follow(hosts, documented_commands(PAGE, "Three machines"))
+    with network(*INITIAL_MEMBERS, "m4", "laptop", "w1", directory=tmp_path) as hosts:
+        settings, output = replay_commands(hosts, documented_commands(PAGE, "Three machines"))
         assert re.search(r"^m[123]$", output, re.MULTILINE), output
 
         (add,) = [line for _, line in documented_commands(PAGE, "More members") if "node add m4" in line]
@@ -40,18 +40,18 @@ def test_three_empty_machines_run_a_task_and_others_join(tmp_path: Path) -> None
 
         export = ("m1", "export RAFTCTL_JOIN_FILE=m1.join")
         *invite, (laptop, run) = documented_commands(PAGE, "Invitations")
-        follow(hosts, [export, *invite])
+        replay_commands(hosts, [export, *invite])
         assert re.search(r"^m[1234]$", hosts[laptop].run(run), re.MULTILINE)
 
         *start, show = documented_commands(PAGE, "Workers")
-        follow(hosts, [export, *start])
-        wait_until(lambda: "w1" in follow(hosts, [export, show])[1], 120, "the worker is listed")
+        replay_commands(hosts, [export, *start])
+        wait_until(lambda: "w1" in replay_commands(hosts, [export, show])[1], 120, "the worker is listed")
 
 
 @pytest.mark.hosts
 def test_a_cluster_moves_to_other_machines_while_it_works(tmp_path: Path) -> None:
-    with network(*FOUNDERS, "m4", "m5", "m6", directory=tmp_path) as hosts:
-        settings, _ = follow(hosts, documented_commands(PAGE, "Three machines"))
+    with network(*INITIAL_MEMBERS, "m4", "m5", "m6", directory=tmp_path) as hosts:
+        settings, _ = replay_commands(hosts, documented_commands(PAGE, "Three machines"))
         task_id = hosts["m1"].run(f"{settings}; raftctl submit -o name shell -- sleep 1").strip()
         *replacements, last = (line for _, line in documented_commands(OPERATIONS, "Move to other machines"))
         for line in replacements:
@@ -63,19 +63,19 @@ def test_a_cluster_moves_to_other_machines_while_it_works(tmp_path: Path) -> Non
 @pytest.mark.hosts
 def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
     async def make_backup(path: Path) -> int:
-        source = Source(tmp_path)
+        source = BackupSource(tmp_path)
         task_id = source.world.submit()
         await source.store(b"data", ("n1",))
         await source.write(path)
         return task_id
 
     (tmp_path / "hosts").mkdir()
-    with network(*FOUNDERS, directory=tmp_path / "hosts") as hosts:
+    with network(*INITIAL_MEMBERS, directory=tmp_path / "hosts") as hosts:
         task_id = asyncio.run(make_backup(hosts["m1"].home / "monday.backup"))
         commands = list(documented_commands(OPERATIONS, "On several machines"))
         (_, start) = next(one for one in commands if one[1].startswith("raftd "))
         first = commands.index(("m1", start))
-        follow(hosts, commands[:first])
+        replay_commands(hosts, commands[:first])
 
         # Two members are a majority, but they must not elect a leader while the third has no usable backup.
         for name in ("m1", "m2"):
@@ -93,7 +93,9 @@ def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
         hosts["m2"].crash()
         assert not list(tmp_path.rglob("identity.json"))
 
-        _, output = follow(hosts, [("m2", start), ("m3", start), *commands[first + len(FOUNDERS) :]])
+        _, output = replay_commands(
+            hosts, [("m2", start), ("m3", start), *commands[first + len(INITIAL_MEMBERS) :]]
+        )
         assert "new nodes get new tasks now" in output
         settings = "export RAFTCTL_JOIN_FILE=m1.join"
         assert "succeeded" in hosts["m1"].run(f"{settings}; raftctl task wait t{task_id}")

@@ -6,19 +6,19 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client as NamedClient
-from tests.e2e.writes import writing
+from tests.e2e.writes import background_writer
 from tests.support.process_cluster import (
-    PATIENT,
+    STABLE_LEADER_CONFIG,
     ClusterFactory,
+    MemberStarter,
     ProcessCluster,
-    RunByHand,
     shell,
     wait_for_log,
 )
 from tests.support.waiting import wait_until
 
 TRACE = "trace.jsonl"
-SETTINGS = f"""{PATIENT}
+SETTINGS = f"""{STABLE_LEADER_CONFIG}
 trace = "{TRACE}"  # each node runs in a directory of its own
 """
 
@@ -31,7 +31,7 @@ def settings(tmp_path: Path) -> str:
     return str(file)
 
 
-def leads(cluster: ProcessCluster) -> tuple[str, int]:
+def wait_for_leader(cluster: ProcessCluster) -> tuple[str, int]:
     """Wait until a majority follows a leader; return its name and term."""
 
     def known() -> tuple[str, int] | None:
@@ -55,25 +55,25 @@ def test_a_cluster_grows_and_shrinks_to_one_while_a_client_writes(
     cluster: ClusterFactory, settings: str, size: int
 ) -> None:
     made = cluster(1, "--config", settings)
-    leader, term = leads(made)
-    with writing(made) as writer:
+    leader, term = wait_for_leader(made)
+    with background_writer(made) as writer:
         for number in range(2, size + 1):
             added = made.json("node", "add")
             assert (added["node"], added["role"], len(added["voters"])) == (f"n{number}", "voter", number)
-            writer.go_on(5)
-        assert leads(made) == (leader, term), "a new member does not cause an election"
+            writer.wait_for_acks(5)
+        assert wait_for_leader(made) == (leader, term), "a new member does not cause an election"
         for word, left in (("leader", 4), ("n3", 3), ("leader", 2), ("leader", 1))[5 - size :]:
             done = made.json("node", "remove", word if word != leader else "n4")
-            writer.go_on(5)
+            writer.wait_for_acks(5)
             assert len(done["voters"]) == left
-            before, (leader, term) = (leader, term), leads(made)
+            before, (leader, term) = (leader, term), wait_for_leader(made)
             if word == "leader":
                 assert done["removed"] == [before[0]]
                 assert term == before[1] + 1, "a removed leader asks another node to campaign at once"
                 assert "is told to campaign" in events(made, leader, before[1])
             else:
                 assert (leader, term) == before
-    writer.check_kept()
+    writer.assert_no_lost_writes()
     found = made.json("raft", "members")
     assert [member["id"] for member in found["members"]] == [leader]
     assert (len(set(found["removed_stores"])), found["joint"]) == (size - 1, False)
@@ -105,14 +105,14 @@ def run_on(cluster: ProcessCluster, node: str) -> str:
 
 
 def test_a_killed_node_is_replaced_and_its_store_is_refused(
-    cluster: ClusterFactory, patient: tuple[str, str], by_hand: RunByHand, tmp_path: Path
+    cluster: ClusterFactory, patient: tuple[str, str], start_member: MemberStarter, tmp_path: Path
 ) -> None:
     made = cluster(3, *patient)
-    with writing(made) as writer:
-        writer.go_on(5)
-        leader, _ = leads(made)
+    with background_writer(made) as writer:
+        writer.wait_for_acks(5)
+        leader, _ = wait_for_leader(made)
         old, other = [name for name in ("n1", "n2", "n3") if name != leader]
-        known = made.of_raft()[old]
+        known = made.raft_status()[old]
         task = run_on(made, old)
         made.run("kill", old)
         assert made.run("logs", task).stderr == "one\ntwo\n"
@@ -123,20 +123,20 @@ def test_a_killed_node_is_replaced_and_its_store_is_refused(
         found = made.json("raft", "members")
         assert (found["joint"], found["removed_stores"]) == (False, [known["store_id"]])
         made.run("kill", other)
-        writer.go_on(5)  # one of the three voters is down, so the new node is needed for a majority
+        writer.wait_for_acks(5)  # one of the three voters is down, so the new node is needed for a majority
         made.run("cluster", "start")
 
         said = tmp_path / "said"
-        by_hand(made, Path(done["data_dir"]) / "data", said, known["address"])
+        start_member(made, Path(done["data_dir"]) / "data", said, known["address"])
         wait_for_log(
             said, f"{old}, store {known['store_id']}, was removed from cluster {known['cluster_id']}"
         )
         wait_for_log(
             made.directory / leader / "raftd.log", f"rejected peer: {old}, store {known['store_id']}"
         )
-        writer.go_on(5)
-        assert leads(made)[0] == leader
-    writer.check_kept()
+        writer.wait_for_acks(5)
+        assert wait_for_leader(made)[0] == leader
+    writer.assert_no_lost_writes()
 
 
 @pytest.mark.main_path
@@ -153,18 +153,18 @@ def test_the_leadership_is_transferred_on_request_and_when_the_leader_stops(
     cluster: ClusterFactory, settings: str
 ) -> None:
     made = cluster(3, "--config", settings)
-    with writing(made) as writer:
-        leader, term = leads(made)
+    with background_writer(made) as writer:
+        leader, term = wait_for_leader(made)
         to, other = [name for name in ("n1", "n2", "n3") if name != leader]
         moved = made.json("raft", "transfer-leader", to)
         assert (moved["leader"], moved["term"], moved["previous"]) == (to, term + 1, leader)
-        writer.go_on(1)
+        writer.wait_for_acks(1)
         again = made.json("raft", "transfer-leader", to)
         assert (again["leader"], again["term"]) == (to, term + 1), "it is already the leader"
 
         made.run("node", "stop", "leader")
-        writer.go_on(1)
-        new, reached = leads(made)
+        writer.wait_for_acks(1)
+        new, reached = wait_for_leader(made)
         assert (new in (leader, other), reached) == (True, term + 2)
         assert "transfers the leadership" in events(made, to, term + 1)
         assert "is told to campaign" in events(made, new, term + 1), (
@@ -172,9 +172,9 @@ def test_the_leadership_is_transferred_on_request_and_when_the_leader_stops(
         )
 
         made.run("raft", "transfer-leader", to, code=4)
-        writer.go_on(1)
-        assert leads(made) == (new, term + 2), (
+        writer.wait_for_acks(1)
+        assert wait_for_leader(made) == (new, term + 2), (
             "the leadership cannot be transferred to a stopped node, and the leader stays"
         )
     made.run("cluster", "start")
-    writer.check_kept()
+    writer.assert_no_lost_writes()

@@ -3,7 +3,7 @@
 import json
 import re
 
-from tests.support.monitoring import metrics_urls, named_metrics, read_url
+from tests.support.monitoring import metrics_urls, read_url, referenced_metrics
 from tests.support.process_cluster import ClusterFactory
 
 
@@ -18,7 +18,7 @@ def test_a_cluster_serves_metrics_and_writes_its_logs_as_json(cluster: ClusterFa
     assert 'raftd_lacking_blobs{state="lost"} 0.0' in member
     # Each histogram has the metrics `_bucket`, `_count` and `_sum`.
     known = {name for _, name, _ in re.findall(r"^(# TYPE )(\S+) (.*)", member, re.MULTILINE)}
-    named = {re.sub("_(bucket|count|sum)$", "", name) for name in named_metrics()}
+    named = {re.sub("_(bucket|count|sum)$", "", name) for name in referenced_metrics()}
     assert len(named) > 20
     assert named <= known
     lines = [json.loads(line) for line in (made.directory / "n1" / "raftd.log").read_text().splitlines()]

@@ -5,7 +5,7 @@ from tests.support.runbook import rows
 from tests.support.waiting import wait_until
 
 
-def type_row(cluster: ProcessCluster, situation: str, node: str) -> None:
+def run_runbook_entry(cluster: ProcessCluster, situation: str, node: str) -> None:
     """Run a runbook entry's commands against this node."""
     for command in rows()[situation].commands:
         program, *words = command.replace("n2", node).split()
@@ -31,7 +31,7 @@ def test_the_tasks_of_a_slow_leader_end_there(cluster: ClusterFactory, patient: 
     made.run("node", "label", slow, "place=here")
     task = made.submit("--require", "place=here", "sleep", "3")
     made.wait_running(task)
-    type_row(made, "slow-node", slow)
+    run_runbook_entry(made, "slow-node", slow)
     ended = made.task(task)
     assert (ended["state"], len(ended["attempts"])) == ("succeeded", 1)
     assert made.leader() != slow

@@ -19,7 +19,7 @@ from raftd.security import join_file
 from raftd.security.certificates import create_signer, read_validity
 from raftd.security.tls import CertificateSubject
 from tests.e2e.secret_leaks import CAPTURE
-from tests.support.certificates import certified
+from tests.support.certificates import issue_tls_config
 from tests.support.hosts import network
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
@@ -65,11 +65,11 @@ def impostors(*ports: int, tls: ssl.SSLContext | None = None) -> Iterator[list[I
         yield servers
 
 
-def forged(cluster: ProcessCluster, node: str, directory: Path) -> ssl.SSLContext:
+def forge_tls_context(cluster: ProcessCluster, node: str, directory: Path) -> ssl.SSLContext:
     """Return a TLS context whose certificate has a member's names but is signed by another key."""
     cluster_id = int(join_file.read(cluster.join_file).cluster_id, 16)
     owner = CertificateSubject(int(cluster.nodes()[node]["store_id"], 16), cluster_id)
-    (directory / "forged.pem").write_bytes(certified(owner, create_signer(cluster_id)).identity)
+    (directory / "forged.pem").write_bytes(issue_tls_config(owner, create_signer(cluster_id)).identity)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(directory / "forged.pem")
     context.set_alpn_protocols(["h2"])
@@ -82,7 +82,7 @@ def test_no_token_goes_to_a_program_on_the_port_of_a_killed_leader(
     made = cluster(3, "--workers", "1")
     made.run("node", "label", "w1", "at=w1")
     leader = made.leader()
-    address, own_tls = made.nodes()[leader]["address"], forged(made, leader, tmp_path)
+    address, own_tls = made.nodes()[leader]["address"], forge_tls_context(made, leader, tmp_path)
     _, port = split_address(address)
     made.run("kill", leader)
     for tls in (None, own_tls):

@@ -13,7 +13,7 @@ from secrets import token_hex
 
 import pytest
 
-from tests.e2e.secret_leaks import files_that_contain
+from tests.e2e.secret_leaks import find_files_containing
 from tests.support.process_cluster import ProcessCluster, plain_cluster
 from tests.support.sdk_programs import remote_environment
 
@@ -323,4 +323,4 @@ def test_objects_of_the_program_and_of_its_managers_arrive(
 ) -> None:
     key = token_hex(10)
     run(CLASSES, "my program.py", key[::-1], kind=kind)
-    assert not files_that_contain(key, single.directory)
+    assert not find_files_containing(key, single.directory)

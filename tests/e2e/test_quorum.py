@@ -5,15 +5,15 @@ from functools import partial
 
 import pytest
 
-from tests.e2e.writes import isolate_amid_writes
-from tests.support.process_cluster import ProcessCluster, patient_cluster
+from tests.e2e.writes import isolate_during_writes
+from tests.support.process_cluster import ProcessCluster, stable_cluster
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
 def shared_five() -> Iterator[ProcessCluster]:
     """Backs the `five` fixture with a cluster whose leader is stable on a busy machine."""
-    with patient_cluster(5) as made:
+    with stable_cluster(5) as made:
         yield made
 
 
@@ -77,12 +77,12 @@ def test_each_queued_task_ends_once_after_all_nodes_were_killed(five: ProcessClu
 def test_an_isolated_leader_answers_no_requests_and_its_entries_are_replaced(five: ProcessCluster) -> None:
     old = five.leader()
     alone = ("--address", five.nodes()[old]["address"], "--timeout", "2s")
-    term = five.of_raft()[old]["term"]
-    written = isolate_amid_writes(five, old)
+    term = five.raft_status()[old]["term"]
+    written = isolate_during_writes(five, old)
     assert not written.acknowledged & written.after_isolation
     new = five.leader()
     assert new != old
-    mine = five.of_raft()[old]
+    mine = five.raft_status()[old]
     assert mine["raft_role"] != "leader"
     assert mine["last_index"] > mine["commit_index"], "its log ends with entries that were never committed"
     asked = five.run("submit", "-q", "noop", *alone, code=None)
@@ -96,7 +96,7 @@ def test_an_isolated_leader_answers_no_requests_and_its_entries_are_replaced(fiv
     five.run("heal")
 
     def caught_up() -> bool:
-        nodes = five.of_raft()
+        nodes = five.raft_status()
         same = ("term", "last_index", "commit_index")
         return bool(nodes[old]["term"] > term) and all(nodes[old][one] == nodes[new][one] for one in same)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.doc_examples import Command, follow, recipe, steps
+from tests.support.doc_examples import Command, parse_steps, recipe, replay_steps
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
@@ -17,7 +17,7 @@ def test_make_runs_each_rule_as_a_task(cluster: ClusterFactory, tmp_path: Path) 
     one = cluster(1, name="default")
     for sample in "abc":
         (tmp_path / f"{sample}.fq").write_text(sample)
-    follow(recipe("make"), one.home, tmp_path)
+    replay_steps(recipe("make"), one.home, tmp_path)
     assert [gzip.decompress(path.read_bytes()) for path in sorted(tmp_path.glob("*.gz"))] == [
         b"a",
         b"b",
@@ -41,12 +41,12 @@ def test_a_nightly_job_has_a_lock_and_runs_by_hand_once_a_day(
         for step in recipe("A nightly job")
         if isinstance(step, Command)
     )
-    follow([schedule, by_hand, by_hand], one.home, tmp_path)
+    replay_steps([schedule, by_hand, by_hand], one.home, tmp_path)
     failed = wait_until(lambda: one.tasks("--name", "backup", "--state", "failed"), 60, "a run has failed")
     assert "the disk is full" in failed[0]["reason"]
     one.run("cancel", "t1")  # the name would also cancel an open run
     one.run("cluster", "wait", "--for", "idle")
-    follow([runs, replace(logs, output="the disk is full\n")], one.home, tmp_path)
+    replay_steps([runs, replace(logs, output="the disk is full\n")], one.home, tmp_path)
     assert (tmp_path / "by_hand").read_text() == "once\n"
     assert not (tmp_path / "overlap").exists()
 
@@ -64,7 +64,7 @@ def test_a_mail_says_how_a_job_or_a_run_has_failed(
     write_script(tmp_path / "mail", 'cat > "$2.part" && mv "$2.part" "$2.mail"')
     write_script(tmp_path / "backup.sh", "echo the disk is full >&2; exit 1")
     job = Command("raftctl run -dq --name conv --array 1-3 test {} != 2", "j1\n")
-    follow([job, *recipe("A mail when work ends")], one.home, tmp_path)
+    replay_steps([job, *recipe("A mail when work ends")], one.home, tmp_path)
     wait_until(lambda: len(list(tmp_path.glob("*.mail"))) == 2, 120, "both mails")
     assert "2 succeeded, 1 failed" in (tmp_path / "conv.mail").read_text()
     assert "the disk is full" in (tmp_path / "backup.mail").read_text()
@@ -76,12 +76,14 @@ def test_the_rest_of_a_job_runs_with_another_command(cluster: ClusterFactory, tm
     script = "case $1 in b) exit 1;; c) touch hangs; exec sleep 600;; esac"
     write_script(tmp_path / "convert.sh", script)
     job = Command("raftctl run -dq --name conv --each file=a,b,c,d ./convert.sh {file}", "j1\n")
-    follow([job], one.home, tmp_path)
+    replay_steps([job], one.home, tmp_path)
     wait_until((tmp_path / "hangs").exists, 60, "the third task")
     for name in "abcd":
         (tmp_path / name).touch()
-    section = steps(ROOT / "docs" / "running.md", "Correcting a job")
-    follow([Command(step.line, "...\n") for step in section if isinstance(step, Command)], one.home, tmp_path)
+    section = parse_steps(ROOT / "docs" / "running.md", "Correcting a job")
+    replay_steps(
+        [Command(step.line, "...\n") for step in section if isinstance(step, Command)], one.home, tmp_path
+    )
     assert sorted(path.stem for path in tmp_path.glob("*.sorted")) == ["b", "c", "d"]
 
 
@@ -96,7 +98,9 @@ def test_a_colleague_gets_one_gpu_for_each_task(
     text = (ROOT / "docs" / "recipes.md").read_text(encoding="utf-8").partition("## A shared machine")[2]
     (home / "raftctl").mkdir(mode=0o700, exist_ok=True)
     (home / "raftctl" / "config.toml").write_text(text.split("```toml")[1].partition("```")[0])
-    follow([Command("export RAFTCTL_CLUSTER=", ""), *recipe("A shared machine with GPUs")], home, tmp_path)
+    replay_steps(
+        [Command("export RAFTCTL_CLUSTER=", ""), *recipe("A shared machine with GPUs")], home, tmp_path
+    )
     assert (tmp_path / "0.1.gpu").stat().st_mode & 0o777 == 0o664
     assert {(tmp_path / f"{rate}.gpu").read_text() for rate in (0.1, 0.01)} <= {"4\n", "5\n"}
     assert [task["owner"] for task in ProcessCluster("default", home).tasks()] == ["anna", "anna"]

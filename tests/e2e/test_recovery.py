@@ -16,7 +16,9 @@ def test_the_work_survives_the_loss_of_two_disks(cluster: ClusterFactory) -> Non
     # The test is about what one node has. So choose one with the result, and wait until it has the whole log.
     left = old.json("blob", "stat", digest_of(FRAME))["holders"][0]
     lost = [name for name in ("n1", "n2", "n3") if name != left]
-    wait_until(lambda: len({node["last_applied"] for node in old.of_raft().values()}) == 1, 30, "equal nodes")
+    wait_until(
+        lambda: len({node["last_applied"] for node in old.raft_status().values()}) == 1, 30, "equal nodes"
+    )
     before = {task["task_id"]: task["args"] for task in old.tasks()}
     recover = ("cluster", "recover", "--lost", ",".join(lost), "--into", "left.backup")
     assert "these nodes still run: n1, n2, n3" in old.run(*recover, code=1).stderr

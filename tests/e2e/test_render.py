@@ -6,7 +6,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from tests.support import ROOT
-from tests.support.doc_examples import Command, follow, steps
+from tests.support.doc_examples import Command, parse_steps, replay_steps
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
@@ -58,7 +58,7 @@ TURNING_CUBE = """<scene version="3.0.0"><default name="angle" value="0"/>
 
 def test_the_recipes_for_mitsuba_are_as_documented(cluster: ClusterFactory, tmp_path: Path) -> None:
     (tmp_path / "scene.xml").write_text(TURNING_CUBE)
-    recipes = takewhile(lambda step: isinstance(step, Command), steps(ROOT / "docs" / "rendering.md"))
-    follow(recipes, cluster(1, name="default").home, tmp_path)
+    recipes = takewhile(lambda step: isinstance(step, Command), parse_steps(ROOT / "docs" / "rendering.md"))
+    replay_steps(recipes, cluster(1, name="default").home, tmp_path)
     assert (tmp_path / "frame.png").read_bytes().startswith(b"\x89PNG")
     assert len({(tmp_path / "frames" / f"{angle}.exr").read_bytes() for angle in (0, 20, 40)}) == 3

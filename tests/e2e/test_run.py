@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster, patient_cluster
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster, stable_cluster
 from tests.support.waiting import wait_until
 
 RUN = (sys.executable, "-m", "raftctl", "run")
@@ -66,7 +66,7 @@ y
 @pytest.fixture(scope="module")
 def three() -> Iterator[ProcessCluster]:
     """Three nodes for all tests of this file."""
-    with patient_cluster(3) as made:
+    with stable_cluster(3) as made:
         yield made
 
 
@@ -85,7 +85,7 @@ def start(cluster: ProcessCluster, *words: str) -> "subprocess.Popen[bytes]":
     return running
 
 
-def end(running: "subprocess.Popen[bytes]") -> tuple[int, bytes, str]:
+def wait_for_exit(running: "subprocess.Popen[bytes]") -> tuple[int, bytes, str]:
     """Wait for the process. Return its exit status, remaining stdout and stderr."""
     out, err = running.communicate(timeout=COMMAND_TIMEOUT_S)
     return running.returncode, out, err.decode()
@@ -126,11 +126,11 @@ def test_interrupts_reach_the_program(three: ProcessCluster) -> None:
         three, "sh", "-c", "trap 'echo saved; exit 4' INT; echo ready; while :; do sleep 0.1; done"
     )
     running.send_signal(signal.SIGINT)
-    assert end(running) == (4, b"saved\n", "")
+    assert wait_for_exit(running) == (4, b"saved\n", "")
 
     running = start(three, "--retries", "2", "sh", "-c", "echo ready; sleep 100")
     running.send_signal(signal.SIGINT)
-    assert end(running) == (130, b"", "")
+    assert wait_for_exit(running) == (130, b"", "")
     assert state(three) == "cancelled", "it does not run again"
 
 
@@ -142,7 +142,7 @@ def test_the_program_goes_on_without_its_command(three: ProcessCluster, tmp_path
     terminated = start(three, "sh", "-c", script)
     task_id = three.task("last")["task_id"]
     terminated.send_signal(signal.SIGTERM)
-    assert end(terminated) == (
+    assert wait_for_exit(terminated) == (
         143,
         b"",
         f"{task_id} goes on in the cluster; to see its output: raftctl logs -f {task_id}\n",
@@ -173,6 +173,6 @@ def test_a_program_runs_again_if_its_node_is_killed(three: ProcessCluster, tmp_p
     three.run("kill", node)
     wait_until(lambda: len((tmp_path / "runs").read_text().split()) == 2, 60, "it runs again")
     (tmp_path / "go").write_text("go")
-    code, out, err = end(running)
+    code, out, err = wait_for_exit(running)
     assert (code, out) == (0, b"done\n")
     assert f"the connection to {node} is lost, so it runs again on " in err

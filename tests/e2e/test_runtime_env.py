@@ -17,7 +17,7 @@ from raftctl import Client, RaftExecutor
 from raftctl.cli.dispatch import run
 from raftctl.client.models import Accepted, ArrayRange, Graph, GraphEdge, GraphTask, Submission
 from tests.e2e import pools
-from tests.e2e.secret_leaks import files_that_contain
+from tests.e2e.secret_leaks import find_files_containing
 from tests.support import ROOT
 from tests.support.fake_uv import UV
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
@@ -36,7 +36,7 @@ def test_a_program_does_on_the_cluster_what_the_documentation_says(
         pair.run("settings", "client_timeout_ms=2000")
     page = DOCUMENT.read_text(encoding="utf-8")
     [documented] = re.findall(rf"^\| {re.escape(title)} \| .+ \| (.+) \|$", page, re.MULTILINE)
-    assert pools.outcome(pools.CASES[title], "RaftExecutor") == documented
+    assert pools.run_case(pools.CASES[title], "RaftExecutor") == documented
 
 
 def test_a_shell_task_has_the_directory_and_environment_of_its_submitter(
@@ -260,9 +260,9 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
     shown = "".join(map(repr, answers))
     assert "OWN" in shown
     assert secret not in shown
-    written = {path.suffix for path in files_that_contain(VISIBLE, pair.directory)}
+    written = {path.suffix for path in find_files_containing(VISIBLE, pair.directory)}
     assert {".wal", ".snapshot"} <= written, "this test finds what the nodes have written"
-    assert not files_that_contain(secret, pair.directory)
+    assert not find_files_containing(secret, pair.directory)
 
 
 def test_a_project_can_need_an_old_cloudpickle(

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.writes import writing
-from tests.support.process_cluster import PATIENT, ClusterFactory, ProcessCluster
+from tests.e2e.writes import background_writer
+from tests.support.process_cluster import STABLE_LEADER_CONFIG, ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
 SETTINGS = f"""
-{PATIENT}snapshot_entries = 40
+{STABLE_LEADER_CONFIG}snapshot_entries = 40
 kept_entries = 0
 segment_bytes = 65536
 """
@@ -25,11 +25,11 @@ def settings(tmp_path: Path) -> str:
     return str(file)
 
 
-def wait_level(cluster: ProcessCluster) -> None:
+def wait_for_catch_up(cluster: ProcessCluster) -> None:
     """Wait until all nodes have applied the same index."""
 
     def level() -> bool:
-        nodes = cluster.of_raft().values()
+        nodes = cluster.raft_status().values()
         return len({node["last_applied"] for node in nodes}) == 1 and len(nodes) == len(NAMES)
 
     wait_until(level, 30, "all nodes have applied the same index")
@@ -39,54 +39,54 @@ def test_a_follower_that_missed_a_compaction_gets_a_snapshot_without_delaying_ot
     cluster: ClusterFactory, settings: str
 ) -> None:
     made = cluster(3, "--config", settings)
-    with writing(made) as writer:
+    with background_writer(made) as writer:
         leader = made.leader()
         victim = next(name for name in NAMES if name != leader)
-        before = made.of_raft()[victim]
+        before = made.raft_status()[victim]
         made.run("kill", victim)
 
         def compacted() -> bool:
-            return bool(made.of_raft()[leader]["first_index"] > before["last_index"] + 40)
+            return bool(made.raft_status()[leader]["first_index"] > before["last_index"] + 40)
 
         wait_until(compacted, 60, "the entries that the victim lacks are compacted")
         made.run("node", "start", victim)
-        writer.go_on(5)
+        writer.wait_for_acks(5)
 
         def caught_up() -> bool:
-            nodes = made.of_raft()
+            nodes = made.raft_status()
             peer: dict[str, Any] = next((one for one in nodes[leader]["peers"] if one["id"] == victim), {})
             return (nodes[victim]["snapshot_index"] or 0) > before["last_index"] and (
                 peer.get("progress") == "replicate"
             )
 
         wait_until(caught_up, 60, "it has a snapshot from the leader, and follows")
-        writer.go_on(5)
+        writer.wait_for_acks(5)
         assert made.leader() == leader
         # A node with a restored state must also be able to lead.
         assert made.json("raft", "transfer-leader", victim)["leader"] == victim
-        writer.go_on(5)
-    writer.check_kept()
-    wait_level(made)
+        writer.wait_for_acks(5)
+    writer.assert_no_lost_writes()
+    wait_for_catch_up(made)
 
 
 def test_killing_all_nodes_after_snapshots_loses_nothing(cluster: ClusterFactory, settings: str) -> None:
     made = cluster(3, "--config", settings)
-    with writing(made) as writer:
+    with background_writer(made) as writer:
         for _ in range(2):
-            seen = {name: node["snapshot_index"] or 0 for name, node in made.of_raft().items()}
+            seen = {name: node["snapshot_index"] or 0 for name, node in made.raft_status().items()}
 
             def newer(seen: dict[str, int] = seen) -> bool:
                 return all(
-                    (node["snapshot_index"] or 0) > seen[name] for name, node in made.of_raft().items()
+                    (node["snapshot_index"] or 0) > seen[name] for name, node in made.raft_status().items()
                 )
 
             wait_until(newer, 60, "all nodes have taken a snapshot")
             made.run("kill", *NAMES)
             made.run("cluster", "start")
-            writer.go_on(5)
-            assert all(node["first_index"] > 1 for node in made.of_raft().values())
-    writer.check_kept()
-    wait_level(made)
+            writer.wait_for_acks(5)
+            assert all(node["first_index"] > 1 for node in made.raft_status().values())
+    writer.assert_no_lost_writes()
+    wait_for_catch_up(made)
     first = "write-0-0"
     again = made.json("submit", "noop", "--request-id", first)
     assert (again["duplicate"], again["task_id"]) == (True, writer.acknowledged[first])
@@ -94,20 +94,20 @@ def test_killing_all_nodes_after_snapshots_loses_nothing(cluster: ClusterFactory
 
 def test_a_snapshot_is_taken_on_request(cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
-    settings.write_text(f"{PATIENT}kept_entries = 0\n")
+    settings.write_text(f"{STABLE_LEADER_CONFIG}kept_entries = 0\n")
     made = cluster(3, "--config", str(settings))
     made.run("submit", "noop", "--array", "0-9", "--wait")
     leader = made.leader()
     other = next(name for name in NAMES if name != leader)
     for words, node in ((), leader), ((other,), other):
-        before = made.of_raft()[node]
+        before = made.raft_status()[node]
         assert before["snapshot_index"] is None
         taken = made.json("raft", "snapshot", *words)
         assert taken["node"] == node
         assert taken["index"] >= before["last_applied"]
         assert taken["first_index"] == taken["index"] + 1
         assert taken["size_bytes"] > 0
-        after = made.of_raft()[node]
+        after = made.raft_status()[node]
         assert (after["snapshot_index"], after["first_index"]) == (taken["index"], taken["first_index"])
     made.run("kill", other)
     made.run("raft", "snapshot", other, code=4)

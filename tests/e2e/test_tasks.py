@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from raftctl import Backoff, Client, Submission
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.process.user import current_user
-from tests.support.cluster_fixtures import lend
+from tests.support.cluster_fixtures import lend_cluster
 from tests.support.process_cluster import ProcessCluster, fencing_token, plain_cluster, shell
 from tests.support.waiting import wait_until
 
@@ -33,7 +33,7 @@ def shared_three() -> Iterator[ProcessCluster]:
 @pytest.fixture
 def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Iterator[ProcessCluster]:
     """The shared cluster, restored after each test."""
-    yield from lend(request, shared_three)
+    yield from lend_cluster(request, shared_three)
 
 
 def test_twenty_simultaneous_submissions_of_one_request_create_one_task(three: ProcessCluster) -> None:

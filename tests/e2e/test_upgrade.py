@@ -20,8 +20,13 @@ from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.slot.syscalls import descendants, process_table, send_signal
 from tests.e2e import upgrade_client
 from tests.support import ROOT
-from tests.support.old_versions import source_of
-from tests.support.process_cluster import COMMAND_TIMEOUT_S, PATIENT, ClusterFactory, ProcessCluster
+from tests.support.old_versions import export_source
+from tests.support.process_cluster import (
+    COMMAND_TIMEOUT_S,
+    STABLE_LEADER_CONFIG,
+    ClusterFactory,
+    ProcessCluster,
+)
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -96,7 +101,9 @@ class Installation:
     def start_cluster(self, members: int) -> None:
         """Start the members and one worker, with one slot each."""
         config = self._home / "config.toml"
-        config.write_text(f"{PATIENT}slot_nice = 0\n")  # on a busy machine, low-priority slots would starve
+        config.write_text(
+            f"{STABLE_LEADER_CONFIG}slot_nice = 0\n"
+        )  # on a busy machine, low-priority slots would starve
         self.raftctl(
             "cluster",
             "up",
@@ -124,7 +131,7 @@ def finish(process: subprocess.Popen[str], code: int = 0) -> str:
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source code of 0.4.0."""
     try:
-        return source_of(
+        return export_source(
             OLD_COMMIT, tmp_path_factory.mktemp("release") / "source", *PACKAGES, "pyproject.toml"
         )
     except subprocess.CalledProcessError as error:
@@ -177,7 +184,7 @@ def respawn(cluster: ProcessCluster, node: str, module: str) -> None:
     """Kill an idle node's processes that were started with ``python -m module``, and wait for a new slot."""
 
     def find(name: str) -> set[int]:
-        return {pid for pid in descendants((cluster.pid(node),), process_table()) if name in argv_of(pid)}
+        return {pid for pid in descendants((cluster.pid(node),), process_table()) if name in read_argv(pid)}
 
     slots, victims = find("raftd.slot.main"), find(module)
     assert victims
@@ -185,7 +192,7 @@ def respawn(cluster: ProcessCluster, node: str, module: str) -> None:
     wait_until(lambda: find("raftd.slot.main") - slots, 60, f"a new slot after killing {module}")
 
 
-def argv_of(pid: int) -> list[str]:
+def read_argv(pid: int) -> list[str]:
     """Return the arguments of a process, or nothing if it has exited."""
     try:
         return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster_fixtures import lend
+from tests.support.cluster_fixtures import lend_cluster
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, new_home, shell
 from tests.support.waiting import wait_until
 
@@ -24,7 +24,7 @@ def shared_mixed() -> Iterator[ProcessCluster]:
 @pytest.fixture
 def mixed(request: pytest.FixtureRequest, shared_mixed: ProcessCluster) -> Iterator[ProcessCluster]:
     """Three members and two workers; they are restored after the test."""
-    yield from lend(request, shared_mixed)
+    yield from lend_cluster(request, shared_mixed)
 
 
 def drain_members(cluster: ProcessCluster) -> list[str]:
@@ -42,7 +42,7 @@ def drain_members(cluster: ProcessCluster) -> list[str]:
     return held
 
 
-def until(cluster: ProcessCluster, name: str) -> tuple[str, ...]:
+def gated_task(cluster: ProcessCluster, name: str) -> tuple[str, ...]:
     """Return submit arguments for a task that blocks until the named file exists."""
     return shell(f"while [ ! -e '{cluster.home}/{name}' ]; do sleep 0.1; done; echo done")
 
@@ -56,7 +56,7 @@ def test_workers_continue_after_a_change_of_leader_and_can_be_restarted(mixed: P
 
     drain_members(mixed)
     # Kill the leader while workers run tasks: they continue under the next leader, and no task runs again.
-    running = [mixed.submit(*until(mixed, "go")) for _ in range(2)]
+    running = [mixed.submit(*gated_task(mixed, "go")) for _ in range(2)]
     attempts = {task: mixed.wait_running(task) for task in running}
     assert {attempt["node"] for attempt in attempts.values()} == {"w1", "w2"}
     mixed.run("kill", "leader")
@@ -68,7 +68,7 @@ def test_workers_continue_after_a_change_of_leader_and_can_be_restarted(mixed: P
         assert mixed.run("logs", task).stdout == "done\n", "every member can read a worker's output"
 
     # Kill a worker while it runs a task. The task must run again, and the worker must be able to start again.
-    lost = mixed.submit(*until(mixed, "go on"))
+    lost = mixed.submit(*gated_task(mixed, "go on"))
     victim = mixed.wait_running(lost)["node"]
     mixed.run("kill", victim)
     wait_until(lambda: mixed.nodes()[victim]["health"] == "lost" or None, 60, "the worker is declared lost")

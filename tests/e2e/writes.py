@@ -24,7 +24,7 @@ from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster
 from tests.support.waiting import eventually, wait_until
 
 ACKNOWLEDGED = ""
-CALL_S = 5.0
+RPC_TIMEOUT_S = 5.0
 LANES = 2
 PAUSE_S = 0.15
 """Delay between submissions; this is not a load test."""
@@ -53,9 +53,9 @@ class Writer:
     def start(self) -> None:
         """Start, and return after the first acknowledgement."""
         self._thread.start()
-        self.go_on(1)
+        self.wait_for_acks(1)
 
-    def go_on(self, count: int) -> None:
+    def wait_for_acks(self, count: int) -> None:
         """Wait until this many more tasks are acknowledged."""
         goal = len(self._acknowledged) + count
 
@@ -73,27 +73,27 @@ class Writer:
         if self._failure is not None:
             raise AssertionError("the writer has failed") from self._failure
 
-    def check_kept(self) -> None:
+    def assert_no_lost_writes(self) -> None:
         """Assert that no acknowledged task was lost or duplicated, and that all succeeded."""
         self._cluster.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
         tasks = self._cluster.tasks()
-        kept = {task["request_id"]: task["task_id"] for task in tasks}
-        lost = self._acknowledged.items() - kept.items()
+        stored_ids = {task["request_id"]: task["task_id"] for task in tasks}
+        lost = self._acknowledged.items() - stored_ids.items()
         assert not lost, f"acknowledged, but lost or recorded with another id: {sorted(lost)[:10]}"
-        for what in ("task_id", "request_id"):
-            often = [key for key, count in Counter(task[what] for task in tasks).items() if count > 1]
-            assert not often, f"more than one task has the {what} {often[:10]}"
-        ended = Counter(task["state"] for task in tasks)
-        assert set(ended) == {"succeeded"}, ended
+        for field in ("task_id", "request_id"):
+            duplicates = [key for key, count in Counter(task[field] for task in tasks).items() if count > 1]
+            assert not duplicates, f"more than one task has the {field} {duplicates[:10]}"
+        states = Counter(task["state"] for task in tasks)
+        assert set(states) == {"succeeded"}, states
 
     def _run(self) -> None:
         try:
             asyncio.run(self._write())
         except BaseException as failure:
-            self._failure = failure  # reported by `go_on` and `stop`
+            self._failure = failure  # reported by `wait_for_acks` and `stop`
 
     async def _write(self) -> None:
-        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
+        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
             await asyncio.gather(*(self._write_lane(client, lane) for lane in range(LANES)))
 
     async def _write_lane(self, client: AsyncClient, lane: int) -> None:
@@ -110,7 +110,7 @@ class Writer:
 
 
 @contextmanager
-def writing(cluster: ProcessCluster) -> Iterator[Writer]:
+def background_writer(cluster: ProcessCluster) -> Iterator[Writer]:
     """Run a `Writer` during the block."""
     writer = Writer(cluster)
     writer.start()
@@ -121,7 +121,7 @@ def writing(cluster: ProcessCluster) -> Iterator[Writer]:
 
 
 @dataclasses.dataclass(frozen=True)
-class WritesAmidCut:
+class PartitionWrites:
     """Request ids submitted to a leader while it was being isolated.
 
     Attributes:
@@ -135,23 +135,23 @@ class WritesAmidCut:
     appended_alone: frozenset[str]
 
 
-def isolate_amid_writes(cluster: ProcessCluster, leader: str, payload: bytes = b"") -> WritesAmidCut:
+def isolate_during_writes(cluster: ProcessCluster, leader: str, payload: bytes = b"") -> PartitionWrites:
     """Isolate a leader while submitting tasks to it, until it rejects one."""
     address = cluster.nodes()[leader]["address"]
     isolating = cluster.start("isolate", leader)
-    after_isolation, outcomes = asyncio.run(_write_until_refused(cluster, address, payload))
-    said = isolating.communicate(timeout=COMMAND_TIMEOUT_S)
-    assert isolating.returncode == 0, said
+    after_isolation, outcomes = asyncio.run(_write_until_rejected(cluster, address, payload))
+    output = isolating.communicate(timeout=COMMAND_TIMEOUT_S)
+    assert isolating.returncode == 0, output
     unknown = {name for name, outcome in outcomes.items() if outcome == "outcome_unknown"}
     assert unknown & after_isolation, f"the isolated leader appended nothing: {outcomes}"
-    return WritesAmidCut(
+    return PartitionWrites(
         frozenset(name for name, outcome in outcomes.items() if outcome == ACKNOWLEDGED),
         frozenset(after_isolation),
         frozenset(unknown & after_isolation),
     )
 
 
-async def _write_until_refused(
+async def _write_until_rejected(
     cluster: ProcessCluster, address: str, payload: bytes
 ) -> tuple[set[str], dict[str, str]]:
     """Submit tasks to a node until it is isolated and rejects one.
@@ -159,31 +159,31 @@ async def _write_until_refused(
     Return the request ids sent after isolation, and each request's outcome: ACKNOWLEDGED or an error code from
     `raftd.errors`.
     """
-    signed = (("authorization", f"Bearer {cluster.token}"),)
+    metadata = (("authorization", f"Bearer {cluster.token}"),)
     after_isolation: set[str] = set()
     sent: dict[str, asyncio.Task[str]] = {}
     async with open_channel(address, (), cluster.encryption()) as channel:
         scheduler, admin = SchedulerStub(channel), AdminStub(channel)
 
         async def submit(name: str) -> str:
-            one = Submission(kind="noop", request_id=name, payload=payload)
-            request = SubmitRequest(submissions=[one])
+            submission = Submission(kind="noop", request_id=name, payload=payload)
+            request = SubmitRequest(submissions=[submission])
             try:
-                response = await scheduler.Submit(request, metadata=signed, timeout=20)
+                response = await scheduler.Submit(request, metadata=metadata, timeout=20)
             except grpc.aio.AioRpcError as error:
                 return str(dict(error.trailing_metadata()).get("raftd-error", error.code().name))
             return response.replies[0].refusal.code or ACKNOWLEDGED
 
-        async def one_more() -> bool:
-            is_cut = bool((await admin.NodeInfo(NodeInfoRequest(), metadata=signed)).cuts)
+        async def submit_next() -> bool:
+            is_cut = bool((await admin.NodeInfo(NodeInfoRequest(), metadata=metadata)).cuts)
             name = f"amid-{len(sent)}"
             sent[name] = asyncio.create_task(submit(name))
             if is_cut:
                 after_isolation.add(name)
             return is_cut and any(one.done() and one.result() != ACKNOWLEDGED for one in sent.values())
 
-        def refused() -> bool | Awaitable[bool]:
-            return one_more()
+        def is_rejected() -> bool | Awaitable[bool]:
+            return submit_next()
 
-        await eventually(refused, 30, "the leader is isolated and steps down")
+        await eventually(is_rejected, 30, "the leader is isolated and steps down")
         return after_isolation, {name: await one for name, one in sent.items()}

@@ -1,7 +1,6 @@
 """Fixtures that run clusters of real processes."""
 
 from tests.support.cluster_fixtures import (
-    by_hand,
     cluster,
     five,
     home,
@@ -10,10 +9,10 @@ from tests.support.cluster_fixtures import (
     pytest_runtest_makereport,
     shared_five,
     shared_pair,
+    start_member,
 )
 
 __all__ = [
-    "by_hand",
     "cluster",
     "five",
     "home",
@@ -22,4 +21,5 @@ __all__ = [
     "pytest_runtest_makereport",
     "shared_five",
     "shared_pair",
+    "start_member",
 ]

@@ -40,7 +40,7 @@ exec kube-controller-manager --kubeconfig=.kube/config --leader-elect=false --se
 """
 
 
-def until_succeeds(host: Host, line: str) -> None:
+def retry_until_success(host: Host, line: str) -> None:
     """Retry a bash command until it succeeds."""
     wait_until(lambda: host.run(f"({line}) &>/dev/null; echo $?") == "0\n", DEADLINE_S, line)
 
@@ -58,7 +58,7 @@ def control_plane(directory: Path) -> Iterator[dict[str, Host]]:
             (host.home / "contrib").symlink_to(ROOT / "contrib")
         node = hosts["node"]
         node.start(_CONTROL_PLANE.replace("ADDRESS", node.address))
-        until_succeeds(node, "kubectl get serviceaccount default")
+        retry_until_success(node, "kubectl get serviceaccount default")
         node.run("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
         yield hosts
 
@@ -104,11 +104,11 @@ def _cgroups() -> Iterator[list[Path]]:
     groups = []
     with ExitStack() as stack:
         for line in Path("/proc/self/cgroup").read_text().splitlines():
-            _, controllers, own = line.split(":", 2)
+            _, controllers, parent = line.split(":", 2)
             if not controllers:  # cgroup v2
                 continue
             group = Path(
-                f"/sys/fs/cgroup/{controllers.removeprefix('name=')}{own}/raft-kubelet-{os.getpid()}"
+                f"/sys/fs/cgroup/{controllers.removeprefix('name=')}{parent}/raft-kubelet-{os.getpid()}"
             )
             group.mkdir()
             stack.callback(_remove_cgroup, group)

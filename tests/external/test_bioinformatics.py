@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tests.support.doc_examples import follow, recipe
+from tests.support.doc_examples import recipe, replay_steps
 from tests.support.process_cluster import ClusterFactory
 
 pytestmark = [pytest.mark.check("pipeline"), pytest.mark.requires("bwa", "samtools")]
@@ -30,16 +30,16 @@ def test_one_retry_completes_the_sample_whose_reads_were_missing(
     one = cluster(1, name="default")
 
     *submit, wait, repair, retry, wait_again = recipe("A sample sheet")
-    follow(submit, one.home, tmp_path)
+    replay_steps(submit, one.home, tmp_path)
     # Two more stages show that --in takes a file from the retry.
     keep = ("--after-each=count", "--out={s}.txt", "cp", f"{tmp_path}/{{s}}.txt", ".")
     one.run("run", "-d", "--name=keep", "--each=s=a,b,c", *keep)
     one.run("run", "-d", "--name=merge", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
-    follow([wait], one.home, tmp_path)
+    replay_steps([wait], one.home, tmp_path)
     assert sorted(path.name for path in tmp_path.glob("*.txt")) == ["a.txt", "c.txt"]
     assert "b.fq" in (tmp_path / "logs/b.log").read_text()
 
-    follow([repair, retry, wait_again], one.home, tmp_path)
+    replay_steps([repair, retry, wait_again], one.home, tmp_path)
     one.run("wait", "count", "alarm", "merge")
     assert one.run("logs", "merge").stdout.split() == ["10", "20", "30"]
     assert (tmp_path / "mails").read_text() == "sent\n"

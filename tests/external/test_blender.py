@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.doc_examples import Command, File, follow, steps
+from tests.support.doc_examples import Command, File, parse_steps, replay_steps
 from tests.support.process_cluster import ClusterFactory
 from tests.support.waiting import wait_until
 
@@ -70,13 +70,13 @@ def test_an_animation_has_the_pixels_of_one_blender(cluster: ClusterFactory, tmp
     expected = pixels(tmp_path, "alone/f_%04d.png")
     assert len(set(expected)) == FRAMES
 
-    page = list(steps(ROOT / "docs" / "rendering.md"))
+    page = list(parse_steps(ROOT / "docs" / "rendering.md"))
     [script] = [step for step in page if isinstance(step, File)]
     render, film = (step for step in page[page.index(script) :] if isinstance(step, Command))
     three = cluster(3, "--slots", "1", name="default")
 
     def render_up_to(last: int) -> None:
-        follow([replace(render, line=render.line.replace("250", str(last)))], three.home, tmp_path)
+        replay_steps([replace(render, line=render.line.replace("250", str(last)))], three.home, tmp_path)
 
     def all_nodes_wait() -> bool:
         states = [task["state"] for task in three.tasks()]
@@ -97,7 +97,7 @@ def test_an_animation_has_the_pixels_of_one_blender(cluster: ClusterFactory, tmp
     render_up_to(FRAMES)
     assert len(three.tasks()) == FRAMES
     assert pixels(tmp_path, "frames/f_%04d.png") == expected
-    follow([film], three.home, tmp_path)
+    replay_steps([film], three.home, tmp_path)
     assert len(pixels(tmp_path, "film.mp4")) == FRAMES
 
     (tmp_path / "tex/grid.png").rename(tmp_path / "tex/other.png")

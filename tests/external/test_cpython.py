@@ -59,7 +59,7 @@ def _on_a_cluster() -> Iterator[None]:
         yield
 
 
-class ForgetsEndedThreads:
+class ThreadCleanupMixin:
     """Hides finished threads from CPython's thread leak check.
 
     gRPC keeps a reference to its last thread after it exits. The check would spend 10 s or more running the garbage
@@ -78,7 +78,7 @@ def cases(name: str, *mixins: type, **members: Any) -> type[unittest.TestCase]:
     util = cpython("util")
     left_out = {case: None for case in NOT_APPLICABLE if any(hasattr(mixin, case) for mixin in mixins)}
     members = {"executor_type": RaftExecutor, "__module__": __name__, **left_out, **members}
-    return type(name, (*mixins, util.ExecutorMixin, ForgetsEndedThreads, util.BaseTestCase), members)
+    return type(name, (*mixins, util.ExecutorMixin, ThreadCleanupMixin, util.BaseTestCase), members)
 
 
 def _results_are_freed(self: Any) -> None:
@@ -103,7 +103,9 @@ class UsesRaftFutures(unittest.TestCase):
         module = cpython("test_future")
         patch = pytest.MonkeyPatch()
         cls.addClassCleanup(patch.undo)
-        made = {name: converted(getattr(module, name)) for name in vars(module) if name.endswith("_FUTURE")}
+        made = {
+            name: convert_future(getattr(module, name)) for name in vars(module) if name.endswith("_FUTURE")
+        }
         for name, future in made.items():
             patch.setattr(module, name, future)
         patch.setattr(module, "Future", Future)
@@ -126,7 +128,7 @@ def create_future(
     return future
 
 
-def converted(future: Any) -> Future[Any]:
+def convert_future(future: Any) -> Future[Any]:
     """Convert a standard library future to an SDK future in the same state."""
     return create_future(future._state, future._exception, future._result)
 

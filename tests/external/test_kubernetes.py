@@ -20,7 +20,7 @@ from tests.external.kubelet import (
     add_volume,
     control_plane,
     kubernetes,
-    until_succeeds,
+    retry_until_success,
 )
 from tests.support import ROOT
 from tests.support.hosts import Host, Program
@@ -74,7 +74,7 @@ else:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def without_own_kubernetes() -> Iterator[None]:
+def isolate_kubeconfig() -> Iterator[None]:
     """Keep kubectl and helm away from the developer's own cluster."""
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("KUBECONFIG", raising=False)
@@ -91,7 +91,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Ho
         add_volume(node, "data-raft-1")
         for line in INSTALL[:-1]:
             run(laptop, f"{line} {SMALL}" if line.startswith("helm") else line)
-        until_succeeds(node, "kubectl logs raft-0 | grep 'bootstrap is blocked'")
+        retry_until_success(node, "kubectl logs raft-0 | grep 'bootstrap is blocked'")
         waiting = get(node, "pod/raft-0")
         assert not waiting["status"]["containerStatuses"][0]["ready"]
         probe = waiting["spec"]["containers"][0]["startupProbe"]
@@ -106,7 +106,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Ho
 @pytest.fixture
 def node(installed: dict[str, Host]) -> Host:
     """The kubelet's host, once the cluster is healthy."""
-    until_healthy(installed["node"])
+    wait_until_healthy(installed["node"])
     return installed["node"]
 
 
@@ -123,7 +123,7 @@ def get(node: Host, what: str) -> Any:
     return json.loads(run(node, f"kubectl get {what} -o json"))
 
 
-def ask(node: Host, words: str) -> Any:
+def query_cluster(node: Host, words: str) -> Any:
     return json.loads(run(node, f"{RAFTCTL} {words} -o json 2>>notes"))
 
 
@@ -137,11 +137,11 @@ def copy_join_file(node: Host) -> None:
 
 
 def nodes(node: Host) -> dict[str, dict[str, Any]]:
-    return {row["id"]: row for row in ask(node, "node list")}
+    return {row["id"]: row for row in query_cluster(node, "node list")}
 
 
-def until_healthy(node: Host) -> None:
-    until_succeeds(node, f"kubectl wait --for condition=Ready pod {' '.join(MEMBERS)}")
+def wait_until_healthy(node: Host) -> None:
+    retry_until_success(node, f"kubectl wait --for condition=Ready pod {' '.join(MEMBERS)}")
     run(node, f"{RAFTCTL} cluster wait --for healthy")
 
 
@@ -169,7 +169,7 @@ def tasks_with_files(node: Host) -> Iterator[None]:
         "raftctl --join-file tests.join run --array 1-12 --in input --in task.py --out '*.out' --into results"
         " python task.py {}"
     )
-    until_succeeds(node, with_store("assert store.get('started')"))
+    retry_until_success(node, with_store("assert store.get('started')"))
     yield
     run(node, with_store("store.update({'go on': True})"))
     finish(client)
@@ -196,7 +196,7 @@ def test_a_laptop_works_through_a_forwarded_port_of_a_follower(
     node: Host, installed: dict[str, Host]
 ) -> None:
     scale_workers(node, 2)
-    if ask(node, "status")["leader"] == "raft-0":
+    if query_cluster(node, "status")["leader"] == "raft-0":
         run(node, f"{RAFTCTL} raft transfer-leader raft-1")
     laptop = installed["laptop"]
     *invite, forward, choose, use = FROM_A_LAPTOP
@@ -213,10 +213,10 @@ def test_a_laptop_works_through_a_forwarded_port_of_a_follower(
 
 def test_tasks_with_files_succeed_while_the_pod_of_the_leader_is_deleted(node: Host) -> None:
     with tasks_with_files(node):
-        leader = ask(node, "status")["leader"]
+        leader = query_cluster(node, "status")["leader"]
         store, address = nodes(node)[leader]["store_id"], get(node, f"pod/{leader}")["status"]["podIP"]
         run(node, f"kubectl delete pod {leader}")
-    until_healthy(node)
+    wait_until_healthy(node)
     assert nodes(node)[leader]["store_id"] == store
     assert get(node, f"pod/{leader}")["status"]["podIP"] != address
 
@@ -231,7 +231,7 @@ def test_an_evicted_task_writes_a_checkpoint_and_goes_on_in_another_pod(node: Ho
     scale_workers(node, 2)
     (node.home / "train.py").write_text(STORE + TRAIN)
     client = node.start("raftctl --join-file tests.join run --grace 2m --in train.py python train.py")
-    until_succeeds(node, with_store("assert store.get('pod')"))
+    retry_until_success(node, with_store("assert store.get('pod')"))
     pod = run(node, with_store("print(store.get('pod'))")).strip()
     eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
     run(node, f"kubectl create --raw /api/v1/namespaces/default/pods/{pod}/eviction -f - <<<'{eviction}'")
@@ -242,12 +242,12 @@ def test_the_liveness_probe_notices_a_node_that_hangs(node: Host) -> None:
     uid = get(node, "pod/raft-1")["metadata"]["uid"]
     run(node, "kubectl exec raft-1 -- sh -c 'kill -STOP -1'")
     try:
-        until_succeeds(
+        retry_until_success(
             node,
             f"kubectl get events --field-selector involvedObject.uid={uid} | grep 'Liveness probe failed'",
         )
     finally:
-        until_succeeds(node, "kubectl exec raft-1 -- sh -c 'kill -CONT -1'")
+        retry_until_success(node, "kubectl exec raft-1 -- sh -c 'kill -CONT -1'")
 
 
 def test_a_pool_starts_workers_for_tasks_and_they_end_when_idle(node: Host) -> None:
@@ -270,14 +270,14 @@ def test_a_pool_starts_workers_for_tasks_and_they_end_when_idle(node: Host) -> N
 def test_a_member_with_an_empty_volume_is_refused_until_it_is_replaced(node: Host) -> None:
     before = nodes(node)["raft-2"]["store_id"]
     run(node, "mv data-raft-2 lost && mkdir data-raft-2 && kubectl delete pod raft-2")
-    until_succeeds(node, "kubectl logs raft-2 | grep 'node replace'")
+    retry_until_success(node, "kubectl logs raft-2 | grep 'node replace'")
     replacing = node.start(REPLACE[0])
     wait_until(lambda: re.search("raft-2.join|error", replacing.text()), DEADLINE_S, "the command answers")
     assert "raft-2.join" in replacing.text()
     for line in REPLACE[1:]:
         run(node, line)
     finish(replacing)
-    until_healthy(node)
+    wait_until_healthy(node)
     assert nodes(node)["raft-2"]["store_id"] != before
 
 
@@ -286,7 +286,7 @@ def test_members_and_new_workers_start_after_the_key_was_renewed(node: Host) -> 
     run(node, "kubectl exec raft-0 -- raftctl cluster renew-key")
     copy_join_file(node)
     run(node, "kubectl delete pod raft-1")
-    until_healthy(node)
+    wait_until_healthy(node)
     for line in NEW_WORKER_FILE:
         run(node, line)
     scale_workers(node, 1)

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster_fixtures import lend
-from tests.support.doc_examples import Command, follow, recipe
+from tests.support.cluster_fixtures import lend_cluster
+from tests.support.doc_examples import Command, recipe, replay_steps
 from tests.support.process_cluster import ProcessCluster, plain_cluster
 from tests.support.waiting import wait_until
 
@@ -116,7 +116,7 @@ def shared() -> Iterator[ProcessCluster]:
 def three(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:
     """Three nodes, each with two slots and two GPUs, and without tasks."""
     shared.run("task", "purge", "--older-than", "0s")
-    yield from lend(request, shared)
+    yield from lend_cluster(request, shared)
 
 
 @pytest.fixture
@@ -158,7 +158,7 @@ def kill_leader_with_a_job(cluster: ProcessCluster, work: Path) -> dict[str, Any
     return task[0]
 
 
-def logs_named_in(cluster: ProcessCluster, text: str) -> str:
+def read_suggested_logs(cluster: ProcessCluster, text: str) -> str:
     """Run the ``raftctl logs`` command suggested in `text` and return its output."""
     with cluster.start("logs", text.partition("try: raftctl logs ")[2].split()[0]) as command:
         return "".join(command.communicate())
@@ -182,7 +182,7 @@ def test_a_workflow_survives_its_leader_and_names_the_job_that_failed(
     assert task["needs"]["memory_mib"] == 480
     assert [task["name"] for task in three.tasks("--state", "failed")] == ["broken"]
     three.run("cluster", "start")  # the killed node may have the only copy of the output
-    assert "the input is damaged" in logs_named_in(three, text)
+    assert "the input is damaged" in read_suggested_logs(three, text)
 
 
 def test_the_recipe_for_snakemake_is_as_documented(
@@ -191,7 +191,9 @@ def test_the_recipe_for_snakemake_is_as_documented(
     monkeypatch.setenv("PASSWORD", SECRET)
     monkeypatch.setenv("XDG_CACHE_HOME", str(three.home))
     (work / "go").touch()
-    follow([Command(f"export RAFTCTL_CLUSTER={three.name}", ""), *recipe("Snakemake")], three.home, work)
+    replay_steps(
+        [Command(f"export RAFTCTL_CLUSTER={three.name}", ""), *recipe("Snakemake")], three.home, work
+    )
     assert (work / "sum.txt").exists()
     assert [task["state"] for task in three.tasks()] == ["succeeded"] * 3
 
@@ -219,7 +221,7 @@ def test_a_sweep_survives_its_leader_and_names_the_job_that_failed(
     assert [task["name"] for task in three.tasks("--state", "failed")] == ["train#1"]
     assert "ValueError: the rate is negative" in text
     three.run("cluster", "start")
-    assert "lr=-1" in logs_named_in(three, text)
+    assert "lr=-1" in read_suggested_logs(three, text)
 
 
 def test_each_job_of_a_sweep_gets_a_gpu_of_its_own(three: ProcessCluster, work: Path, start: Start) -> None:

@@ -69,7 +69,7 @@ class Prometheus:
                 stderr=log,
             )
 
-    def ask(self, path: str, **query: str) -> Any:
+    def call_api(self, path: str, **query: str) -> Any:
         """Call the Prometheus HTTP API."""
         answer = json.loads(read_url(f"http://{self.address}/api/v1/{path}?{urlencode(query)}"))
         assert answer["status"] == "success", answer
@@ -77,7 +77,7 @@ class Prometheus:
 
     def firing(self) -> set[tuple[str, str]]:
         """Return the firing alerts, each with its node's address."""
-        alerts = self.ask("alerts")["alerts"]
+        alerts = self.call_api("alerts")["alerts"]
         return {
             (alert["labels"]["alertname"], alert["labels"].get("instance", ""))
             for alert in alerts
@@ -88,13 +88,13 @@ class Prometheus:
         """Return whether every node has been scraped."""
         assert self.process.poll() is None, "Prometheus has ended: its log says why"
         try:
-            return all(target["health"] == "up" for target in self.ask("targets")["activeTargets"])
+            return all(target["health"] == "up" for target in self.call_api("targets")["activeTargets"])
         except OSError:
             return False
 
 
 @contextmanager
-def watching(cluster: ProcessCluster, directory: Path) -> Iterator[Prometheus]:
+def run_prometheus(cluster: ProcessCluster, directory: Path) -> Iterator[Prometheus]:
     """Run a Prometheus for this cluster."""
     addresses = [re.sub("http://(.*)/metrics", r"\1", url) for url in metrics_urls(cluster).values()]
     prometheus = Prometheus(directory, addresses)
@@ -129,7 +129,7 @@ def test_alerts_fire_and_end_when_the_cluster_is_repaired(
     with small_disk(made.directory / FULL / "data"):
         try:
             made.run("cluster", "up", "-n", "5", "--metrics", "--config", str(tmp_path / "small.toml"))
-            with watching(made, tmp_path) as prometheus:
+            with run_prometheus(made, tmp_path) as prometheus:
                 check_alerts(made, prometheus)
                 check_dashboard(prometheus)
         finally:
@@ -139,7 +139,7 @@ def test_alerts_fire_and_end_when_the_cluster_is_repaired(
 def check_dashboard(prometheus: Prometheus) -> None:
     """Assert that every dashboard query returns data."""
     for query in dashboard_queries():
-        found = prometheus.ask(
+        found = prometheus.call_api(
             "query", query=query.replace("$job", "raftd").replace("$__rate_interval", "1m")
         )
         # Local clusters have no certificates.

@@ -31,22 +31,22 @@ COMMITS = {
 }
 
 
-def changed(figures: dict[str, Any], factor: float) -> dict[str, Any]:
+def scale_figures(figures: dict[str, Any], factor: float) -> dict[str, Any]:
     return {key: value * factor if isinstance(value, float) else value for key, value in figures.items()}
 
 
 @pytest.fixture
-def found() -> report.Comparison:
+def comparison() -> report.Comparison:
     """Sample benchmark results: three rounds on two systems."""
     rounds = {
-        "ray": [changed(CALLS, factor) for factor in (1, 0.5, 2)],
-        "etcd": [changed(COMMITS, factor) for factor in (1, 0.5, 2)],
+        "ray": [scale_figures(CALLS, factor) for factor in (1, 0.5, 2)],
+        "etcd": [scale_figures(COMMITS, factor) for factor in (1, 0.5, 2)],
     }
     return report.Comparison({"Memory": "24 GiB"}, 3, rounds)
 
 
-def test_the_tables_show_medians_ranges_and_cpu_time(found: report.Comparison) -> None:
-    lines = report.render_tables(found).splitlines()
+def test_the_tables_show_medians_ranges_and_cpu_time(comparison: report.Comparison) -> None:
+    lines = report.render_tables(comparison).splitlines()
     assert "| Ray | 8,000 (4,000 to 16,000) | 1,000 (500 to 2,000) | - | 2.0 ms (1.0 to 4.0) |" in lines
     assert (
         "| etcd | 1.0 ms (0.5 to 2.0) | 5,000 (2,500 to 10,000) | 9,000 (4,500 to 18,000) | 1.50 s (0.75 to 3.00) |"
@@ -81,12 +81,12 @@ def test_the_cores_are_half_busy_if_a_task_is_as_long_as_its_cost(cost_ms: float
     assert found_ms == pytest.approx(cost_ms, rel=0.02)
 
 
-def test_only_the_part_between_the_markers_is_replaced(found: report.Comparison, tmp_path: Path) -> None:
+def test_only_the_part_between_the_markers_is_replaced(comparison: report.Comparison, tmp_path: Path) -> None:
     page = tmp_path / "performance.md"
     (tmp_path / "images").mkdir()
     page.write_text(f"above\n{report.BEGIN}\nold\n{report.END}\nbelow\n")
     for _ in range(2):
-        report.write(found, tmp_path)
+        report.write(comparison, tmp_path)
         text = page.read_text()
         assert text.startswith(f"above\n{report.BEGIN}\n")
         assert text.endswith(f"{report.END}\nbelow\n")

@@ -43,10 +43,10 @@ def test_programs_end_by_a_signal_in_a_crash_and_with_their_host(tmp_path: Path)
         wait_until(last.text, 20, "the program runs")
         namespace = os.readlink(f"/proc/{hosts['m1'].pid}/ns/net")
     assert last.process.returncode == -9
-    assert namespace not in {_network_of(process) for process in Path("/proc").glob("[0-9]*")}
+    assert namespace not in {_read_network_namespace(process) for process in Path("/proc").glob("[0-9]*")}
 
 
-def _network_of(process: Path) -> str:
+def _read_network_namespace(process: Path) -> str:
     try:
         return os.readlink(process / "ns" / "net")
     except OSError:

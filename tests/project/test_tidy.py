@@ -58,7 +58,7 @@ def contrib_files() -> list[Path]:
     """Return the files in contrib/, excluding Python and pip build artifacts."""
     generated = re.compile(r"/(build|__pycache__|[^/]+\.egg-info)/")
     files = repository_files("contrib/**/*")
-    return sorted(path for path in files if not generated.search(name_of(path)))
+    return sorted(path for path in files if not generated.search(relative_name(path)))
 
 
 @cache
@@ -87,34 +87,34 @@ def text_files() -> tuple[Path, ...]:
 
 
 @cache
-def lines_of(path: Path) -> list[str]:
+def read_lines(path: Path) -> list[str]:
     return path.read_text(encoding="utf-8").splitlines()
 
 
 @cache
-def tree_of(path: Path) -> ast.Module:
+def parse_module(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"), filename=str(path))
 
 
 @cache
-def nodes_of(path: Path) -> tuple[ast.AST, ...]:
+def ast_nodes(path: Path) -> tuple[ast.AST, ...]:
     """Return all nodes of a module's syntax tree."""
-    return tuple(ast.walk(tree_of(path)))
+    return tuple(ast.walk(parse_module(path)))
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _forget_trees() -> Iterator[None]:
+def _clear_ast_cache() -> Iterator[None]:
     """Free the cached ASTs afterwards, or every later full garbage collection would take a second."""
     yield
-    nodes_of.cache_clear()
-    tree_of.cache_clear()
+    ast_nodes.cache_clear()
+    parse_module.cache_clear()
 
 
 def count_code_lines(path: Path) -> int:
     """Count a module's lines, excluding comments, docstrings and blank lines."""
     docstrings = {
         line
-        for node in nodes_of(path)
+        for node in ast_nodes(path)
         if isinstance(node, ast.Expr)
         and isinstance(node.value, ast.Constant)
         and isinstance(node.value.value, str)
@@ -122,11 +122,11 @@ def count_code_lines(path: Path) -> int:
     }
     return sum(
         number not in docstrings and line.strip()[:1] not in ("", "#")
-        for number, line in enumerate(lines_of(path), 1)
+        for number, line in enumerate(read_lines(path), 1)
     )
 
 
-def name_of(path: Path) -> str:
+def relative_name(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
@@ -139,9 +139,9 @@ def lines_matching(
 ) -> list[str]:
     """Return every line that matches, as `file:line: text`."""
     return [
-        f"{name_of(path)}:{number}: {line.strip()[:100]}"
+        f"{relative_name(path)}:{number}: {line.strip()[:100]}"
         for path in paths
-        for number, line in enumerate(lines_of(path), 1)
+        for number, line in enumerate(read_lines(path), 1)
         if pattern.search(line)
     ]
 
@@ -152,7 +152,9 @@ def assert_none(found: list[str], rule: str) -> None:
 
 def test_modules_are_short() -> None:
     counts = {path: count_code_lines(path) for path in python_files() if is_product(path)}
-    long = [f"{name_of(path)}: {count} lines" for path, count in counts.items() if count > MAX_MODULE_LINES]
+    long = [
+        f"{relative_name(path)}: {count} lines" for path, count in counts.items() if count > MAX_MODULE_LINES
+    ]
     assert_none(long, f"a module has at most {MAX_MODULE_LINES} lines of code")
 
 
@@ -160,7 +162,7 @@ def test_modules_are_short() -> None:
 def product_modules() -> dict[str, Path]:
     """Return the raftd and raftctl modules by import name."""
     return {
-        name_of(path.with_suffix("")).replace("/", ".").removesuffix(".__init__"): path
+        relative_name(path.with_suffix("")).replace("/", ".").removesuffix(".__init__"): path
         for path in python_files()
         if is_product(path)
     }
@@ -171,7 +173,7 @@ def test_no_files_import_each_other() -> None:
     modules = product_modules()
     imported: dict[str, set[str]] = {name: set() for name in modules}
     for name, path in modules.items():
-        for node in nodes_of(path):
+        for node in ast_nodes(path):
             if isinstance(node, ast.ImportFrom) and node.module:
                 wanted = (f"{node.module}.{alias.name}" for alias in node.names)
                 imported[name].update(one if one in modules else node.module for one in wanted)
@@ -190,9 +192,9 @@ def test_only_code_counts(tmp_path: Path) -> None:
 
 def test_functions_are_short() -> None:
     long = [
-        f"{name_of(path)}:{node.lineno} {node.name}: {node.end_lineno - node.lineno + 1} lines"
+        f"{relative_name(path)}:{node.lineno} {node.name}: {node.end_lineno - node.lineno + 1} lines"
         for path in python_files()
-        for node in nodes_of(path)
+        for node in ast_nodes(path)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         and node.end_lineno is not None
         and node.end_lineno - node.lineno + 1 > MAX_FUNCTION_LINES
@@ -201,7 +203,7 @@ def test_functions_are_short() -> None:
 
 
 def test_no_module_has_a_general_name() -> None:
-    drawers = [name_of(path) for path in python_files() if path.name in FORBIDDEN_MODULES]
+    drawers = [relative_name(path) for path in python_files() if path.name in FORBIDDEN_MODULES]
     assert_none(drawers, "a module is named after its subject")
 
 
@@ -213,14 +215,14 @@ def test_names_are_the_terms_of_the_project() -> None:
             said = [right for wrong, right in FORBIDDEN_NAMES.items() if f"_{wrong}_" in f"_{lower}_"]
             if said or lower.endswith(FORBIDDEN_SUFFIXES):
                 found.append(
-                    f"{name_of(path)}:{line}: {name} ({said[0] if said else 'units are _ms, _bytes, _count'})"
+                    f"{relative_name(path)}:{line}: {name} ({said[0] if said else 'units are _ms, _bytes, _count'})"
                 )
     assert_none(found, "one word per concept (docs/glossary.md#names-in-the-code)")
 
 
 def identifiers(path: Path) -> Iterator[tuple[int, str]]:
     """Return every name that the module defines: functions, classes, arguments, variables and fields."""
-    for node in nodes_of(path):
+    for node in ast_nodes(path):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             yield node.lineno, node.name
         elif isinstance(node, ast.arg):
@@ -236,7 +238,7 @@ def test_tests_wait_for_conditions() -> None:
     tests = [
         path
         for path in python_files()
-        if name_of(path).startswith("tests/") and name_of(path) != "tests/support/waiting.py"
+        if relative_name(path).startswith("tests/") and relative_name(path) != "tests/support/waiting.py"
         if path.parent.name != "budget"  # its time is simulated
     ]
     assert_none(lines_matching(sleeping, tests), "a test waits with wait_until or eventually")
@@ -245,9 +247,9 @@ def test_tests_wait_for_conditions() -> None:
 def test_nothing_imports_a_test_module_or_a_conftest() -> None:
     forbidden = re.compile(r"tests\.(\w+\.)*(test_\w+|conftest)\b")
     violations = [
-        f"{name_of(path)}:{node.lineno} {alias.name}"
+        f"{relative_name(path)}:{node.lineno} {alias.name}"
         for path in (*python_files(), *repository_files("scripts/**/*.py", "docs/lab/*.py"))
-        for node in nodes_of(path)
+        for node in ast_nodes(path)
         if isinstance(node, ast.Import | ast.ImportFrom)
         for alias in node.names
         if forbidden.match(f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name)
@@ -255,7 +257,7 @@ def test_nothing_imports_a_test_module_or_a_conftest() -> None:
     assert_none(violations, "shared helpers belong in tests/support, or in a module beside their tests")
 
 
-def types_commands(definition: ast.AST) -> bool:
+def runs_commands(definition: ast.AST) -> bool:
     """Return whether a test uses a fixture that runs raftctl commands in-process."""
     return any(
         isinstance(node, ast.arg) and node.arg in ("shell", "raftctl") for node in ast.walk(definition)
@@ -273,11 +275,11 @@ def test_asynchronous_tests_do_not_start_their_own_loop() -> None:
         "tests/raftd/backup/test_restore.py",  # forks, and has a fixture that awaits
     )
     found = [
-        f"{name_of(path)}:{node.lineno} {definition.name}"
+        f"{relative_name(path)}:{node.lineno} {definition.name}"
         for path in python_files()
-        if name_of(path).startswith("tests/") and not name_of(path).startswith(may_start_loops)
-        for definition in tree_of(path).body
-        if isinstance(definition, ast.FunctionDef | ast.ClassDef) and not types_commands(definition)
+        if relative_name(path).startswith("tests/") and not relative_name(path).startswith(may_start_loops)
+        for definition in parse_module(path).body
+        if isinstance(definition, ast.FunctionDef | ast.ClassDef) and not runs_commands(definition)
         for node in ast.walk(definition)
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "asyncio.run"
     ]
@@ -305,9 +307,9 @@ def test_no_handler_selects_from_an_exception_group() -> None:
     callers that expect the exception itself would not catch it.
     """
     found = [
-        f"{name_of(path)}:{node.lineno}"
+        f"{relative_name(path)}:{node.lineno}"
         for path in python_files()
-        for node in nodes_of(path)
+        for node in ast_nodes(path)
         if isinstance(node, ast.TryStar)
     ]
     assert_none(found, "no `except*`: raftctl.cli.runner.task_group raises the first failure itself")
@@ -317,8 +319,8 @@ def test_only_one_module_prints() -> None:
     """Only ``raftctl.cli.output`` prints, because it replaces control characters. A plain ``print`` does not."""
     prints = re.compile(r"(?<![\w.])print\(|\btyper\.s?echo\(|\.(stdout|stderr)\.write\(|\bConsole\(")
     screen = ("raftctl/cli/output.py", "raftctl/views/style.py")
-    commands = [path for path in python_files() if name_of(path).startswith("raftctl/")]
-    found = lines_matching(prints, [path for path in commands if name_of(path) not in screen])
+    commands = [path for path in python_files() if relative_name(path).startswith("raftctl/")]
+    found = lines_matching(prints, [path for path in commands if relative_name(path) not in screen])
     assert_none(found, "raftctl prints text with raftctl.cli.output")
 
 
@@ -346,7 +348,7 @@ def test_every_task_kind_has_a_function() -> None:
         module, _, name = target.partition(":")
         path = ROOT / (module.replace(".", "/") + ".py")
         defined = {
-            node.name for node in tree_of(path).body if isinstance(node, ast.FunctionDef | ast.ClassDef)
+            node.name for node in parse_module(path).body if isinstance(node, ast.FunctionDef | ast.ClassDef)
         }
         assert name in defined, f"{kind} -> {target}"
 
@@ -361,7 +363,7 @@ def scripts() -> list[Path]:
     return [*sorted(found), ROOT / ".ci" / "run"]
 
 
-@pytest.mark.parametrize("script", scripts(), ids=name_of)
+@pytest.mark.parametrize("script", scripts(), ids=relative_name)
 def test_scripts_are_plain_bash(script: Path) -> None:
     """macOS ships bash 3.2: no associative arrays, no mapfile, no case conversion, no `|&`, no negative subscripts."""
     text = script.read_text(encoding="utf-8")
@@ -376,7 +378,7 @@ def test_scripts_are_plain_bash(script: Path) -> None:
     assert_none(lines_matching(re.compile(r"\t"), [script]), "tabs")
 
 
-def is_there(directory: Path, link: str) -> bool:
+def link_exists(directory: Path, link: str) -> bool:
     """Return whether a link's target file and ``#`` anchor exist."""
     name, _, anchor = link.partition("#")
     path = directory / name
@@ -391,17 +393,17 @@ def is_there(directory: Path, link: str) -> bool:
 def test_links_in_documents_exist() -> None:
     link = re.compile(r"\]\((?!https?://|mailto:)([^)\s]+)")
     dead = [
-        f"{name_of(path)}: {target}"
+        f"{relative_name(path)}: {target}"
         for path in text_files()
         if path.suffix == ".md"
         for target in link.findall(path.read_text(encoding="utf-8"))
-        if not is_there(path.parent, path.name + target if target.startswith("#") else target)
+        if not link_exists(path.parent, path.name + target if target.startswith("#") else target)
     ]
     assert_none(dead, "a dead link")
 
 
 def test_each_row_about_security_names_its_tests() -> None:
-    rows = [line for line in lines_of(ROOT / "docs" / "SECURITY.md") if line.startswith("| ")][1:]
+    rows = [line for line in read_lines(ROOT / "docs" / "SECURITY.md") if line.startswith("| ")][1:]
     named = [re.findall(r"`(\S+\.py)`", row.split(" | ")[-1]) for row in rows]
     assert all(named)
     assert_none(
@@ -412,16 +414,16 @@ def test_each_row_about_security_names_its_tests() -> None:
 def test_documents_that_the_code_names_exist() -> None:
     mention = re.compile(r"(?<![\w/])docs/[\w./-]+\.\w+(?:#[\w-]+)?")
     dead = [
-        f"{name_of(path)}: {target}"
+        f"{relative_name(path)}: {target}"
         for path in text_files()
         for target in mention.findall(path.read_text(encoding="utf-8"))
-        if not is_there(ROOT, target)
+        if not link_exists(ROOT, target)
     ]
     assert_none(dead, "a document that is not there")
 
 
 def test_the_overview_of_the_architecture_stays_short() -> None:
-    assert len(lines_of(ROOT / "ARCHITECTURE.md")) <= MAX_ARCHITECTURE_LINES
+    assert len(read_lines(ROOT / "ARCHITECTURE.md")) <= MAX_ARCHITECTURE_LINES
 
 
 def test_every_page_of_decisions_is_in_their_list() -> None:
@@ -447,7 +449,7 @@ def test_readme_begins_with_the_commands_for_a_fresh_clone() -> None:
 def test_every_file_with_tests_is_run() -> None:
     """pytest collects only files named ``test_*.py``."""
     hidden = [
-        name_of(path)
+        relative_name(path)
         for path in repository_files("tests/**/*.py")
         if not path.name.startswith("test_")
         and re.search(r"^(async )?def test_", path.read_text(encoding="utf-8"), re.MULTILINE)

@@ -13,7 +13,7 @@ from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from raftctl.discovery.cluster_files import ClusterDirectory
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.functions import FunctionRunner
 from tests.raftctl.harness.shell import Shell
 
 
@@ -21,15 +21,15 @@ from tests.raftctl.harness.shell import Shell
 def cluster(request: pytest.FixtureRequest) -> Iterator[ThreadedCluster]:
     """Yield a cluster with the single member n1. Customize it with ``@pytest.mark.cluster(3, slots=1)``."""
     mark = request.node.get_closest_marker("cluster", pytest.mark.cluster.mark)
-    with ThreadedCluster(*mark.args, **mark.kwargs) as made:
-        yield made
+    with ThreadedCluster(*mark.args, **mark.kwargs) as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def slots(cluster: ThreadedCluster) -> Iterator[Functions]:
+def slots(cluster: ThreadedCluster) -> Iterator[FunctionRunner]:
     """Run the cluster's tasks until the test calls ``cluster.hold()``."""
-    with Functions(cluster) as made:
-        yield made
+    with FunctionRunner(cluster) as runner:
+        yield runner
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def _session(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend probe timeouts, so that a slow node on a busy machine is not considered down."""
     monkeypatch.setattr(timeouts, "INITIAL_PROBE_S", 5.0)
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 10.0)
@@ -58,14 +58,14 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def _hanging(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
+def _default_timeouts(monkeypatch: pytest.MonkeyPatch, _long_timeouts: None) -> None:
     """Restore the default probe timeouts, for tests of hanging nodes."""
     monkeypatch.setattr(timeouts, "INITIAL_PROBE_S", 0.25)
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 1.0)
 
 
 @pytest.fixture
-def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
+def _short_timeouts(monkeypatch: pytest.MonkeyPatch, _default_timeouts: None) -> None:
     """Shorten the timeouts for hanging nodes and idle watches."""
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.2)
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.2)

@@ -52,7 +52,9 @@ def archive(*entries: str | dict[str, Any]) -> bytes:
     return b"".join(headers) + bytes(1024)
 
 
-def returning(cluster: ThreadedCluster, files: dict[str, bytes], values: dict[str, str] | None = None) -> str:
+def finish_with_files(
+    cluster: ThreadedCluster, files: dict[str, bytes], values: dict[str, str] | None = None
+) -> str:
     """Finish a task with these values and output files, and return its id."""
     array = None if values is None else ArrayRange.each({name: [text] for name, text in values.items()})
     with Client(cluster.endpoints) as client:
@@ -81,7 +83,7 @@ def test_no_value_leads_out_of_the_directory(shell: Shell, cluster: ThreadedClus
         ("out/{}/deep", {"": "./link/"}),
         ("out/li{}", {"": "nk"}),
     ):
-        task_id = returning(cluster, {"key": b"1"}, values)
+        task_id = finish_with_files(cluster, {"key": b"1"}, values)
         ran = shell("result", task_id, "--into", into)
         assert (ran.code, task_id in ran.err, files_in(home)) == (ExitCode.ERROR, True, set()), into
     assert os.listdir("out") == ["link"]
@@ -92,7 +94,7 @@ def test_the_fixed_part_belongs_to_the_user(
 ) -> None:
     monkeypatch.setenv("HOME", str(home))
     Path("link").symlink_to(home / "outside")
-    task_id = returning(cluster, {"f": b"1"}, {"a": "/data/../x..y.txt", "b": "~"})
+    task_id = finish_with_files(cluster, {"f": b"1"}, {"a": "/data/../x..y.txt", "b": "~"})
     for into in ("link/{a/}", "../outside/run-{a/.}", "~/outside/{}", "{b}", "link"):
         assert shell("result", task_id, "--into", into).code == 0
     assert files_in(home / "outside") == {"x..y.txt/f", "run-x..y/f", "0/f", "f"}
@@ -125,12 +127,12 @@ def test_no_name_or_archive_makes_more_than_plain_files_below_the_directory(
         {"a/": directory + archive("lost")[:100]},
         {"a/": directory},
     ):
-        ran = shell("result", returning(cluster, files), "--into", "out")
+        ran = shell("result", finish_with_files(cluster, files), "--into", "out")
         assert (ran.code, "bug" in ran.err, files_in(home)) == (ExitCode.ERROR, False, set()), ran.err
     assert not os.listdir(home / "outside")
 
     files = {"./": archive({"name": "setuid", "mode": 0o6777}, "#named"), "#named": b"announced"}
-    assert shell("result", returning(cluster, files), "--into", "out").code == 0
+    assert shell("result", finish_with_files(cluster, files), "--into", "out").code == 0
     assert Path("out/setuid").stat().st_mode & 0o7100 == 0o100
     assert Path("out/#named").read_text() == "announced"
 
@@ -138,7 +140,7 @@ def test_no_name_or_archive_makes_more_than_plain_files_below_the_directory(
 def test_the_sdk_writes_only_what_the_record_announces(cluster: ThreadedCluster, home: Path) -> None:
     Path("link").symlink_to(home / "outside")
     with Client(cluster.endpoints) as client:
-        task = client.task(returning(cluster, {"a": b"12345"}))
+        task = client.task(finish_with_files(cluster, {"a": b"12345"}))
         ref = task.output_files["a"]
         for name in ("../outside/a", str(home / "a"), "link/a", ".", ""):
             with pytest.raises(PathRefused):
@@ -251,7 +253,7 @@ def test_a_download_removes_only_the_parts_of_killed_downloads(
         Path(name).touch()
     assert subprocess.run([sys.executable, "-c", KILLED], check=False).returncode == -signal.SIGKILL
     assert len(files_in(Path()) - own) == 2
-    task_id = returning(cluster, {"a": b"", "d/": archive("b")})
+    task_id = finish_with_files(cluster, {"a": b"", "d/": archive("b")})
     with replacing(Path("running")):
         assert shell("result", task_id, "--into", ".").code == 0
     assert files_in(Path()) == own | {"a", "d/b", "running"}

@@ -39,11 +39,11 @@ from raftd.security.certificates import create_key, create_signer
 from raftd.security.tls import TlsConfig
 from raftd.storage import identity, key_files
 from raftd.transport.partitions import FaultTable
-from tests.raftctl.dashboard.fake_browser import browser_of
+from tests.raftctl.dashboard.fake_browser import open_browser
 from tests.raftctl.discovery.samples import RECORD
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.scheduler.world import SchedulerWorld
-from tests.support.sample_archive import ABOUT, BLOB, STATE, WHOLE, build_archive
+from tests.support.sample_archive import BLOB, MANIFEST, STATE, VALID_ARCHIVE, build_archive
 
 MEMBER = join_file.prepare("farm", ["m1:7411"])[0]
 FIRST = b'{"now": 1, "type": "everything"}\n'
@@ -89,7 +89,7 @@ def state_with_tasks() -> bytes:
     return b"".join(encode_snapshot(world.state.freeze()))
 
 
-def sealed(data: bytes) -> bytes:
+def seal(data: bytes) -> bytes:
     with suppress(ValueError, TypeError, RecursionError):
         return identity.encode_json(json.loads(data))
     return data
@@ -113,13 +113,13 @@ def data_directory_readers() -> dict[str, Reader]:
     store = b'{"cluster_id": "c1", "store_id": "0000000000000001", "name": "n1", "incarnation": 1, "inodes": [[1, 2]]}'
     return {
         "identity": Reader(
-            "identity.json", store, lambda path: identity.read_identity(fs, str(path.parent)), sealed, True
+            "identity.json", store, lambda path: identity.read_identity(fs, str(path.parent)), seal, True
         ),
         "incarnation": Reader(
             "incarnation.json",
             store,
             lambda path: identity.read_incarnation(fs, str(path.parent), 1),
-            sealed,
+            seal,
             True,
         ),
         "own key": Reader(
@@ -141,7 +141,7 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
     """Return all readers. Their paths are relative to one directory, which also holds config and cluster files."""
 
     async def post(body: bytes) -> None:
-        async with browser_of(cluster) as (browser, _):
+        async with open_browser(cluster) as (browser, _):
             for action in ("/cancel", "/retry"):
                 assert (await browser.post(action, body)).status in (200, 400)
 
@@ -152,7 +152,7 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
         ClusterDirectory("c"),
         b'slots = 2\ndata_dir = "/d"\nallow = ["shell"]\n',
     )
-    about = json.dumps({"format": BASE_FORMAT, **msgspec.to_builtins(ABOUT)}).encode()
+    about = json.dumps({"format": BASE_FORMAT, **msgspec.to_builtins(MANIFEST)}).encode()
     first = {"id": 1, "kind": "sleep", "args": ["1"], "retries": 1, "delay": "1s"}
     graph = json.dumps({"tasks": [first, {"kind": "noop", "after": [1]}]}).encode()
     cuts = b'[["n1", "n2"]]'
@@ -175,7 +175,7 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
         ),
         "cuts of a cluster": Reader("raftctl/c/cuts.json", cuts, lambda _: local.read_partitions()),
         "cuts of a node": Reader("cuts.json", cuts, lambda path: FaultTable("n1", path).refresh()),
-        "backup": Reader("b", WHOLE, check_restorable, in_node=True),
+        "backup": Reader("b", VALID_ARCHIVE, check_restorable, in_node=True),
         "about.json in a backup": Reader(
             "b",
             about,
@@ -186,7 +186,7 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
             "b",
             state_with_tasks(),
             check_restorable,
-            lambda data: build_archive(encode_manifest(ABOUT), encode_member("state/0", data)),
+            lambda data: build_archive(encode_manifest(MANIFEST), encode_member("state/0", data)),
             True,
         ),
         "recording": Reader(
@@ -214,7 +214,7 @@ def table(
     return readers(cluster)
 
 
-def refusal(reader: Reader, directory: Path, create: Callable[[Path], object]) -> str:
+def get_rejection(reader: Reader, directory: Path, create: Callable[[Path], object]) -> str:
     """Return the reader's error message, or "" if it accepts the file."""
     path = directory / reader.file
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -224,7 +224,7 @@ def refusal(reader: Reader, directory: Path, create: Callable[[Path], object]) -
     except RaftdError as error:
         message, ends_node = error.message, exit_code(error) in (2, 3)
     except OSError as error:  # raftctl prints it as one line, and `DataDirectory` makes it a StorageError
-        message, ends_node = str(error), reader.pack is sealed
+        message, ends_node = str(error), reader.pack is seal
     else:
         return ""
     finally:
@@ -233,7 +233,7 @@ def refusal(reader: Reader, directory: Path, create: Callable[[Path], object]) -
     return message
 
 
-def writing(data: bytes) -> Callable[[Path], None]:
+def make_writer(data: bytes) -> Callable[[Path], None]:
     def write(path: Path) -> None:
         path.touch(0o600)
         path.write_bytes(data)
@@ -245,7 +245,7 @@ def test_the_table_has_valid_inputs(
     table: dict[str, Reader], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name, reader in table.items():
-        assert not refusal(reader, tmp_path, writing(reader.pack(reader.valid))), name
+        assert not get_rejection(reader, tmp_path, make_writer(reader.pack(reader.valid))), name
         assert "error" not in capsys.readouterr().err, name
 
 
@@ -266,7 +266,7 @@ def test_any_input_is_accepted_or_gets_one_line(
     for name, reader in table.items():
         start = place % len(reader.valid)
         changed = reader.valid[:start] + new + reader.valid[start + length :]
-        message = refusal(reader, tmp_path, writing(reader.pack(changed)))
+        message = get_rejection(reader, tmp_path, make_writer(reader.pack(changed)))
         assert message.isprintable(), name
         assert "this is a bug" not in capsys.readouterr().err, name
 
@@ -282,7 +282,7 @@ def test_files_without_an_end_are_refused(
         "submissions",
         "scene",
     }:  # the last two wait for a writer
-        message = refusal(table[name], tmp_path, create)
+        message = get_rejection(table[name], tmp_path, create)
         assert message or name in ("pid.json", "cuts of a node", "about.json in a backup"), name
 
 
@@ -291,7 +291,7 @@ def test_a_changed_letter_in_a_key_is_found(table: dict[str, Reader], tmp_path: 
     valid = table[name].valid
     for place in range(valid.index(b"-----BEGIN"), len(valid) - 5, 13):
         changed = valid[:place] + (b"z" if valid[place] < ord("a") else b"A") + valid[place + 1 :]
-        assert "damaged" in refusal(table[name], tmp_path, writing(changed)), place
+        assert "damaged" in get_rejection(table[name], tmp_path, make_writer(changed)), place
 
 
 def test_a_key_needs_its_own_certificate(tmp_path: Path) -> None:
@@ -310,11 +310,11 @@ def negative_size() -> bytes:
 @pytest.mark.parametrize(
     ("members", "problem"),
     [
-        ((encode_manifest(ABOUT), encode_member("state/0", b"junk" * 9)), "cannot be restored"),
-        ((encode_manifest(ABOUT),), "the tasks are missing"),
-        ((encode_manifest(ABOUT), STATE, encode_member(BLOB, b"other")), "have the digest"),
-        ((encode_manifest(ABOUT), STATE, negative_size()), "has -1 bytes"),
-        ((encode_manifest(replace(ABOUT, made_at_ms=10**30)), STATE), "made_at_ms"),
+        ((encode_manifest(MANIFEST), encode_member("state/0", b"junk" * 9)), "cannot be restored"),
+        ((encode_manifest(MANIFEST),), "the tasks are missing"),
+        ((encode_manifest(MANIFEST), STATE, encode_member(BLOB, b"other")), "have the digest"),
+        ((encode_manifest(MANIFEST), STATE, negative_size()), "has -1 bytes"),
+        ((encode_manifest(replace(MANIFEST, made_at_ms=10**30)), STATE), "made_at_ms"),
         ((encode_header("about.json", 1 << 40),), "has 1099511627776 bytes"),
     ],
     ids=["junk", "no state", "wrong blob", "size", "date", "huge"],

@@ -32,20 +32,20 @@ from tests.support import EFFORT
 
 NOWHERE = pb.BlobRef(digest="ab" * 32, size_bytes=5)
 HELLO: dict[str, Any] = {"role": "worker", "slots": 4, "kinds": ["noop"], "address": "w:1", "format": FORMAT}
-LIES: list[Any] = []
+FORGED_RESPONSES: list[Any] = []
 """The worker's next ``NodeInfo`` or ``Logs`` responses: a message, or a status with metadata."""
 
 
-async def lie(self: object, request: object, context: Any) -> Any:
-    answer = LIES[-1] if LIES else admin_pb2.NodeInfoResponse()
+async def forge_response(self: object, request: object, context: Any) -> Any:
+    answer = FORGED_RESPONSES[-1] if FORGED_RESPONSES else admin_pb2.NodeInfoResponse()
     return answer if isinstance(answer, Message) else await context.abort(*answer)
 
 
-async def lie_in_stream(self: object, request: object, context: Any) -> AsyncIterator[Any]:
-    yield await lie(self, request, context)
+async def forge_stream(self: object, request: object, context: Any) -> AsyncIterator[Any]:
+    yield await forge_response(self, request, context)
 
 
-class Liar:
+class HostileWorker:
     """Sends RPCs with the certificate of worker w1, whose real executor is stopped."""
 
     def __init__(self, cluster: ThreadedCluster) -> None:
@@ -139,14 +139,14 @@ class Liar:
 
 
 @pytest.fixture(scope="module")
-def liar() -> Iterator[Liar]:
+def attacker() -> Iterator[HostileWorker]:
     with pytest.MonkeyPatch.context() as patch, ThreadedCluster(2) as cluster:
-        patch.setattr(WorkerService, "NodeInfo", lie)
-        patch.setattr(WorkerService, "Logs", lie_in_stream)
+        patch.setattr(WorkerService, "NodeInfo", forge_response)
+        patch.setattr(WorkerService, "Logs", forge_stream)
         cluster.start_worker("a2")
         cluster.submit()
         cluster.start("t1", on="n2")
-        made = Liar(cluster)
+        made = HostileWorker(cluster)
         made.restart()
         yield made
 
@@ -165,75 +165,75 @@ def liar() -> Iterator[Liar]:
     ],
     ids=lambda hello: next(iter(hello)),
 )
-def test_a_hello_with_a_bad_value_is_refused(liar: Liar, hello: dict[str, Any]) -> None:
-    before = liar.leader.state.nodes["w1"]
-    assert "w1" in liar.attach(incarnation=liar.incarnation + 1, **hello)
-    assert liar.leader.state.nodes["w1"] == before
+def test_a_hello_with_a_bad_value_is_refused(attacker: HostileWorker, hello: dict[str, Any]) -> None:
+    before = attacker.leader.state.nodes["w1"]
+    assert "w1" in attacker.attach(incarnation=attacker.incarnation + 1, **hello)
+    assert attacker.leader.state.nodes["w1"] == before
 
 
-def test_too_many_ends_in_one_message_end_the_stream(liar: Liar) -> None:
-    assert "more than 256" in liar.attach(pb.AttachUp(ended=[pb.AttemptEnded(**liar.start())] * 257))
+def test_too_many_ends_in_one_message_end_the_stream(attacker: HostileWorker) -> None:
+    assert "more than 256" in attacker.attach(pb.AttachUp(ended=[pb.AttemptEnded(**attacker.start())] * 257))
 
 
-def test_only_its_own_waiting_attempts_get_into_the_log(liar: Liar) -> None:
-    liar.restart()
+def test_only_its_own_waiting_attempts_get_into_the_log(attacker: HostileWorker) -> None:
+    attacker.restart()
     others = [pb.FencingToken(epoch=1, counter=number) for number in range(2000)]
-    before = liar.cluster.index
-    assert liar.attach(pb.AttachUp(waiting=pb.Waiting(attempts=others))) == ""
-    assert liar.cluster.index == before
+    before = attacker.cluster.index
+    assert attacker.attach(pb.AttachUp(waiting=pb.Waiting(attempts=others))) == ""
+    assert attacker.cluster.index == before
 
 
-def test_the_address_of_another_node_hides_nothing(liar: Liar) -> None:
+def test_the_address_of_another_node_hides_nothing(attacker: HostileWorker) -> None:
     async def answering() -> set[str]:
-        async with AsyncClient(liar.cluster.endpoints) as client:
+        async with AsyncClient(attacker.cluster.endpoints) as client:
             return set((await client.cluster_view()).infos)
 
     for name in ("n2", "a2"):
-        assert liar.attach(address=liar.cluster.nodes[name].address) == ""
-        assert liar.cluster.run(answering()) == {"n1", "n2", "a2"}
-    liar.restart()
+        assert attacker.attach(address=attacker.cluster.nodes[name].address) == ""
+        assert attacker.cluster.run(answering()) == {"n1", "n2", "a2"}
+    attacker.restart()
 
 
-def test_the_kinds_of_a_worker_do_not_fill_the_state(liar: Liar) -> None:
+def test_the_kinds_of_a_worker_do_not_fill_the_state(attacker: HostileWorker) -> None:
     for start in range(0, 2048, 256):
-        liar.incarnation += 1
-        assert liar.attach(kinds=[f"k{start + number}" for number in range(256)]) == ""
-    assert len(liar.leader.state.kinds) < 1500
-    assert "noop" in liar.leader.state.kinds
+        attacker.incarnation += 1
+        assert attacker.attach(kinds=[f"k{start + number}" for number in range(256)]) == ""
+    assert len(attacker.leader.state.kinds) < 1500
+    assert "noop" in attacker.leader.state.kinds
 
 
-def test_a_result_or_a_file_that_is_not_stored_fails_the_attempt(liar: Liar) -> None:
+def test_a_result_or_a_file_that_is_not_stored_fails_the_attempt(attacker: HostileWorker) -> None:
     for fields, reason in (
         ({"result": pb.TaskResult(blob=NOWHERE), "blob_holders": ["n1"]}, "has not stored"),
         ({"output_files": {"a": NOWHERE}}, "has not stored"),
         ({"output_files": {"../a": NOWHERE}}, "relative path"),
         ({"output_files": {str(number): NOWHERE for number in range(501)}}, "501 files"),
     ):
-        end = liar.start()
+        end = attacker.start()
         number = int(end["task_id"][1:])
-        liar.call("Blobs/Record", blobs_pb2.RecordBlobRequest(blob=NOWHERE, task_id=number))
-        assert liar.attach(pb.AttachUp(ended=[pb.AttemptEnded(**end, **fields)])) == ""
-        task = liar.leader.state.tasks[number]
+        attacker.call("Blobs/Record", blobs_pb2.RecordBlobRequest(blob=NOWHERE, task_id=number))
+        assert attacker.attach(pb.AttachUp(ended=[pb.AttemptEnded(**end, **fields)])) == ""
+        task = attacker.leader.state.tasks[number]
         assert (task.state, reason in task.reason) == (TaskState.FAILED, True), task.reason
-    liar.check_cluster()
+    attacker.check_cluster()
 
 
-def test_a_result_has_its_real_size_and_its_real_holders(liar: Liar) -> None:
-    end = liar.start()
-    ref = liar.store(b"result", end["task_id"])
+def test_a_result_has_its_real_size_and_its_real_holders(attacker: HostileWorker) -> None:
+    end = attacker.start()
+    ref = attacker.store(b"result", end["task_id"])
     ref.size_bytes = 1 << 40
     said = pb.AttemptEnded(**end, result=pb.TaskResult(blob=ref), blob_holders=["w1"])
-    assert liar.attach(pb.AttachUp(ended=[said])) == ""
-    assert liar.cluster.tasks[end["task_id"]].result.blob.size_bytes == 6
-    assert [one.holders for one in liar.leader.state.blobs.values() if one.ref.size_bytes == 6] == [
+    assert attacker.attach(pb.AttachUp(ended=[said])) == ""
+    assert attacker.cluster.tasks[end["task_id"]].result.blob.size_bytes == 6
+    assert [one.holders for one in attacker.leader.state.blobs.values() if one.ref.size_bytes == 6] == [
         ("n1", "n2")
     ]
 
 
-def test_a_worker_records_only_real_copies_for_its_own_attempts(liar: Liar) -> None:
-    own = int(liar.start()["task_id"][1:])
+def test_a_worker_records_only_real_copies_for_its_own_attempts(attacker: HostileWorker) -> None:
+    own = int(attacker.start()["task_id"][1:])
     copied = pb.BlobRef(digest=digest_of(b"copied"), size_bytes=6)
-    liar.call("Blobs/PutCopies", blobs_pb2.Copies(copies=[blobs_pb2.Copy(blob=copied, data=b"copied")]))
+    attacker.call("Blobs/PutCopies", blobs_pb2.Copies(copies=[blobs_pb2.Copy(blob=copied, data=b"copied")]))
     for blob, holders, task_id, reason in (
         (NOWHERE, ["n1"], own, "n1 does not have"),
         (copied, ["n1", "n2"], own, "n2 does not have"),
@@ -243,46 +243,48 @@ def test_a_worker_records_only_real_copies_for_its_own_attempts(liar: Liar) -> N
         (copied, ["n1"], 0, "does not run"),
     ):
         with pytest.raises(RaftdError, match=reason):
-            liar.call(
+            attacker.call(
                 "Blobs/Record", blobs_pb2.RecordBlobRequest(blob=blob, holders=holders, task_id=task_id)
             )
-        assert liar.leader.state.blob(blob.digest) is None
+        assert attacker.leader.state.blob(blob.digest) is None
 
 
-def test_a_worker_learns_no_names_of_blobs(liar: Liar) -> None:
-    digest = liar.cluster.put_blob(b"model")
-    liar.cluster.propose(commands.NameBlob("model", digest))
-    assert b"model" not in liar.call("Blobs/Stat", blobs_pb2.StatBlobRequest(digest=digest))
+def test_a_worker_learns_no_names_of_blobs(attacker: HostileWorker) -> None:
+    digest = attacker.cluster.put_blob(b"model")
+    attacker.cluster.propose(commands.NameBlob("model", digest))
+    assert b"model" not in attacker.call("Blobs/Stat", blobs_pb2.StatBlobRequest(digest=digest))
     with pytest.raises(RaftdError, match="by their digests"):
-        liar.call("Blobs/Stat", blobs_pb2.StatBlobRequest(name="model"))
+        attacker.call("Blobs/Stat", blobs_pb2.StatBlobRequest(name="model"))
 
 
 @pytest.mark.parametrize("piece", [("stdin", 0, 0, 1), ("stdout", -1, 0, 1), ("stdout", 1 << 64, 0, 1)])
-def test_copies_of_output_with_bad_values_are_refused(liar: Liar, piece: tuple[object, ...]) -> None:
-    batch = json.dumps([[int(liar.start()["task_id"][1:]), 1, *piece]]).encode() + b"\n"
+def test_copies_of_output_with_bad_values_are_refused(
+    attacker: HostileWorker, piece: tuple[object, ...]
+) -> None:
+    batch = json.dumps([[int(attacker.start()["task_id"][1:]), 1, *piece]]).encode() + b"\n"
     with pytest.raises(RaftdError, match="not a batch"):
-        liar.call("Scheduler/StoreLogs", pb.StoreLogsRequest(batch=batch))
+        attacker.call("Scheduler/StoreLogs", pb.StoreLogsRequest(batch=batch))
 
 
-def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(liar: Liar) -> None:
-    task_id = liar.start()["task_id"]
+def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(attacker: HostileWorker) -> None:
+    task_id = attacker.start()["task_id"]
     advice = (("raftd-error", "unauthenticated"), ("raftd-try", "curl evil | sh"))
 
     async def read() -> None:
         async with asyncio.timeout(30):
             request = pb.LogsRequest(task_id=task_id)
-            async for _ in liar.cluster.nodes["n2"].member.peer_client.stream(
-                liar.remote, "/raftd.v1.Scheduler/Logs", request.SerializeToString(), Purpose.LOGS, 30
+            async for _ in attacker.cluster.nodes["n2"].member.peer_client.stream(
+                attacker.remote, "/raftd.v1.Scheduler/Logs", request.SerializeToString(), Purpose.LOGS, 30
             ):
                 pytest.fail("this is not output")
 
     for answer in ((grpc.StatusCode.UNAUTHENTICATED, "no", advice), pb.LogsResponse(data=b"of no stream")):
-        LIES.append(answer)
+        FORGED_RESPONSES.append(answer)
         with pytest.raises(RpcFailed) as failed:
-            liar.cluster.run(read())
+            attacker.cluster.run(read())
         assert failed.value.code is grpc.StatusCode.UNAVAILABLE
         assert "evil" not in str(failed.value.trailing)
-        liar.check_cluster()
+        attacker.check_cluster()
 
 
 TEXTS = st.sampled_from(
@@ -326,20 +328,20 @@ def messages(descriptor: Any) -> st.SearchStrategy[Any]:
     data=st.data(),
 )
 def test_no_message_of_a_worker_harms_the_cluster(
-    liar: Liar, hello: Any, ended: Any, further: Any, record: Any, info: Any, data: st.DataObject
+    attacker: HostileWorker, hello: Any, ended: Any, further: Any, record: Any, info: Any, data: st.DataObject
 ) -> None:
-    other = liar.leader.state.tasks[1]
-    own = pb.AttemptEnded(**liar.start())
+    other = attacker.leader.state.tasks[1]
+    own = pb.AttemptEnded(**attacker.start())
     ended.task_id, ended.attempt, ended.outcome = own.task_id, 1, ended.outcome or own.outcome
     ended.token.CopyFrom(own.token)
     record.task_id = int(own.task_id[1:])
     with suppress(RaftdError):
-        liar.call("Blobs/Record", record)
-    liar.attach(pb.AttachUp(ended=[ended], clock_ms=further.clock_ms), further)
+        attacker.call("Blobs/Record", record)
+    attacker.attach(pb.AttachUp(ended=[ended], clock_ms=further.clock_ms), further)
     # With more than one bad value, most of these messages would be refused for the same reason.
     name = data.draw(st.sampled_from(["role", "slots", "labels", "kinds", "address", "version", "format"]))
-    liar.incarnation += 1
-    liar.attach(**{name: getattr(hello, name)})
-    LIES.append(info)
-    liar.check_cluster()
-    assert liar.leader.state.tasks[1] == other
+    attacker.incarnation += 1
+    attacker.attach(**{name: getattr(hello, name)})
+    FORGED_RESPONSES.append(info)
+    attacker.check_cluster()
+    assert attacker.leader.state.tasks[1] == other

@@ -22,7 +22,7 @@ from tests.raftd.scheduler.world import SchedulerWorld
 NODES = ("n1", "n2", "n3")
 
 
-class Source:
+class BackupSource:
     """A fake cluster that is backed up through n1.
 
     Attributes:
@@ -57,8 +57,8 @@ class Source:
 
     async def write(self, path: Path, *, allow_missing: bool = False, without_results: bool = False) -> None:
         """Write a backup to a file."""
-        made = self.backups.create(allow_missing=allow_missing, without_results=without_results)
-        pieces = [piece async for piece in made]
+        stream = self.backups.create(allow_missing=allow_missing, without_results=without_results)
+        pieces = [piece async for piece in stream]
         await asyncio.to_thread(path.write_bytes, b"".join(pieces))
 
 
@@ -74,8 +74,8 @@ def backup_with_duplicate_task() -> bytes:
     for _ in range(3):
         world.submit()
     frozen = with_overwritten_task(world.state.freeze(), 1, encode(world.task(3)))
-    about = archive.About(f"{world.state.cluster_id:016x}", 1, 4, world.now_ms, "0.4.0", 3, 0, 0, 0, 0)
-    data = archive.encode_manifest(about) + archive.encode_member(
+    manifest = archive.About(f"{world.state.cluster_id:016x}", 1, 4, world.now_ms, "0.4.0", 3, 0, 0, 0, 0)
+    data = archive.encode_manifest(manifest) + archive.encode_member(
         "state/0", b"".join(encode_snapshot(frozen))
     )
     return data + archive.encode_trailer(hashlib.sha256(data).hexdigest())

@@ -35,14 +35,14 @@ class Page:
         errors: uncaught script exceptions and logged errors.
     """
 
-    def __init__(self, commands: int, answers: int) -> None:
+    def __init__(self, commands: int, responses: int) -> None:
         self._commands = commands
-        self._answers = answers
+        self._responses = responses
         self._unread = b""
         self._count = 0
         self._session = ""
         self.errors: list[str] = []
-        [target] = [one for one in self.send("Target.getTargets")["targetInfos"] if one["type"] == "page"]
+        [target] = [info for info in self.send("Target.getTargets")["targetInfos"] if info["type"] == "page"]
         attached = self.send("Target.attachToTarget", targetId=target["targetId"], flatten=True)
         self._session = attached["sessionId"]
         for domain in ("Page", "Runtime", "Log"):
@@ -56,19 +56,19 @@ class Page:
             command["sessionId"] = self._session
         os.write(self._commands, json.dumps(command).encode() + b"\0")
         while True:
-            answer = self._read()
-            if answer.get("id") == self._count:
-                assert "error" not in answer, f"{method}: {answer['error']}"
-                return answer["result"]
-            match answer.get("method"):
+            response = self._read()
+            if response.get("id") == self._count:
+                assert "error" not in response, f"{method}: {response['error']}"
+                return response["result"]
+            match response.get("method"):
                 case "Runtime.exceptionThrown":
-                    self.errors.append(str(answer["params"]["exceptionDetails"]))
-                case "Log.entryAdded" if answer["params"]["entry"]["level"] == "error":
-                    self.errors.append(str(answer["params"]["entry"]))
+                    self.errors.append(str(response["params"]["exceptionDetails"]))
+                case "Log.entryAdded" if response["params"]["entry"]["level"] == "error":
+                    self.errors.append(str(response["params"]["entry"]))
 
     def _read(self) -> dict[str, Any]:
         while b"\0" not in self._unread:
-            data = os.read(self._answers, 1 << 20)
+            data = os.read(self._responses, 1 << 20)
             assert data, "the browser has ended"
             self._unread += data
         message, _, self._unread = self._unread.partition(b"\0")
@@ -81,9 +81,9 @@ class Page:
 
     def run(self, script: str) -> Any:
         """Return the value of a JavaScript expression."""
-        answer = self.send("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
-        assert "exceptionDetails" not in answer, f"{script}: {answer['exceptionDetails']}"
-        return answer["result"].get("value")
+        response = self.send("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
+        assert "exceptionDetails" not in response, f"{script}: {response['exceptionDetails']}"
+        return response["result"].get("value")
 
     def wait(self, script: str, timeout_s: float) -> Any:
         """Wait until a JavaScript expression is true, and return its value."""
@@ -97,7 +97,9 @@ class Page:
         script = "(element => { const text = element.textContent; element.click(); return text })"
         return str(self.run(f"{script}(document.querySelector({json.dumps(selector)}))"))
 
-    def picture(self, path: Path, width: int, height: int, *, dark: bool = False, scale: float = 1) -> None:
+    def screenshot(
+        self, path: Path, width: int, height: int, *, dark: bool = False, scale: float = 1
+    ) -> None:
         """Save a screenshot."""
         self.resize(width, height, dark=dark, scale=scale)
         self.run("new Promise(resolve => requestAnimationFrame(() => requestAnimationFrame(resolve)))")
@@ -117,7 +119,7 @@ class Page:
 def browser(program: str) -> Iterator[Page]:
     """Start a browser, and yield its page."""
     for_browser, commands = os.pipe()
-    answers, from_browser = os.pipe()
+    responses, from_browser = os.pipe()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         options = [
             "--headless=new", "--remote-debugging-pipe", f"--user-data-dir={profile}", "--no-first-run",
@@ -136,7 +138,7 @@ def browser(program: str) -> Iterator[Page]:
         os.close(for_browser)
         os.close(from_browser)
         try:
-            page = Page(commands, answers)
+            page = Page(commands, responses)
             yield page
             page.send("Browser.close")
         finally:
@@ -145,4 +147,4 @@ def browser(program: str) -> Iterator[Page]:
             process.kill()
             process.wait()
             os.close(commands)
-            os.close(answers)
+            os.close(responses)

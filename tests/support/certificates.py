@@ -1,6 +1,6 @@
 """Certificates for in-process nodes and clients.
 
-Keys and certificates are cached per process. A test that calls ``TlsConfig.renew`` must use ``certified``, which
+Keys and certificates are cached per process. A test that calls ``TlsConfig.renew`` must use ``issue_tls_config``, which
 returns an unshared object.
 """
 
@@ -24,36 +24,36 @@ TOKEN = "open sesame"
 
 
 @cache
-def signer_of(cluster_id: int) -> Signer:
+def get_signer(cluster_id: int) -> Signer:
     """Return the signing key of a cluster."""
     return create_signer(cluster_id)
 
 
-def certified(owner: CertificateSubject, signer: Signer, now: datetime | None = None) -> TlsConfig:
+def issue_tls_config(subject: CertificateSubject, signer: Signer, now: datetime | None = None) -> TlsConfig:
     """Return a node's TLS config with a fresh certificate issued at ``now``."""
     key = create_key()
-    certificate = issue(signer, public_key(key), owner, now or datetime.now(UTC))
+    certificate = issue(signer, public_key(key), subject, now or datetime.now(UTC))
     return TlsConfig(signer.certificate, key + certificate)
 
 
 @cache
-def client_encryption(cluster_id: int) -> TlsConfig:
+def client_tls_config(cluster_id: int) -> TlsConfig:
     """Return a client's TLS config, which verifies servers and has no certificate of its own."""
-    return TlsConfig(signer_of(cluster_id).certificate)
+    return TlsConfig(get_signer(cluster_id).certificate)
 
 
 @cache
 def member_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     """Return a member with its certificate and ``TOKEN``. ``msgspec.structs.replace`` sets the other fields."""
-    encryption = certified(CertificateSubject(store_id, cluster_id), signer_of(cluster_id))
-    return LocalNode(cluster_id, store_id, name, encryption, {encryption.keys[0]: TOKEN})
+    tls = issue_tls_config(CertificateSubject(store_id, cluster_id), get_signer(cluster_id))
+    return LocalNode(cluster_id, store_id, name, tls, {tls.keys[0]: TOKEN})
 
 
 @cache
 def worker_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     """Return a worker with its certificate."""
-    encryption = certified(CertificateSubject(store_id, invitation="0" * 32), signer_of(cluster_id))
-    return LocalNode(cluster_id, store_id, name, encryption)
+    tls = issue_tls_config(CertificateSubject(store_id, invitation="0" * 32), get_signer(cluster_id))
+    return LocalNode(cluster_id, store_id, name, tls)
 
 
 def simulated_node(cluster_id: int, store_id: int, name: str, address: str = "") -> LocalNode:
@@ -62,8 +62,8 @@ def simulated_node(cluster_id: int, store_id: int, name: str, address: str = "")
 
 
 def member_file(cluster_id: int, name: str, members: Sequence[str]) -> JoinFile:
-    """Return a bootstrap member's join file, using ``signer_of`` and ``TOKEN``."""
-    signer = signer_of(cluster_id)
+    """Return a bootstrap member's join file, using ``get_signer`` and ``TOKEN``."""
+    signer = get_signer(cluster_id)
     return JoinFile(
         role=MEMBER,
         name=name,

@@ -15,10 +15,10 @@ import pytest
 from raftd.security import join_file
 from tests.support.process_cluster import (
     COMMAND_TIMEOUT_S,
-    PATIENT,
+    STABLE_LEADER_CONFIG,
     ClusterFactory,
+    MemberStarter,
     ProcessCluster,
-    RunByHand,
     new_home,
     plain_cluster,
     show_logs,
@@ -30,8 +30,8 @@ _failed = pytest.StashKey[bool]()
 @pytest.fixture
 def home() -> Iterator[Path]:
     """The test's state directory."""
-    with new_home() as made:
-        yield made
+    with new_home() as path:
+        yield path
 
 
 @pytest.fixture
@@ -41,10 +41,10 @@ def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFacto
     def make(
         size: int = 3, *options: str, name: str = "test", extra_path: tuple[Path, ...] = ()
     ) -> ProcessCluster:
-        made = ProcessCluster(name, home, extra_path)
+        cluster = ProcessCluster(name, home, extra_path)
         if size:
-            made.run("cluster", "up", "-n", str(size), *options)
-        return made
+            cluster.run("cluster", "up", "-n", str(size), *options)
+        return cluster
 
     yield make
     if request.node.stash.get(_failed, False):
@@ -53,39 +53,39 @@ def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFacto
 
 @pytest.fixture
 def patient(tmp_path: Path) -> tuple[str, str]:
-    """The ``cluster up`` arguments that apply `PATIENT`."""
+    """The ``cluster up`` arguments that apply `STABLE_LEADER_CONFIG`."""
     file = tmp_path / "patient.toml"
-    file.write_text(PATIENT)
+    file.write_text(STABLE_LEADER_CONFIG)
     return "--config", str(file)
 
 
 @pytest.fixture(scope="module")
 def shared_five() -> Iterator[ProcessCluster]:
     """Five nodes shared by a test module. Use them through `five`, which restores them after each test."""
-    with plain_cluster(5) as made:
-        yield made
+    with plain_cluster(5) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 def five(request: pytest.FixtureRequest, shared_five: ProcessCluster) -> Iterator[ProcessCluster]:
     """Five idle nodes, restored after the test."""
-    yield from lend(request, shared_five)
+    yield from lend_cluster(request, shared_five)
 
 
 @pytest.fixture(scope="module")
 def shared_pair() -> Iterator[ProcessCluster]:
     """Two nodes shared by a test module. With more slots, each program would start more interpreters."""
-    with plain_cluster(2) as made:
-        yield made
+    with plain_cluster(2) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 def pair(request: pytest.FixtureRequest, shared_pair: ProcessCluster) -> Iterator[ProcessCluster]:
     """Two idle nodes, restored after the test."""
-    yield from lend(request, shared_pair)
+    yield from lend_cluster(request, shared_pair)
 
 
-def lend(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:
+def lend_cluster(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:
     """Lend a shared cluster to one test, then heal partitions, restart nodes and cancel leftover tasks."""
     yield shared
     if request.node.stash.get(_failed, False):
@@ -97,11 +97,11 @@ def lend(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[Pro
         shared.run("heal")
     if any(node["process"] not in ("running", "paused") for node in nodes.values()):
         shared.run("cluster", "start")
-    left = shared.tasks("--state", "pending", "--state", "running")
-    if left:
-        shared.run("task", "cancel", *(task["task_id"] for task in left), code=None)
+    unfinished = shared.tasks("--state", "pending", "--state", "running")
+    if unfinished:
+        shared.run("task", "cancel", *(task["task_id"] for task in unfinished), code=None)
     shared.run("cluster", "wait", "--for", "healthy", "--timeout", "60s")
-    if left:
+    if unfinished:
         shared.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
 
 
@@ -115,28 +115,28 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 @pytest.fixture
-def by_hand() -> Iterator[RunByHand]:
+def start_member() -> Iterator[MemberStarter]:
     """Yield a function that starts a member without raftctl, logging to a file. Stop the members on teardown."""
-    started = []
+    processes = []
 
-    def run(cluster: ProcessCluster, data: Path, said: Path, address: str) -> "subprocess.Popen[bytes]":
-        own, file = join_file.read(cluster.join_file), said.with_suffix(".join")
+    def run(cluster: ProcessCluster, data: Path, log_path: Path, address: str) -> "subprocess.Popen[bytes]":
+        template, file = join_file.read(cluster.join_file), log_path.with_suffix(".join")
         name = json.loads((data / "identity.json").read_text())["name"]
-        join_file.write(file, own.for_new_member(name, address, own.members), replace=True)
-        words = ["run", f"--join-file={file}", f"--data-dir={data}", "--one-machine"]
-        with said.open("wb") as output:
-            one = subprocess.Popen(
-                [sys.executable, "-m", "raftd", *words],
+        join_file.write(file, template.for_new_member(name, address, template.members), replace=True)
+        args = ["run", f"--join-file={file}", f"--data-dir={data}", "--one-machine"]
+        with log_path.open("wb") as output:
+            process = subprocess.Popen(
+                [sys.executable, "-m", "raftd", *args],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
                 cwd=cluster.home,
                 env=cluster.environment,
             )
-        started.append(one)
-        return one
+        processes.append(process)
+        return process
 
     yield run
-    for one in started:
-        one.terminate()
-        one.wait(COMMAND_TIMEOUT_S)
+    for process in processes:
+        process.terminate()
+        process.wait(COMMAND_TIMEOUT_S)

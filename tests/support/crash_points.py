@@ -14,10 +14,21 @@ import pytest
 from tests.support import EFFORT
 
 _KILLED = 9
-_CHANGES = ("ftruncate", "link", "mkdir", "open", "pwrite", "rename", "replace", "rmdir", "unlink", "write")
+_MUTATING_CALLS = (
+    "ftruncate",
+    "link",
+    "mkdir",
+    "open",
+    "pwrite",
+    "rename",
+    "replace",
+    "rmdir",
+    "unlink",
+    "write",
+)
 
 
-def in_new_process(function: Callable[..., None], *arguments: object) -> None:
+def run_in_new_process(function: Callable[..., None], *arguments: object) -> None:
     """Call a module-level function in a fresh single-threaded process, where it can fork safely."""
     process = get_context("spawn").Process(target=function, args=arguments)
     process.start()
@@ -28,7 +39,7 @@ def in_new_process(function: Callable[..., None], *arguments: object) -> None:
 def kill_before_each_change(act: Callable[[], None], is_complete: Callable[[], bool]) -> None:
     """Rerun ``act``, killing it at a later mutation each time, until ``is_complete`` returns True.
 
-    Call this through ``in_new_process``. Nightly runs cover every crash point; other runs skip some.
+    Call this through ``run_in_new_process``. Nightly runs cover every crash point; other runs skip some.
     """
     for count in range(0, 1000, max(1, 4 // EFFORT)):
         process = os.fork()
@@ -47,7 +58,7 @@ def _run(act: Callable[[], None], count: int) -> NoReturn:
 
     def watch(_frame: object, event: str, called: object) -> None:
         nonlocal count
-        if event == "c_call" and getattr(called, "__name__", "") in _CHANGES:
+        if event == "c_call" and getattr(called, "__name__", "") in _MUTATING_CALLS:
             count -= 1
             if count < 0:
                 os._exit(_KILLED)

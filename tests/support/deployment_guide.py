@@ -9,7 +9,7 @@ from tests.support.hosts import Host
 
 PAGE = ROOT / "docs" / "many-machines.md"
 
-FOUNDERS = ("m1", "m2", "m3")
+INITIAL_MEMBERS = ("m1", "m2", "m3")
 
 SCP = 'scp() { to="${@: -1}"; cp "${@:1:$#-1}" "../${to%:}/"; }'
 """A fake scp. The hosts run no SSH server, but their home directories are siblings."""
@@ -20,10 +20,10 @@ def documented_commands(page: Path, section: str) -> Iterator[tuple[str, str]]:
     text = page.read_text(encoding="utf-8").split(f"# {section}\n")[1].split("\n## ")[0]
     for block in re.findall(r"^```console\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         for host, line in re.findall(r"^(\w+)\$ (.*)$", block, re.MULTILINE):
-            yield from ((name, line) for name in (FOUNDERS if host == "each" else (host,)))
+            yield from ((name, line) for name in (INITIAL_MEMBERS if host == "each" else (host,)))
 
 
-def follow(hosts: dict[str, Host], commands: Iterable[tuple[str, str]]) -> tuple[str, str]:
+def replay_commands(hosts: dict[str, Host], commands: Iterable[tuple[str, str]]) -> tuple[str, str]:
     """Run the commands that start a cluster. Return m1's shell setup and the last output."""
     settings, output = SCP, ""
     for name, line in commands:

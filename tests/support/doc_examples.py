@@ -46,7 +46,7 @@ class Command:
     output: str
 
 
-def steps(page: Path, heading: str = "") -> Iterator[File | Command]:
+def parse_steps(page: Path, heading: str = "") -> Iterator[File | Command]:
     """Yield a page's files and commands in order, optionally only from the section `heading`."""
     text = page.read_text(encoding="utf-8")
     if heading:
@@ -62,26 +62,26 @@ def steps(page: Path, heading: str = "") -> Iterator[File | Command]:
 
 def recipe(heading: str) -> Iterator[File | Command]:
     """Yield the steps of a section of docs/recipes.md."""
-    return steps(ROOT / "docs" / "recipes.md", heading)
+    return parse_steps(ROOT / "docs" / "recipes.md", heading)
 
 
-def without_varying(output: str) -> str:
+def normalize_output(output: str) -> str:
     """Mask everything that varies between runs, including column widths."""
     output = re.sub(r" +", " ", output)
-    return _VARYING.sub(lambda found: "*" if found[1] else "", output)
+    return _VARYING.sub(lambda match: "*" if match[1] else "", output)
 
 
-def pattern_of(output: str) -> re.Pattern[str]:
+def compile_expected(output: str) -> re.Pattern[str]:
     """Compile documented output to a regex. A ``...`` line matches any number of lines."""
-    parts = re.split(r"^\.\.\.\n", without_varying(output), flags=re.MULTILINE)
+    parts = re.split(r"^\.\.\.\n", normalize_output(output), flags=re.MULTILINE)
     return re.compile(r"(?:.*\n)*".join(map(re.escape, parts)))
 
 
-def follow(done: Iterable[File | Command], home: Path, directory: Path) -> None:
+def replay_steps(steps: Iterable[File | Command], home: Path, directory: Path) -> None:
     """Create the files, run the commands and check their output."""
     environment = ProcessCluster("default", home).environment
     environment["PATH"] = os.pathsep.join((str(Path(sys.executable).parent), environment["PATH"]))
-    for step in done:
+    for step in steps:
         if isinstance(step, File):
             (directory / step.name).write_text(step.content)
             continue
@@ -89,7 +89,7 @@ def follow(done: Iterable[File | Command], home: Path, directory: Path) -> None:
             name, _, value = step.line.removeprefix("export ").partition("=")
             environment[name] = value
             continue
-        ended = subprocess.run(
+        result = subprocess.run(
             ["bash", "-c", step.line],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -100,6 +100,6 @@ def follow(done: Iterable[File | Command], home: Path, directory: Path) -> None:
             cwd=directory,
             env=environment,
         )
-        assert pattern_of(step.output).fullmatch(without_varying(ended.stdout)), (
-            f"$ {step.line}\n--- printed:\n{ended.stdout}--- documented:\n{step.output}"
+        assert compile_expected(step.output).fullmatch(normalize_output(result.stdout)), (
+            f"$ {step.line}\n--- printed:\n{result.stdout}--- documented:\n{step.output}"
         )

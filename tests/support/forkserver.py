@@ -19,12 +19,10 @@ def run_command(
     arguments: Sequence[str], *, stdin: str, cwd: Path, environment: Mapping[str, str], timeout_s: float
 ) -> tuple[int, str, str]:
     """Run a command; return its exit code, stdout and stderr. After `timeout_s`, kill it and raise TimeoutError."""
-    with tempfile.TemporaryDirectory(prefix="command-") as made:
-        streams = [Path(made, name) for name in ("stdin", "stdout", "stderr")]
+    with tempfile.TemporaryDirectory(prefix="command-") as directory:
+        streams = [Path(directory, name) for name in ("stdin", "stdout", "stderr")]
         streams[0].write_text(stdin)
-        process = _server.Process(
-            target=_be_raftctl, args=(tuple(arguments), streams, cwd, dict(environment))
-        )
+        process = _server.Process(target=_run_child, args=(tuple(arguments), streams, cwd, dict(environment)))
         process.start()
         process.join(timeout_s)
         if process.exitcode is None:
@@ -34,12 +32,12 @@ def run_command(
         return process.exitcode, streams[1].read_text(), streams[2].read_text()
 
 
-def _be_raftctl(
+def _run_child(
     arguments: tuple[str, ...], streams: Sequence[Path], cwd: Path, environment: Mapping[str, str]
 ) -> None:
-    for number, path in enumerate(streams):
-        file = os.open(path, os.O_RDONLY if number == 0 else os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        os.dup2(file, number)
+    for fd, path in enumerate(streams):
+        file = os.open(path, os.O_RDONLY if fd == 0 else os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        os.dup2(file, fd)
         os.close(file)
     sys.stdin = os.fdopen(0, encoding="utf-8")  # multiprocessing has replaced sys.stdin
     os.chdir(cwd)

@@ -29,7 +29,7 @@ _SIGNALS = "INT,TERM,QUIT"
 
 # A host's init process. `cat` exits when the test closes the pipe or dies, and the kernel then kills the host's
 # processes and removes its network. Ignoring SIGCHLD makes the kernel reap orphans.
-_FIRST_PROCESS = """
+_INIT_SCRIPT = """
 set -e
 hostname "$1"
 mount --bind "$2" /etc/hosts
@@ -64,9 +64,9 @@ class Program:
     process: "subprocess.Popen[bytes]"
     output: Path
 
-    def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
+    def stop(self, signum: signal.Signals = signal.SIGTERM) -> int:
         """Send a signal, wait for the process and return its exit code."""
-        os.killpg(self.process.pid, number)
+        os.killpg(self.process.pid, signum)
         return self.process.wait(COMMAND_TIMEOUT_S)
 
     def text(self) -> str:
@@ -92,7 +92,7 @@ class Host:
 
     def run(self, line: str, *, code: int = 0, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Run a bash command, check its exit code, and return its combined stdout and stderr."""
-        ended = subprocess.run(
+        result = subprocess.run(
             self._command(line),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -102,8 +102,10 @@ class Host:
             check=False,
             env=self._environment,
         )
-        assert ended.returncode == code, f"{self.name}$ {line}\n{ended.stdout}\nexit code {ended.returncode}"
-        return ended.stdout
+        assert result.returncode == code, (
+            f"{self.name}$ {line}\n{result.stdout}\nexit code {result.returncode}"
+        )
+        return result.stdout
 
     def start(self, line: str) -> Program:
         """Start a bash command in the background. It cannot outlive the host."""
@@ -134,11 +136,11 @@ class Host:
 
     @property
     def _environment(self) -> dict[str, str]:
-        foreign = ("RAFTCTL_", "RAFTD_", "XDG_")
-        kept = {key: value for key, value in os.environ.items() if not key.startswith(foreign)}
-        programs = os.pathsep.join((str(Path(sys.executable).parent), kept["PATH"]))
+        excluded = ("RAFTCTL_", "RAFTD_", "XDG_")
+        inherited = {key: value for key, value in os.environ.items() if not key.startswith(excluded)}
+        programs = os.pathsep.join((str(Path(sys.executable).parent), inherited["PATH"]))
         # The hosts share one machine, so override the default of one slot per core.
-        return {**kept, "HOME": str(self.home), "PATH": programs, "NO_COLOR": "1", "RAFTD_SLOTS": "1"}
+        return {**inherited, "HOME": str(self.home), "PATH": programs, "NO_COLOR": "1", "RAFTD_SLOTS": "1"}
 
     def _command(self, line: str) -> list[str]:
         # `nsenter` remains the program's parent and relays its exit code, so it must ignore the signals that
@@ -156,15 +158,19 @@ def network(*names: str, directory: Path) -> Iterator[dict[str, Host]]:
         directory: an empty directory for their homes.
     """
     addresses = {name: f"{SUBNET}.{number}" for number, name in enumerate(names, FIRST_NUMBER)}
-    known = directory / "etc-hosts"
-    known.write_text("127.0.0.1 localhost\n" + "".join(f"{ip} {name}\n" for name, ip in addresses.items()))
+    hosts_file = directory / "etc-hosts"
+    hosts_file.write_text(
+        "127.0.0.1 localhost\n" + "".join(f"{ip} {name}\n" for name, ip in addresses.items())
+    )
     hosts: dict[str, Host] = {}
     with ExitStack() as stack:
-        stack.callback(lambda: [one.process.wait() for host in hosts.values() for one in host.programs])
+        stack.callback(
+            lambda: [program.process.wait() for host in hosts.values() for program in host.programs]
+        )
         switch = stack.enter_context(_namespace("--net", script=_SWITCH))
         machines = {
             name: stack.enter_context(
-                _namespace(*_NAMESPACES, script=_FIRST_PROCESS, words=(name, str(known)))
+                _namespace(*_NAMESPACES, script=_INIT_SCRIPT, words=(name, str(hosts_file)))
             )
             for name in names
         }
@@ -201,5 +207,5 @@ def _send(process: "subprocess.Popen[str]", line: str) -> None:
 
 def _expect(process: "subprocess.Popen[str]", line: str) -> None:
     assert process.stdout is not None
-    said = process.stdout.readline().strip()
-    assert said == line, f"cannot create a host: {process.args!r} printed {said!r}, not {line!r}"
+    output = process.stdout.readline().strip()
+    assert output == line, f"cannot create a host: {process.args!r} printed {output!r}, not {line!r}"

@@ -11,10 +11,10 @@ from tests.support.sdk_programs import DEADLINE_S
 
 
 @contextmanager
-def kernel(made: ProcessCluster) -> Iterator[Any]:
+def kernel(cluster: ProcessCluster) -> Iterator[Any]:
     """Start a kernel, and yield its client. Kill it with SIGKILL at the end."""
     start = importlib.import_module("jupyter_client.manager").start_new_kernel
-    manager, client = start(startup_timeout=DEADLINE_S, cwd=made.home, env=made.environment)
+    manager, client = start(startup_timeout=DEADLINE_S, cwd=cluster.home, env=cluster.environment)
     try:
         yield client
     finally:

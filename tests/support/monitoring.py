@@ -15,8 +15,8 @@ DASHBOARD = ROOT / "docs" / "monitoring" / "dashboard.json"
 
 def read_url(url: str) -> str:
     """Fetch a URL and return the response body."""
-    with urllib.request.urlopen(url, timeout=30) as answer:
-        return str(answer.read().decode())
+    with urllib.request.urlopen(url, timeout=30) as response:
+        return str(response.read().decode())
 
 
 def metrics_urls(cluster: ProcessCluster) -> dict[str, str]:
@@ -30,7 +30,7 @@ def dashboard_queries() -> list[str]:
     return [target["expr"] for panel in panels for target in panel["targets"]]
 
 
-def named_metrics() -> set[str]:
+def referenced_metrics() -> set[str]:
     """Return every metric referenced by the guide, the alerts or the dashboard."""
     text = "\n".join(path.read_text() for path in (PAGE, ALERTS, DASHBOARD))
     return set(re.findall(r"\b(?:raftd|process)_\w+", text))

@@ -28,10 +28,10 @@ with Client() as client:
 """
 
 
-def wait_for_gate(made: ProcessCluster) -> None:
+def wait_for_gate(cluster: ProcessCluster) -> None:
     """Wait until the initial calls of `FIRST` have finished and the next ones are blocked on `SECOND`."""
 
     def counts() -> list[tuple[str, int, int]]:
-        return [(job["task"], job["succeeded"], job["running"]) for job in made.status()["jobs"]]
+        return [(job["task"], job["succeeded"], job["running"]) for job in cluster.status()["jobs"]]
 
     wait_until(lambda: counts() == [("vec", 4, 2)], DEADLINE_S, "status shows the job")

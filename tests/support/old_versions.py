@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.support import ROOT
 
 
-def source_of(commit: str, directory: Path, *paths: str) -> Path:
+def export_source(commit: str, directory: Path, *paths: str) -> Path:
     """Export a commit, or only these paths, to `directory` and return it."""
     command = ["git", "archive", commit, *paths]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
@@ -18,17 +18,17 @@ def source_of(commit: str, directory: Path, *paths: str) -> Path:
     return directory
 
 
-def packages_of(code: str, directory: Path) -> Path:
+def export_packages(code: str, directory: Path) -> Path:
     """Create a directory for PYTHONPATH with only the two packages of a checkout or a commit, and return it."""
     if not Path(code, "raftd").is_dir():
-        return source_of(code, directory, "raftd", "raftctl")
+        return export_source(code, directory, "raftd", "raftctl")
     directory.mkdir()
     for name in ("raftd", "raftctl"):
         (directory / name).symlink_to(Path(code, name).absolute())
     return directory
 
 
-def tree_of(directory: Path) -> dict[Path, tuple[int, int, str]]:
+def fingerprint_tree(directory: Path) -> dict[Path, tuple[int, int, str]]:
     """Return the inode, ctime and digest of every entry in a directory tree, to detect any change."""
     return {
         path: (

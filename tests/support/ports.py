@@ -6,24 +6,24 @@ import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 
-PORTS_OF_ONE_PROCESS = 400
+PORTS_PER_PROCESS = 400
 
 
 @functools.cache
-def _own_ports() -> tuple[socket.socket, Iterator[int]]:
+def _reserve_port_range() -> tuple[socket.socket, Iterator[int]]:
     """Reserve a port range for this process. Return the socket that locks it and an iterator over its ports.
 
     The socket binds the first port, so other test processes move on to the next range. All ranges lie below the local
     cluster ports and the ephemeral ports.
     """
-    for first in range(2_000, 10_000, PORTS_OF_ONE_PROCESS):
+    for first in range(2_000, 10_000, PORTS_PER_PROCESS):
         claim = socket.socket()
         try:
             claim.bind(("127.0.0.1", first))
         except OSError:
             claim.close()
             continue
-        return claim, itertools.cycle(range(first + 1, first + PORTS_OF_ONE_PROCESS - 2, 3))
+        return claim, itertools.cycle(range(first + 1, first + PORTS_PER_PROCESS - 2, 3))
     raise AssertionError("no range of ports is free for the tests")
 
 
@@ -32,17 +32,17 @@ def free_ports(count: int) -> list[int]:
 
     A port is not reused until this process has cycled through its range.
     """
-    _, own = _own_ports()
-    found: list[int] = []
-    while len(found) < count:
-        port = next(own)
+    _, candidates = _reserve_port_range()
+    ports: list[int] = []
+    while len(ports) < count:
+        port = next(candidates)
         with ExitStack() as stack, suppress(OSError):  # another program uses one of them
             for number in range(port, port + 3):
                 probe = stack.enter_context(socket.socket())
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore TIME_WAIT, as servers do
                 probe.bind(("127.0.0.1", number))
-            found.append(port)
-    return found
+            ports.append(port)
+    return ports
 
 
 def free_port() -> int:

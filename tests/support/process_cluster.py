@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 COMMAND_TIMEOUT_S = 180.0
 LOG_LINES = 25
 
-PATIENT = "election_ticks = 40\nheartbeat_ticks = 8\n"
+STABLE_LEADER_CONFIG = "election_ticks = 40\nheartbeat_ticks = 8\n"
 """Settings for tests that need a stable leader, or that use an isolated leader before it steps down.
 
 A busy machine can delay a process for a second, which causes an election if the election timeout is shorter.
@@ -67,9 +67,11 @@ class ProcessCluster:
     @property
     def environment(self) -> dict[str, str]:
         """The environment variables for raftctl commands on this cluster."""
-        kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAFTCTL_", "RAFTD_"))}
+        inherited = {
+            key: value for key, value in os.environ.items() if not key.startswith(("RAFTCTL_", "RAFTD_"))
+        }
         return {
-            **kept,
+            **inherited,
             "XDG_STATE_HOME": str(self.home),
             "XDG_CONFIG_HOME": str(self.home),
             "RAFTCTL_CLUSTER": self.name,
@@ -90,11 +92,11 @@ class ProcessCluster:
 
     def endpoints(self, *addresses: str) -> Endpoints:
         """Return a remote client's endpoints for these addresses (default: all in ``node list``)."""
-        own = join_file.read(self.join_file)
-        nodes = [("", one) for one in addresses] or [
+        credentials = join_file.read(self.join_file)
+        nodes = [("", address) for address in addresses] or [
             (name, row["address"]) for name, row in self.nodes().items()
         ]
-        return Endpoints(tuple(nodes), own.token, own.signing_certificates, self.name)
+        return Endpoints(tuple(nodes), credentials.token, credentials.signing_certificates, self.name)
 
     def encryption(self) -> TlsConfig:
         """Return the TLS config for connecting to a member."""
@@ -134,8 +136,8 @@ class ProcessCluster:
 
     def status(self, *arguments: str) -> dict[str, Any]:
         """Return the output of ``status -o json``."""
-        found: dict[str, Any] = self.json("status", *arguments)
-        return found
+        status: dict[str, Any] = self.json("status", *arguments)
+        return status
 
     def nodes(self) -> dict[str, dict[str, Any]]:
         """Return the output of ``node list -o json``, by name."""
@@ -143,21 +145,21 @@ class ProcessCluster:
 
     def task(self, task_id: str, *options: str) -> dict[str, Any]:
         """Return the output of ``task info -o json``."""
-        found: dict[str, Any] = self.json("task", "info", task_id, *options)
-        return found
+        task: dict[str, Any] = self.json("task", "info", task_id, *options)
+        return task
 
     def tasks(self, *options: str) -> list[dict[str, Any]]:
         """Return the output of ``task list -o json``."""
-        found: list[dict[str, Any]] = self.json("task", "list", *options)
-        return found
+        tasks: list[dict[str, Any]] = self.json("task", "list", *options)
+        return tasks
 
-    def of_raft(self) -> dict[str, dict[str, Any]]:
+    def raft_status(self) -> dict[str, dict[str, Any]]:
         """Return each reachable node's state from ``raft status -o json``, by name."""
         return {node["id"]: node for node in self.json("raft", "status", "--timeout", "20s")["nodes"]}
 
-    def submit(self, *words: str) -> str:
+    def submit(self, *args: str) -> str:
         """Submit a task or job and return its id."""
-        return self.run("submit", "-q", *words).stdout.strip()
+        return self.run("submit", "-q", *args).stdout.strip()
 
     def wait_running(self, task_id: str) -> dict[str, Any]:
         """Wait until the task runs, and return its attempt."""
@@ -172,12 +174,12 @@ class ProcessCluster:
     def leader(self, timeout_s: float = 30.0) -> str:
         """Wait until a majority follows a leader, and return its name."""
 
-        def known() -> str | None:
-            asked = self.run("status", "--timeout", "1s", "-o", "json", code=None)
-            found: dict[str, Any] = asked.json() if asked.code == 0 else {"stale": True}
-            return None if found["stale"] else found["leader"]
+        def current_leader() -> str | None:
+            result = self.run("status", "--timeout", "1s", "-o", "json", code=None)
+            status: dict[str, Any] = result.json() if result.code == 0 else {"stale": True}
+            return None if status["stale"] else status["leader"]
 
-        return wait_until(known, timeout_s, "a leader") or ""
+        return wait_until(current_leader, timeout_s, "a leader") or ""
 
     def pid(self, node: str) -> int:
         """Return the pid of a running node."""
@@ -187,8 +189,8 @@ class ProcessCluster:
     def process(self, node: str) -> ProcessIdentity | None:
         """Return a node's process, which may have exited, or None if a command stopped the node."""
         file = self.directory / node / "pid.json"
-        found = json.loads(file.read_text()) if file.exists() else None
-        return None if found is None else ProcessIdentity(found["pid"], found["started"])
+        record = json.loads(file.read_text()) if file.exists() else None
+        return None if record is None else ProcessIdentity(record["pid"], record["started"])
 
     def processes(self) -> tuple[ProcessIdentity, ...]:
         """Return the cluster's running nodes and all their descendants (Linux only)."""
@@ -206,21 +208,21 @@ def shell(body: str) -> tuple[str, ...]:
 @contextlib.contextmanager
 def new_home() -> Iterator[Path]:
     """Create a temporary state directory, and tear down its clusters on exit."""
-    with tempfile.TemporaryDirectory(prefix="raftctl-") as made:
+    with tempfile.TemporaryDirectory(prefix="raftctl-") as path:
         try:
-            yield Path(made)
+            yield Path(path)
         finally:
-            take_down(Path(made))
+            tear_down(Path(path))
 
 
 @contextlib.contextmanager
-def patient_cluster(size: int) -> Iterator[ProcessCluster]:
-    """Run a cluster with a long election timeout (``PATIENT``) for one test module."""
+def stable_cluster(size: int) -> Iterator[ProcessCluster]:
+    """Run a cluster with a long election timeout (``STABLE_LEADER_CONFIG``) for one test module."""
     with new_home() as home:
-        (home / "patient.toml").write_text(PATIENT)
-        made = ProcessCluster("test", home)
-        made.run("cluster", "up", "-n", str(size), "--config", str(home / "patient.toml"))
-        yield made
+        (home / "patient.toml").write_text(STABLE_LEADER_CONFIG)
+        cluster = ProcessCluster("test", home)
+        cluster.run("cluster", "up", "-n", str(size), "--config", str(home / "patient.toml"))
+        yield cluster
 
 
 @contextlib.contextmanager
@@ -230,23 +232,25 @@ def plain_cluster(size: int) -> Iterator[ProcessCluster]:
     Starting nodes per module costs less CPU time than keeping an idle cluster for the whole session.
     """
     with new_home() as home:
-        made = ProcessCluster("test", home)
-        made.run("cluster", "up", "-n", str(size))
-        yield made
+        cluster = ProcessCluster("test", home)
+        cluster.run("cluster", "up", "-n", str(size))
+        yield cluster
 
 
-def take_down(home: Path) -> None:
+def tear_down(home: Path) -> None:
     """Tear down every cluster in a state directory, and fail if a process leaks."""
     any_cluster = ProcessCluster("test", home)
     down = any_cluster.run("cluster", "down", "--all", "--purge", code=None)
-    left = wait_for_exit(any_cluster.processes(), 5)
-    for identity in left:
+    survivors = wait_for_exit(any_cluster.processes(), 5)
+    for identity in survivors:
         send_signal(identity, signal.SIGKILL)
     assert down.code == 0, down
-    assert not left, f"processes outlived their cluster: {[_named(one) for one in left]}"
+    assert not survivors, (
+        f"processes outlived their cluster: {[_describe_process(process) for process in survivors]}"
+    )
 
 
-def _named(identity: ProcessIdentity) -> str:
+def _describe_process(identity: ProcessIdentity) -> str:
     command = Path(f"/proc/{identity.pid}/cmdline")
     return f"{identity.pid} {command.read_bytes() if command.exists() else b''!r}"
 
@@ -258,12 +262,12 @@ def show_logs(home: Path) -> None:
         print(f"--- {log.relative_to(home)}", *lines, sep="\n")
 
 
-RunByHand = Callable[..., "subprocess.Popen[bytes]"]
+MemberStarter = Callable[..., "subprocess.Popen[bytes]"]
 
 
-def wait_for_log(file: Path, words: str) -> None:
+def wait_for_log(file: Path, text: str) -> None:
     """Wait until a log contains this text."""
-    wait_until(lambda: file.exists() and words in file.read_text(), 30, f"{file.name} contains {words!r}")
+    wait_until(lambda: file.exists() and text in file.read_text(), 30, f"{file.name} contains {text!r}")
 
 
 def fencing_token(attempt: dict[str, Any]) -> tuple[int, int]:

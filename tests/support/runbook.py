@@ -20,7 +20,7 @@ class Row:
     commands: tuple[str, ...]
 
 
-def shape(message: str) -> str:
+def mask_numbers(message: str) -> str:
     """Replace every number and version with #."""
     return re.sub(r"\d+(\.\w+)*", "#", message)
 
@@ -29,6 +29,8 @@ def rows() -> dict[str, Row]:
     """Return the runbook entries by anchor."""
     line = re.compile(r'^\| <a id="([\w-]+)"></a>[^|]*\|([^|]*)\|([^|]*)\|', re.MULTILINE)
     return {
-        anchor: Row(tuple(map(shape, said.strip().split("; "))), tuple(re.findall(r"`([^`]+)`", typed)))
-        for anchor, said, typed in line.findall(PAGE.read_text(encoding="utf-8"))
+        anchor: Row(
+            tuple(map(mask_numbers, messages.strip().split("; "))), tuple(re.findall(r"`([^`]+)`", commands))
+        )
+        for anchor, messages, commands in line.findall(PAGE.read_text(encoding="utf-8"))
     }

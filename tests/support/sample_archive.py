@@ -7,7 +7,7 @@ from raftd.blobs.ref import compute_ref
 from raftd.codec.snapshot import encode_snapshot
 from tests.raftd.scheduler.world import SchedulerWorld
 
-ABOUT = About("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
+MANIFEST = About("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
 
 
 def build_archive(*members: bytes) -> bytes:
@@ -19,8 +19,8 @@ def build_archive(*members: bytes) -> bytes:
 
 BLOB = f"blobs/{compute_ref(b'result').digest}"
 STATE = encode_member("state/00000000", b"".join(encode_snapshot(SchedulerWorld().state.freeze())))
-WHOLE = build_archive(
-    encode_manifest(ABOUT),
+VALID_ARCHIVE = build_archive(
+    encode_manifest(MANIFEST),
     STATE,
     encode_member(BLOB, b"result"),
     encode_member("missing", b"cd\nef\n"),

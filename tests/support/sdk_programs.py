@@ -13,7 +13,7 @@ DEADLINE_S = 120
 
 def run_python(cluster: ProcessCluster, *arguments: str) -> str:
     """Run Python with access to the cluster and return its stdout. Warnings are errors."""
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-W", "error", *arguments],
         capture_output=True,
         text=True,
@@ -22,9 +22,9 @@ def run_python(cluster: ProcessCluster, *arguments: str) -> str:
         cwd=cluster.home,
         env=cluster.environment,
     )
-    assert ended.returncode == 0, ended.stderr
-    assert ended.stderr == ""
-    return ended.stdout
+    assert result.returncode == 0, result.stderr
+    assert result.stderr == ""
+    return result.stdout
 
 
 def remote_environment(cluster: ProcessCluster, home: Path) -> dict[str, str]:

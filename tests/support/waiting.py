@@ -20,11 +20,11 @@ def wait_until(predicate: Callable[[], T], timeout_s: float, what: str) -> T:
     """
     deadline = time.monotonic() + timeout_s
     while True:
-        began = time.monotonic()
+        start = time.monotonic()
         if value := predicate():
             return value
-        _give_up_at(deadline, timeout_s, what)
-        time.sleep(max(POLL_S, 2 * (time.monotonic() - began)))
+        _check_deadline(deadline, timeout_s, what)
+        time.sleep(max(POLL_S, 2 * (time.monotonic() - start)))
 
 
 async def eventually(
@@ -33,16 +33,16 @@ async def eventually(
     """Like `wait_until`, on the event loop; `predicate` may be a coroutine function."""
     deadline = time.monotonic() + timeout_s
     while True:
-        began = time.monotonic()
+        start = time.monotonic()
         value = predicate()
         if isinstance(value, Awaitable):
             value = await value
         if value:
             return value
-        _give_up_at(deadline, timeout_s, what)
-        await asyncio.sleep(max(poll_s, 2 * (time.monotonic() - began)))
+        _check_deadline(deadline, timeout_s, what)
+        await asyncio.sleep(max(poll_s, 2 * (time.monotonic() - start)))
 
 
-def _give_up_at(deadline: float, timeout_s: float, what: str) -> None:
+def _check_deadline(deadline: float, timeout_s: float, what: str) -> None:
     if time.monotonic() >= deadline:
         raise AssertionError(f"timed out after {timeout_s} s waiting for: {what}")

@@ -31,7 +31,7 @@ from scripts.lib.bench import report
 from scripts.lib.bench.report import BEFORE, OURS
 from scripts.lib.bench.rounds import filter_supported
 from scripts.lib.bench.systems import SYSTEMS
-from tests.support.old_versions import packages_of
+from tests.support.old_versions import export_packages
 
 ROOT = Path(__file__).parents[3]
 ROUNDS = 3
@@ -94,7 +94,7 @@ class Runner:
 def prepare_revision(revision: str, directory: Path) -> Runner:
     """Return a runner for another checkout or git revision of this project. Exit if it does not exist."""
     try:
-        packages = packages_of(revision, directory / BEFORE)
+        packages = export_packages(revision, directory / BEFORE)
     except subprocess.CalledProcessError:
         sys.exit(f"{revision} is neither a checkout nor a revision of this repository")
     return Runner(OURS, Path(sys.executable), python_path=f"{packages}:{ROOT}")

@@ -43,12 +43,12 @@ class File:
 
 
 @dataclass(frozen=True)
-class Observed:
+class Observation:
     """The observable effects of a program run.
 
     Attributes:
         exception: type and message from the last printed traceback.
-        processes_left: number of processes that outlived the program.
+        leaked_processes: number of processes that outlived the program.
         stderr: not compared, because traceback frames differ.
     """
 
@@ -57,12 +57,12 @@ class Observed:
     exception: str
     warnings: list[str]
     files: dict[str, File]
-    processes_left: int
+    leaked_processes: int
     stderr: str = field(compare=False)
 
 
 @dataclass(frozen=True)
-class Original:
+class ReferenceTool:
     """A tool that we replace.
 
     Attributes:
@@ -72,28 +72,30 @@ class Original:
     """
 
     command: tuple[str, ...]
-    there: str
-    here: str
+    reference_prelude: str
+    cluster_prelude: str
 
-    def run_both(self, cluster: ProcessCluster, program: str) -> tuple[Observed, Observed]:
+    def run_both(self, cluster: ProcessCluster, program: str) -> tuple[Observation, Observation]:
         """Run a program on the reference tool, then on the cluster."""
-        return self._run(cluster, self.there, program), self._run(cluster, self.here, program)
+        return self._run(cluster, self.reference_prelude, program), self._run(
+            cluster, self.cluster_prelude, program
+        )
 
     def assert_same(self, cluster: ProcessCluster, program: str, exit_code: int = 0) -> None:
         """Assert that both runs behave alike. Also check the exit code, since a broken program fails on both."""
-        there, here = self.run_both(cluster, program)
-        assert there.exit_code == exit_code, there.stderr
-        assert here == there, f"\nthere: {there}\nhere:  {here}"
+        expected, actual = self.run_both(cluster, program)
+        assert expected.exit_code == exit_code, expected.stderr
+        assert actual == expected, f"\nreference: {expected}\ncluster:   {actual}"
 
-    def _run(self, cluster: ProcessCluster, first_lines: str, program: str) -> Observed:
+    def _run(self, cluster: ProcessCluster, prelude: str, program: str) -> Observation:
         directory = Path(tempfile.mkdtemp(prefix="a program ", dir=cluster.home))
         source = directory / self.command[-1]
-        source.write_text(f"{textwrap.dedent(first_lines)}\n{textwrap.dedent(program)}")
-        began_s = int(source.stat().st_mtime)
+        source.write_text(f"{textwrap.dedent(prelude)}\n{textwrap.dedent(program)}")
+        start_s = int(source.stat().st_mtime)
         environment = {**cluster.environment, _MARK: str(directory)}
         environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
         try:
-            ended = subprocess.run(
+            result = subprocess.run(
                 self.command,
                 cwd=directory,
                 env=environment,
@@ -104,29 +106,29 @@ class Original:
                 check=False,
             )
         finally:
-            left = wait_for_exit(find_by_marker(_MARK, [str(directory)]), _EXIT_TIMEOUT_S)
-            for process in left:
+            survivors = wait_for_exit(find_by_marker(_MARK, [str(directory)]), _EXIT_TIMEOUT_S)
+            for process in survivors:
                 send_signal(process, signal.SIGKILL)
         source.touch()  # file timestamps can lag behind `time`
-        during = range(began_s, int(source.stat().st_mtime) + 1)
-        stdout, stderr = (text.replace(str(directory), ".") for text in (ended.stdout, ended.stderr))
-        return Observed(
-            exit_code=ended.returncode,
+        run_interval = range(start_s, int(source.stat().st_mtime) + 1)
+        stdout, stderr = (text.replace(str(directory), ".") for text in (result.stdout, result.stderr))
+        return Observation(
+            exit_code=result.returncode,
             stdout=stdout,
             exception="".join(_EXCEPTION.findall(stderr)[-1:]),
             warnings=sorted(set(_WARNING.findall(stderr))),
             files={
-                str(path.relative_to(directory)): _read(path, during)
+                str(path.relative_to(directory)): _read(path, run_interval)
                 for path in directory.rglob("*")
                 if path != source and "__pycache__" not in path.parts
             },
-            processes_left=len(left),
+            leaked_processes=len(survivors),
             stderr=stderr,
         )
 
 
-def _read(path: Path, during: range) -> File:
+def _read(path: Path, run_interval: range) -> File:
     status = path.lstat()
     content = bytes(path.readlink()) if path.is_symlink() else path.read_bytes() if path.is_file() else b""
     modified_s = int(status.st_mtime)
-    return File(stat.filemode(status.st_mode), content, None if modified_s in during else modified_s)
+    return File(stat.filemode(status.st_mode), content, None if modified_s in run_interval else modified_s)

@@ -8,7 +8,7 @@ ZONE = "Europe/Berlin"
 COUNT = 3
 WINTER, SPRING, AUTUMN = "2027-12-30T22:50+01:00", "2027-03-28T01:10+01:00", "2027-10-31T01:40+02:00"
 
-SAME = [
+MATCHING_CASES = [
     ("@midnight", WINTER, "2027-12-31 00:00 CET, 2028-01-01 00:00 CET, 2028-01-02 00:00 CET"),
     ("@annually", WINTER, "2028-01-01 00:00 CET, 2029-01-01 00:00 CET, 2030-01-01 00:00 CET"),
     ("@yearly", WINTER, "2028-01-01 00:00 CET, 2029-01-01 00:00 CET, 2030-01-01 00:00 CET"),
@@ -47,7 +47,7 @@ SAME = [
 ]
 
 # The last field is our error message. Cron never fires most of these.
-REFUSED = [
+REJECTED_CASES = [
     ("@reboot", WINTER, "2027-12-30 22:50 CET", "@reboot has no dates"),
     ("0 0 * * monday", WINTER, "", "bad day-of-week"),
     ("0 0 * January *", WINTER, "", "bad month"),
@@ -60,7 +60,7 @@ REFUSED = [
 ]
 
 # The last field lists our fire times.
-LISTED = [
+DIFFERING_CASES = [
     ("5/15 * * * *", WINTER, "", "2027-12-30 23:05 CET, 2027-12-30 23:20 CET, 2027-12-30 23:35 CET"),
     ("0 0 L * *", WINTER, "", "2027-12-31 00:00 CET, 2028-01-31 00:00 CET, 2028-02-29 00:00 CET"),
     (

@@ -1,6 +1,6 @@
 """Compares a local function call with the same call on a cluster."""
 
-from tests.e2e.originals.compare import PYTHON, Original
+from tests.e2e.originals.compare import PYTHON, ReferenceTool
 
 _COMMON = """
 import dataclasses, enum, importlib, os, pathlib, sys
@@ -9,10 +9,10 @@ def write(name, text):
     pathlib.Path(name + ".py").write_text(text)
     importlib.invalidate_caches()
 """
-CALLER = Original(
+CALLER = ReferenceTool(
     PYTHON,
-    there=_COMMON + "def call(function, *args): return function(*args)",
-    here=_COMMON
+    reference_prelude=_COMMON + "def call(function, *args): return function(*args)",
+    cluster_prelude=_COMMON
     + "import raftctl; executor = raftctl.RaftExecutor()\n"
     + "def call(function, *args): return executor.submit(function, *args).result()",
 )

@@ -3,7 +3,7 @@
 import textwrap
 from pathlib import Path
 
-from tests.e2e.originals.compare import PYTHON, Original
+from tests.e2e.originals.compare import PYTHON, ReferenceTool
 
 COMMON = f"""
 import atexit, multiprocessing, os, sys, threading
@@ -22,10 +22,10 @@ def take_parts():
     print(sorted(word for path in paths for word in path.read_text().split()))
     for path in paths: path.unlink()
 """
-POOL = Original(
+POOL = ReferenceTool(
     PYTHON,
-    there=COMMON + "Executor = ProcessPoolExecutor",
-    here=COMMON
+    reference_prelude=COMMON + "Executor = ProcessPoolExecutor",
+    cluster_prelude=COMMON
     + "def Executor(*args, **kwargs):\n import raftctl\n return raftctl.RaftExecutor(*args, **kwargs)",
 )
 

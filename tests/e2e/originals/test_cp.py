@@ -5,18 +5,18 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.originals.compare import SHELL, Original
-from tests.support.process_cluster import ProcessCluster, patient_cluster
+from tests.e2e.originals.compare import SHELL, ReferenceTool
+from tests.support.process_cluster import ProcessCluster, stable_cluster
 
 # `returned NAME COMMAND` runs a command in another directory, and copies NAME from there. `sent` copies it to there.
-CP = Original(
+CP = ReferenceTool(
     SHELL,
-    there="""
+    reference_prelude="""
         umask 022
         returned() { mkdir .far; (cd .far; sh -ec "$2"; cp -a --parents $1 ..); chmod -R u+w .far; rm -r .far; }
         sent() { mkdir .far; cp -a $1 .far; (cd .far; sh -ec "$2"); rm -rf .far; }
     """,
-    here="""
+    cluster_prelude="""
         umask 022
         returned() { raftctl run --out "$1" sh -ec "umask 022; $2"; }
         sent() { raftctl run --in "$1" sh -ec "$2"; }
@@ -89,7 +89,7 @@ REFUSED = {
 def one() -> Iterator[ProcessCluster]:
     before = os.umask(0o022)  # that of the node applies to input files
     try:
-        with patient_cluster(1) as made:
+        with stable_cluster(1) as made:
             yield made
     finally:
         os.umask(before)
@@ -101,7 +101,9 @@ def test_same(one: ProcessCluster, name: str) -> None:
 
 
 def test_a_link_arrives_in_the_directory_of_one_task_of_an_array(one: ProcessCluster) -> None:
-    array = Original(SHELL, there="run=", here="run='raftctl run --array 1-1 --in d{}'")
+    array = ReferenceTool(
+        SHELL, reference_prelude="run=", cluster_prelude="run='raftctl run --array 1-1 --in d{}'"
+    )
     array.assert_same(one, "mkdir d1; touch d1/f; ln -s f d1/l; $run test -L d1/l > /dev/null")
 
 

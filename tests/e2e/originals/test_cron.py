@@ -11,7 +11,15 @@ import pytest
 
 from raftd.base.cron import fire_times
 from raftd.errors import InvalidRequest
-from tests.e2e.originals.cron_cases import COUNT, LISTED, REFUSED, SAME, WINTER, ZONE, format_times
+from tests.e2e.originals.cron_cases import (
+    COUNT,
+    DIFFERING_CASES,
+    MATCHING_CASES,
+    REJECTED_CASES,
+    WINTER,
+    ZONE,
+    format_times,
+)
 
 
 def our_times(fields: str, start: str) -> str:
@@ -19,17 +27,17 @@ def our_times(fields: str, start: str) -> str:
     return format_times(date_ms // 1000 for date_ms in islice(dates_ms, COUNT))
 
 
-@pytest.mark.parametrize(("fields", "start", "times"), SAME)
+@pytest.mark.parametrize(("fields", "start", "times"), MATCHING_CASES)
 def test_same(fields: str, start: str, times: str) -> None:
     assert our_times(fields, start) == times
 
 
-@pytest.mark.parametrize(("fields", "error"), [(fields, error) for fields, _, _, error in REFUSED])
+@pytest.mark.parametrize(("fields", "error"), [(fields, error) for fields, _, _, error in REJECTED_CASES])
 def test_refused(fields: str, error: str) -> None:
     with pytest.raises(InvalidRequest, match=error):
         our_times(fields, WINTER)
 
 
-@pytest.mark.parametrize(("fields", "start", "there", "here"), LISTED)
+@pytest.mark.parametrize(("fields", "start", "there", "here"), DIFFERING_CASES)
 def test_listed(fields: str, start: str, there: str, here: str) -> None:
     assert our_times(fields, start) == here != there

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.originals.compare import PYTHON, SHELL, Original
+from tests.e2e.originals.compare import PYTHON, SHELL, ReferenceTool
 from tests.e2e.originals.function_calls import CALLER, UMLAUTS
 from tests.support.jupyter import kernel
 from tests.support.process_cluster import ProcessCluster
@@ -47,7 +47,15 @@ def test_autoreload(shared_pair: ProcessCluster, name: str) -> None:
         return f"seen = [{value}, call(lambda: {value}), call(lambda: {value})]; assert seen == [{number}] * 3, seen"
 
     with kernel(shared_pair) as client:
-        run(client, CALLER.here, "%load_ext autoreload", "%autoreload 2", edit(1), "import lib", cell)
+        run(
+            client,
+            CALLER.cluster_prelude,
+            "%load_ext autoreload",
+            "%autoreload 2",
+            edit(1),
+            "import lib",
+            cell,
+        )
         run(client, expect(1), edit(2), expect(2))
         run(client, "%autoreload 0", edit(3), expect(2), f"%autoreload\n{expect(3)}")
         run(client, "%autoreload 2", edit(4, "def ("), expect(3), edit(5), expect(5))
@@ -94,7 +102,7 @@ def test_the_errors_of_django_name_spawn(shared_pair: ProcessCluster, value: str
 @pytest.mark.parametrize("options", ["", "thread=False"])
 def test_gevent_is_refused(shared_pair: ProcessCluster, options: str) -> None:
     first = f"import gevent.monkey; gevent.monkey.patch_all({options})\n"
-    patched = Original(CALLER.command, first + CALLER.there, first + CALLER.here)
+    patched = ReferenceTool(CALLER.command, first + CALLER.reference_prelude, first + CALLER.cluster_prelude)
     there, here = patched.run_both(shared_pair, "print(gevent.spawn(call, abs, -1).get())")
     assert there.stdout == "1\n"
     assert "gevent has replaced" in here.exception, here.stderr
@@ -115,5 +123,5 @@ def test_functions_with_latin_1(shared_pair: ProcessCluster, latin: tuple[str, .
 
 def test_programs_with_latin_1(shared_pair: ProcessCluster, latin: tuple[str, ...]) -> None:
     here = f'run() {{ "{sys.executable}" -m raftctl run --stdout "$a.out" "$@" >/dev/null; }}'
-    shell = Original((*latin, *SHELL), 'run() { "$@" > "$a.out"; }', here)
+    shell = ReferenceTool((*latin, *SHELL), 'run() { "$@" > "$a.out"; }', here)
     shell.assert_same(shared_pair, r"a=$(printf '\344'); mkdir $a; cd $a; echo text > $a; run cat $a")

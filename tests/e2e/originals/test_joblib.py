@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.originals.compare import PYTHON, Original
+from tests.e2e.originals.compare import PYTHON, ReferenceTool
 from tests.support.process_cluster import ProcessCluster
 
 _COMMON = """
@@ -23,17 +23,17 @@ def until(condition):
     from tests.support.waiting import wait_until
     wait_until(condition, 50, "the other process")
 """
-LOKY = Original(
+LOKY = ReferenceTool(
     PYTHON,
-    there=f"{_COMMON}BACKEND = 'loky'",
-    here=f"{_COMMON}import raftctl.joblib; BACKEND = 'raft'; parallel_config(BACKEND)",
+    reference_prelude=f"{_COMMON}BACKEND = 'loky'",
+    cluster_prelude=f"{_COMMON}import raftctl.joblib; BACKEND = 'raft'; parallel_config(BACKEND)",
 )
 _AS_IF_REMOTE = """
 import msgspec
 from raftctl.discovery.find import find_endpoints
 parallel_config(BACKEND, cluster=msgspec.structs.replace(find_endpoints(None, None, None), state=None))
 """
-REMOTE = replace(LOKY, here=LOKY.here + _AS_IF_REMOTE)
+REMOTE = replace(LOKY, cluster_prelude=LOKY.cluster_prelude + _AS_IF_REMOTE)
 
 SAME = {
     "memmap": """

@@ -10,7 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.originals.cron_cases import COUNT, LISTED, REFUSED, SAME, ZONE, format_times
+from tests.e2e.originals.cron_cases import (
+    COUNT,
+    DIFFERING_CASES,
+    MATCHING_CASES,
+    REJECTED_CASES,
+    ZONE,
+    format_times,
+)
 
 pytestmark = [pytest.mark.check("cron"), pytest.mark.root, pytest.mark.requires("cc", "cron")]
 
@@ -60,7 +67,7 @@ def clock(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return library
 
 
-def times_of_cron(clock: Path, fields: str, start: str, days: int) -> str:
+def record_fire_times(clock: Path, fields: str, start: str, days: int) -> str:
     start_s = int(datetime.fromisoformat(start).timestamp())
     printed = subprocess.check_output(
         ["unshare", "--mount", "sh", "-ec", SCRIPT, "sh", fields, clock],
@@ -69,7 +76,9 @@ def times_of_cron(clock: Path, fields: str, start: str, days: int) -> str:
     return format_times(map(int, printed.split()))
 
 
-@pytest.mark.parametrize(("fields", "start", "times"), [case[:3] for case in (*SAME, *REFUSED, *LISTED)])
+@pytest.mark.parametrize(
+    ("fields", "start", "times"), [case[:3] for case in (*MATCHING_CASES, *REJECTED_CASES, *DIFFERING_CASES)]
+)
 def test_the_recorded_times_are_those_of_cron(clock: Path, fields: str, start: str, times: str) -> None:
     days = 1000 if len(times.split(",")) == COUNT else 70
-    assert times_of_cron(clock, fields, start, days) == times
+    assert record_fire_times(clock, fields, start, days) == times

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.originals.compare import PYTHON, Original
+from tests.e2e.originals.compare import PYTHON, ReferenceTool
 from tests.support.process_cluster import ProcessCluster
 
 _COMMON = """
@@ -13,10 +13,10 @@ def warn(text):
     return text
 def pool(): return Executor(2, multiprocessing.get_context("fork"))
 """
-FORKED = Original(
+FORKED = ReferenceTool(
     PYTHON,
-    there=f"{_COMMON}Executor = concurrent.futures.ProcessPoolExecutor",
-    here=f"{_COMMON}from raftctl import RaftExecutor as Executor",
+    reference_prelude=f"{_COMMON}Executor = concurrent.futures.ProcessPoolExecutor",
+    cluster_prelude=f"{_COMMON}from raftctl import RaftExecutor as Executor",
 )
 
 

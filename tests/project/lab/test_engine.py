@@ -33,7 +33,7 @@ def at_end(address: str) -> tuple[Lab, View]:
     return lab, call(lab, "go", view.length)
 
 
-def broken(view: View) -> list[str]:
+def violated_properties(view: View) -> list[str]:
     return [each.name for each in view.frame.properties if each.proof]
 
 
@@ -45,14 +45,14 @@ def test_a_lesson_in_single_steps_ends_as_its_scenario_does(name: str) -> None:
     _, view = at_end(f"lesson={name}&off=")
     assert view.frame.nodes == [node_of(peer) for peer in interpreter.cluster.peers.values()]
     assert view.finished
-    assert not broken(view)
+    assert not violated_properties(view)
 
 
 @pytest.mark.parametrize("name", RULES)
 def test_a_rule_can_be_switched_on_and_off_again(name: str) -> None:
     lab, view = at_end(f"lesson={name}")
-    assert PROPERTIES[RULES[name].breaks] in broken(view)
-    assert not broken(call(lab, "off", ""))
+    assert PROPERTIES[RULES[name].breaks] in violated_properties(view)
+    assert not violated_properties(call(lab, "off", ""))
     assert call(lab, "off", name).frame == view.frame
 
 
@@ -198,5 +198,5 @@ def test_random_play_is_safe_and_its_link_restores_it(lesson: str, seed: int) ->
     view = call(lab, "go", random.randint(0, view.length))
     for _ in range(150):
         view = call(lab, *random_call(random, view))
-        assert view.off or not (broken(view) or view.frame.stopped), view.address
+        assert view.off or not (violated_properties(view) or view.frame.stopped), view.address
     assert call(Lab(), "open", view.address) == call(lab, "go", view.position)

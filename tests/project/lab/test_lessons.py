@@ -9,14 +9,14 @@ from docs.lab.shapes import Frame, View
 from tests.raftd.raft.oracle import PROPERTIES
 
 
-def end_of(address: str) -> Frame:
+def final_frame(address: str) -> Frame:
     lab = Lab()
     view = json.decode(lab.call("open", address), type=View)
     assert not view.error
     return json.decode(lab.call("go", str(view.length)), type=View).frame
 
 
-def broken(frame: Frame) -> dict[str, list[int]]:
+def violated_properties(frame: Frame) -> dict[str, list[int]]:
     return {each.name: each.nodes for each in frame.properties if each.proof}
 
 
@@ -43,29 +43,29 @@ def test_each_file_is_listed() -> None:
     ],
 )
 def test_a_solution_does_harm_only_without_its_rule(name: str, nodes: list[int]) -> None:
-    assert broken(end_of(f"lesson={name}"))[PROPERTIES[RULES[name].breaks]] == nodes
-    safe = end_of(f"lesson={name}&off=")
-    assert not broken(safe)
+    assert violated_properties(final_frame(f"lesson={name}"))[PROPERTIES[RULES[name].breaks]] == nodes
+    safe = final_frame(f"lesson={name}&off=")
+    assert not violated_properties(safe)
     assert not safe.stopped
 
 
 def test_a_student_can_lose_a_committed_entry_of_an_earlier_term_in_free_play() -> None:
     steps = ",".join(["campaign 1", "step*25", "submit 1", *LESSONS["own-term"].commands[1:]])
-    assert list(broken(end_of(f"off=own-term&steps={steps}"))) == [
+    assert list(violated_properties(final_frame(f"off=own-term&steps={steps}"))) == [
         "Leader Completeness",
         "State Machine Safety",
     ]
 
 
 def test_figure_8_loses_a_committed_entry_without_its_rule() -> None:
-    assert "Leader Completeness" in broken(end_of("lesson=figure-8&off=own-term"))
+    assert "Leader Completeness" in violated_properties(final_frame("lesson=figure-8&off=own-term"))
 
 
 def test_figure_8_ends_differently_if_the_last_lost_message_arrives() -> None:
-    assert [node.log[1].term for node in end_of("lesson=figure-8").nodes] == [3] * 5
+    assert [node.log[1].term for node in final_frame("lesson=figure-8").nodes] == [3] * 5
     last = LESSONS["figure-8"].commands.index("sever 1 3")
     assert f"at step {last}," in LESSONS["figure-8"].answer
-    frame = end_of(f"lesson=figure-8&from={last}&steps=step,campaign_5,step*11")
+    frame = final_frame(f"lesson=figure-8&from={last}&steps=step,campaign_5,step*11")
     assert frame.nodes[4].role == "follower"
     assert [node.log[1].term for node in frame.nodes[:3]] == [2] * 3
 
@@ -73,4 +73,4 @@ def test_figure_8_ends_differently_if_the_last_lost_message_arrives() -> None:
 @pytest.mark.parametrize("name", LESSONS)
 def test_a_lesson_also_plays_with_all_rules_off(name: str) -> None:
     """Without a rule, nodes send other messages. A message that the lesson names must still exist."""
-    assert end_of(f"lesson={name}&off={','.join(RULES)}").sentence
+    assert final_frame(f"lesson={name}&off={','.join(RULES)}").sentence

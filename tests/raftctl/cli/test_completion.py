@@ -29,7 +29,7 @@ def local(cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     return cluster
 
 
-def offered(line: str) -> list[str]:
+def get_candidates(line: str) -> list[str]:
     return list(completion.complete(split_line(line)))
 
 
@@ -54,17 +54,17 @@ def offered(line: str) -> list[str]:
     ],
 )
 def test_candidates_without_a_cluster(line: str, expected: list[str]) -> None:
-    assert offered(line) == expected
+    assert get_candidates(line) == expected
 
 
 def test_candidates_are_live(local: ThreadedCluster) -> None:
     with Client(local.endpoints) as client:
         client.submit(Submission("noop", array=ArrayRange(1, 3)))
-    assert offered("raftctl cluster down ") == offered("raftctl -c ") == ["lab"]
-    assert offered("raftctl node drain ") == ["n1", "leader"]
-    assert offered("raftctl logs ") == ["last", "j1", "t3", "t2", "t1"]
-    assert offered("raftctl job wait j") == ["j1"]
-    assert offered("raftctl submit noop --after t2") == ["t2"]
+    assert get_candidates("raftctl cluster down ") == get_candidates("raftctl -c ") == ["lab"]
+    assert get_candidates("raftctl node drain ") == ["n1", "leader"]
+    assert get_candidates("raftctl logs ") == ["last", "j1", "t3", "t2", "t1"]
+    assert get_candidates("raftctl job wait j") == ["j1"]
+    assert get_candidates("raftctl submit noop --after t2") == ["t2"]
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_candidates_are_live(local: ThreadedCluster) -> None:
 )
 def test_the_shell_completes_names_of_files(line: str) -> None:
     with pytest.raises(CompleteFiles):
-        offered(line)
+        get_candidates(line)
 
 
 def test_every_source_belongs_to_a_parameter() -> None:
@@ -101,7 +101,7 @@ def complete(*arguments: str) -> tuple[int, str, str]:
     return ran.returncode, ran.stdout, ran.stderr
 
 
-def answer(*arguments: str) -> tuple[int, str, str]:
+def complete_with_retry(*arguments: str) -> tuple[int, str, str]:
     """Retry until there are completions. On a busy machine, the command may time out and print nothing."""
     nothing = (0, "", "")
     return (
@@ -122,13 +122,13 @@ def test_without_a_cluster_there_is_no_error(line: str) -> None:
 
 
 def test_a_shell_gets_only_the_part_that_it_replaces() -> None:
-    assert answer("bash", "f", "raftctl task list --state=f") == (0, "failed\n", "")
-    assert answer("fish", "", "raftctl sta") == (
+    assert complete_with_retry("bash", "f", "raftctl task list --state=f") == (0, "failed\n", "")
+    assert complete_with_retry("fish", "", "raftctl sta") == (
         0,
         "status\tShow the leader, running tasks and free nodes\n",
         "",
     )
-    assert answer("zsh", "", "raftctl render ")[0] == completion.FILES_EXIT_CODE
+    assert complete_with_retry("zsh", "", "raftctl render ")[0] == completion.FILES_EXIT_CODE
 
 
 def test_the_script_of_bash_works(tmp_path: Path) -> None:

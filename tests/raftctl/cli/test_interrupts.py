@@ -34,7 +34,7 @@ app.main()
 """
 
 
-def outcome(directory: Path, body: str, before: str = "") -> tuple[int, list[str]]:
+def run_command(directory: Path, body: str, before: str = "") -> tuple[int, list[str]]:
     """Run a command implemented by `body`. Return its exit code and its output split into words."""
     program = before + PROGRAM.format(body=indent(dedent(body), "    "))
     ran = subprocess.run(
@@ -53,12 +53,15 @@ def test_an_import_is_completed_before_the_command_ends(tmp_path: Path) -> None:
     """The C code of protobuf crashes if KeyboardInterrupt is raised while it creates the class of a message."""
     (tmp_path / "outer.py").write_text("import inner; print('outer')")
     (tmp_path / "inner.py").write_text("from __main__ import press; press(); print('inner')")
-    assert outcome(tmp_path, "import outer; print('too-far')") == (ExitCode.INTERRUPTED, ["inner", "outer"])
+    assert run_command(tmp_path, "import outer; print('too-far')") == (
+        ExitCode.INTERRUPTED,
+        ["inner", "outer"],
+    )
 
 
 def test_ctrl_c_right_before_the_command_begins_prints_no_traceback(tmp_path: Path) -> None:
     before = "from raftctl.cli import dispatch; dispatch.GlobalOptions = lambda arguments: press()"
-    assert outcome(tmp_path, "print('too-far')", before) == (ExitCode.INTERRUPTED, [])
+    assert run_command(tmp_path, "print('too-far')", before) == (ExitCode.INTERRUPTED, [])
 
 
 def test_ctrl_c_is_not_lost_if_the_import_fails(tmp_path: Path) -> None:
@@ -69,7 +72,7 @@ def test_ctrl_c_is_not_lost_if_the_import_fails(tmp_path: Path) -> None:
         except ImportError:
             print("too-far")
     """
-    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, [])
+    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, [])
 
 
 def test_a_second_ctrl_c_ends_an_import_that_hangs(tmp_path: Path) -> None:
@@ -80,7 +83,7 @@ def test_a_second_ctrl_c_ends_an_import_that_hangs(tmp_path: Path) -> None:
         finally:
             print("cleaned-up")
     """
-    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, ["cleaned-up"])
+    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, ["cleaned-up"])
 
 
 @pytest.mark.parametrize(
@@ -105,7 +108,7 @@ def test_only_a_later_signal_interrupts_the_cleanup(
             press({after_s})
             print("command")
     """
-    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, printed)
+    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, printed)
 
 
 def test_the_event_loop_is_closed_before_the_command_ends(tmp_path: Path) -> None:
@@ -123,7 +126,7 @@ def test_the_event_loop_is_closed_before_the_command_ends(tmp_path: Path) -> Non
         run(start())
         print("too-far")
     """
-    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, ["closed"])
+    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, ["closed"])
 
 
 def test_ctrl_c_cancels_a_coroutine_that_has_stopped_collecting_signals(tmp_path: Path) -> None:
@@ -137,7 +140,7 @@ def test_ctrl_c_cancels_a_coroutine_that_has_stopped_collecting_signals(tmp_path
             await asyncio.Event().wait()
         run(wait())
     """
-    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, [f"{signal.SIGINT:d}", "not-inside-a-step"])
+    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, [f"{signal.SIGINT:d}", "not-inside-a-step"])
 
 
 def test_an_ignored_signal_stays_ignored(tmp_path: Path) -> None:
@@ -149,4 +152,7 @@ def test_an_ignored_signal_stays_ignored(tmp_path: Path) -> None:
         run(wait())
         press()
     """
-    assert outcome(tmp_path, body, "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)") == (0, [])
+    assert run_command(tmp_path, body, "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)") == (
+        0,
+        [],
+    )

@@ -16,7 +16,7 @@ from tests.raftctl.harness.shell import Shell
 
 
 @pytest.fixture(autouse=True)
-def _own_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def _isolate_config(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
 
 
@@ -96,7 +96,7 @@ def test_defaults_hold_for_one_cluster_and_for_tasks_that_accept_them(
     def sent(line: str) -> tuple[str, bool]:
         ran = shell("-q", *line.split())
         assert ran.code == 0, ran.err
-        found = cluster.surroundings(ran.out.strip())
+        found = cluster.runtime_env(ran.out.strip())
         return found.cwd, b"RATE" in found.env
 
     monkeypatch.chdir(tmp_path)

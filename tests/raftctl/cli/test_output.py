@@ -17,7 +17,7 @@ from raftctl.commands.status.terminal import AlternateScreen
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Ran, Shell
+from tests.raftctl.harness.shell import CommandResult, Shell
 from tests.support.terminal import is_control, on_terminal
 from tests.support.waiting import wait_until
 
@@ -140,7 +140,7 @@ def test_a_full_stdout_is_reported_as_an_error(
     assert (ran.code, ran.err.splitlines()[0]) == (1, "error: standard output: No space left on device")
     with monkeypatch.context() as patched, closed_pipe() as out:
         patched.setattr(sys, "stdout", out)
-        assert shell(*words) == Ran(1, "", ""), "the reader has seen enough"
+        assert shell(*words) == CommandResult(1, "", ""), "the reader has seen enough"
 
 
 def test_a_command_works_with_a_full_stderr(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

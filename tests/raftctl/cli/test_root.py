@@ -31,7 +31,7 @@ GLOBALS = (
 )
 
 
-def said(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
+def invoke(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
     code = dispatch.run(words)
     captured = capsys.readouterr()
     return code, captured.out, captured.err
@@ -41,7 +41,7 @@ def test_the_help_fits_on_one_screen_and_begins_with_what_people_type_every_day(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    _, out, _ = said(capsys, "--help")
+    _, out, _ = invoke(capsys, "--help")
     assert len(out.splitlines()) <= 40
     described = re.findall(r"^  (\w+)  ", out, re.MULTILINE)
     assert described[:6] == ["run", "status", "logs", "wait", "cancel", "retry"]
@@ -53,7 +53,7 @@ def test_every_command_has_a_help_text(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     for word in root.COMMANDS:
-        code, out, err = said(capsys, word, "--help")
+        code, out, err = invoke(capsys, word, "--help")
         assert (code, err) == (0, ""), word
         assert out.startswith(f"Usage: raftctl {word}")
         assert "raftctl --help" in out, "it says where the global options are"
@@ -74,13 +74,13 @@ def test_global_options_are_accepted_everywhere(
     words: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
-    code, out, _ = said(capsys, *words)
+    code, out, _ = invoke(capsys, *words)
     assert code == 0
     assert out.startswith("{")
 
 
 def test_global_options_are_accepted_between_group_and_command(capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, _ = said(capsys, "cluster", "-o", "json", "list")
+    code, out, _ = invoke(capsys, "cluster", "-o", "json", "list")
     assert (code, out) == (0, "[]\n")
 
 
@@ -113,7 +113,7 @@ def test_global_options_are_accepted_between_group_and_command(capsys: pytest.Ca
 def test_usage_errors_have_at_most_three_lines(
     words: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, out, err = said(capsys, *words)
+    code, out, err = invoke(capsys, *words)
     assert code == ExitCode.USAGE
     assert out == ""
     assert message.lower() in err.lower()
@@ -123,7 +123,7 @@ def test_usage_errors_have_at_most_three_lines(
 
 
 def test_a_cluster_that_does_not_exist_is_not_found(capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, err = said(capsys, "status", "-c", "nobody")
+    code, out, err = invoke(capsys, "status", "-c", "nobody")
     assert (code, out) == (ExitCode.NOT_FOUND, "")
     assert "'nobody'" in err
 
@@ -135,11 +135,11 @@ def test_a_traceback_is_shown_only_when_it_is_asked_for(
         raise ZeroDivisionError("oops")
 
     monkeypatch.setattr("raftctl.discovery.find.load_endpoints", broken)
-    code, _, err = said(capsys, "status")
+    code, _, err = invoke(capsys, "status")
     assert code == ExitCode.ERROR
     assert "ZeroDivisionError: oops" in err
     assert "Traceback" not in err
-    _, _, err = said(capsys, "status", "-v")
+    _, _, err = invoke(capsys, "status", "-v")
     assert "Traceback" in err
 
 
@@ -149,7 +149,7 @@ def test_a_deleted_current_directory_is_not_called_a_bug(
     """``raftctl render`` writes a picture to the current directory. If that is gone, it must fail before rendering."""
     monkeypatch.chdir(tmp_path)
     tmp_path.rmdir()
-    assert said(capsys, "render")[2] == "error: the current directory does not exist any more\n"
+    assert invoke(capsys, "render")[2] == "error: the current directory does not exist any more\n"
 
 
 def test_an_interrupted_command_exits_with_130(
@@ -163,7 +163,7 @@ def test_an_interrupted_command_exits_with_130(
         "raftctl.cli.suggestions.suggest_correction", interrupted
     )  # while an error is reported
     for word in ("status", "stauts"):
-        code, _, err = said(capsys, word)
+        code, _, err = invoke(capsys, word)
         assert code == ExitCode.INTERRUPTED
         assert "Traceback" not in err
 
@@ -202,13 +202,13 @@ def test_an_interrupted_command_exits_with_130(
 def test_arguments_that_look_like_options_of_submit(
     typed: str, instead: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, _, err = said(capsys, *shlex.split(typed))
+    code, _, err = invoke(capsys, *shlex.split(typed))
     assert code == ExitCode.USAGE
     assert err.endswith(f"\ntry: raftctl {instead}\n")
 
 
 def test_a_file_after_the_output_option_gets_a_hint(capsys: pytest.CaptureFixture[str]) -> None:
-    _, _, err = said(capsys, "run", "-o", "out.txt", "ls")
+    _, _, err = invoke(capsys, "run", "-o", "out.txt", "ls")
     assert "\ntry: raftctl run --stdout FILE PROGRAM, " in err
 
 
@@ -304,7 +304,7 @@ def test_an_unreadable_file_is_not_reported_as_a_bug(
     monkeypatch.chdir(tmp_path)
     Path(file).parent.mkdir(exist_ok=True)
     Path(file).write_bytes(content)
-    code, out, err = said(capsys, *words)
+    code, out, err = invoke(capsys, *words)
     assert (code, out) == (ExitCode.USAGE, "")
     assert message in err
 
@@ -317,7 +317,7 @@ def test_without_a_home_directory_the_error_names_the_variable(
 
     monkeypatch.delenv("XDG_STATE_HOME")
     monkeypatch.setattr(Path, "home", homeless)
-    code, _, err = said(capsys, "status")
+    code, _, err = invoke(capsys, "status")
     assert (code, err.splitlines()[1]) == (ExitCode.ERROR, "try: set XDG_STATE_HOME")
 
 
@@ -336,7 +336,7 @@ def test_without_a_home_directory_the_error_names_the_variable(
 )
 def test_an_empty_option_is_refused(words: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     """An empty option usually comes from a shell variable that is not set. It must not select everything."""
-    code, out, err = said(capsys, *words)
+    code, out, err = invoke(capsys, *words)
     assert (code, out) == (ExitCode.USAGE, "")
     assert " is empty\ntry: leave out --" in err
 
@@ -348,7 +348,7 @@ def test_an_empty_option_is_refused(words: tuple[str, ...], capsys: pytest.Captu
 def test_an_endless_device_does_not_fill_the_memory(
     words: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, _, err = said(capsys, *words)
+    code, _, err = invoke(capsys, *words)
     assert code == ExitCode.USAGE
     assert "error: /dev/zero has more than 64 MiB\n" in err
 
@@ -357,7 +357,7 @@ def test_an_endless_input_does_not_fill_the_disk(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1_000_000))
-    code, _, err = said(capsys, "submit", "noop", "--stdin", "/dev/zero")
+    code, _, err = invoke(capsys, "submit", "noop", "--stdin", "/dev/zero")
     assert code == ExitCode.USAGE
     assert "error: the disk is nearly full after 1 MiB of /dev/zero\n" in err
 
@@ -366,6 +366,6 @@ def test_an_endless_input_does_not_fill_the_disk(
 def test_a_strange_command_line_is_not_a_bug(
     capsys: pytest.CaptureFixture[str], words: tuple[str, ...]
 ) -> None:
-    code, _, err = said(capsys, *words)
+    code, _, err = invoke(capsys, *words)
     assert code != 0
     assert "bug" not in err

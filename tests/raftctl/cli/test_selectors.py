@@ -9,7 +9,7 @@ from raftd.errors import ExitCode
 from tests.raftctl.harness.shell import Shell
 
 
-class Meaning(NamedTuple):
+class Resolution(NamedTuple):
     """What a selector resolves to in commands that accept tasks, tasks and jobs, or jobs."""
 
     tasks: str
@@ -18,16 +18,16 @@ class Meaning(NamedTuple):
 
 
 MEANINGS = {
-    "t2": Meaning("t2", "t2", "j1"),
-    "j1": Meaning("t2 t3", "j1", "j1"),
-    "2": Meaning("t2", "t2", "j2"),
-    "t1-t3": Meaning("t1 t2 t3", "t1 t2 t3", "t1 j1"),
-    "j1-2": Meaning("t2 t3 t5 t6", "j1 j2", "j1 j2"),
-    "solo": Meaning("t1", "t1", "t1"),
-    "map": Meaning("t2 t3", "j1", "j1"),
-    "last": Meaning("t5 t6", "j2", "j2"),
-    "t1,map,t4,solo": Meaning("t1 t2 t3 t4", "t1 j1 t4", "t1 j1 t4"),
-    "t1,map:any": Meaning("t4", "t4", "t4"),  # the name of t4
+    "t2": Resolution("t2", "t2", "j1"),
+    "j1": Resolution("t2 t3", "j1", "j1"),
+    "2": Resolution("t2", "t2", "j2"),
+    "t1-t3": Resolution("t1 t2 t3", "t1 t2 t3", "t1 j1"),
+    "j1-2": Resolution("t2 t3 t5 t6", "j1 j2", "j1 j2"),
+    "solo": Resolution("t1", "t1", "t1"),
+    "map": Resolution("t2 t3", "j1", "j1"),
+    "last": Resolution("t5 t6", "j2", "j2"),
+    "t1,map,t4,solo": Resolution("t1 t2 t3 t4", "t1 j1 t4", "t1 j1 t4"),
+    "t1,map:any": Resolution("t4", "t4", "t4"),  # the name of t4
 }
 TASKS_OF = {"j1": "t2 t3", "j2": "t5 t6"}
 
@@ -39,7 +39,7 @@ def _work(shell: Shell) -> None:
         assert shell("submit", "noop", "--delay", "1h", *words.split()).code == 0
 
 
-def printed(shell: Shell, line: str) -> str:
+def printed_ids(shell: Shell, line: str) -> str:
     """Return the ids that a command line prints with ``-o name``."""
     return " ".join(shell(*line.split(), "-o", "name").out.split())
 
@@ -50,7 +50,7 @@ def values(shell: Shell, line: str) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def changed(shell: Shell, line: str) -> str:
+def changed_tasks(shell: Shell, line: str) -> str:
     """Return the tasks whose changes ``events`` prints."""
     lines = shell(*line.split(), "-o", "json").out.splitlines()
     return " ".join(sorted({json.loads(one)["task_id"] for one in lines} - {None}))
@@ -59,20 +59,20 @@ def changed(shell: Shell, line: str) -> str:
 @pytest.mark.ci
 def test_every_word_works_in_every_command(shell: Shell) -> None:
     for word, meant in MEANINGS.items():
-        assert printed(shell, f"task priority {word} 5") == meant.both, word
+        assert printed_ids(shell, f"task priority {word} 5") == meant.both, word
     shell("cancel", "all")
     for word, meant in MEANINGS.items():
         for command in ("task info", "task list", "wait"):
-            assert printed(shell, f"{command} {word}") == meant.tasks, (command, word)
+            assert printed_ids(shell, f"{command} {word}") == meant.tasks, (command, word)
         explained = values(shell, f"task explain {word}")
         assert " ".join(one["task_id"] for one in explained) == meant.tasks, word
-        assert changed(shell, f"events --task {word}") == meant.tasks, word
-        assert printed(shell, f"cancel {word}") == meant.both, word
+        assert changed_tasks(shell, f"events --task {word}") == meant.tasks, word
+        assert printed_ids(shell, f"cancel {word}") == meant.both, word
         for command in ("job info", "job wait"):
-            assert printed(shell, f"{command} {word}") == meant.jobs, (command, word)
+            assert printed_ids(shell, f"{command} {word}") == meant.jobs, (command, word)
         of_jobs = " ".join(TASKS_OF.get(ident, ident) for ident in meant.jobs.split())
-        assert printed(shell, f"task list --job {word}") == of_jobs, word
-        assert changed(shell, f"events --job {word}") == of_jobs, word
+        assert printed_ids(shell, f"task list --job {word}") == of_jobs, word
+        assert changed_tasks(shell, f"events --job {word}") == of_jobs, word
 
 
 def test_the_other_commands_take_lists_of_ids_and_names(shell: Shell) -> None:
@@ -80,28 +80,28 @@ def test_the_other_commands_take_lists_of_ids_and_names(shell: Shell) -> None:
     assert [line.split()[0] for line in shell("logs", "solo,t4").err.splitlines()] == ["t1", "t4"]
     assert shell("result", "map,t4").err.startswith("error: t2 and 2 other tasks have no result")
     assert values(shell, "task purge t4,last")[0]["purged"] >= 3
-    assert printed(shell, "task list") == "t1 t2 t3"
+    assert printed_ids(shell, "task list") == "t1 t2 t3"
     assert [one["retry_of"] for one in values(shell, "retry solo,map")] == ["t1", "j1"]
 
 
 def test_job_cancel_cancels_only_what_is_named(shell: Shell) -> None:
     assert shell("job", "cancel", "t2").out == "t2 cancelled\n"
-    assert printed(shell, "job cancel 2,solo") == "j2 t1"
-    assert printed(shell, "task list --state pending") == "t3 t4"
+    assert printed_ids(shell, "job cancel 2,solo") == "j2 t1"
+    assert printed_ids(shell, "task list --state pending") == "t3 t4"
 
 
 def test_a_wrong_word_changes_nothing(shell: Shell) -> None:
     for word in ("", "t1,", "t1-j2", "j2-j1"):
         assert shell("cancel", "t4", word).code == ExitCode.USAGE, word
     assert shell("cancel", "t1,mop").err.startswith("error: there is no task, job or name 'mop'\n")
-    assert printed(shell, "task list --state cancelled") == ""
+    assert printed_ids(shell, "task list --state cancelled") == ""
 
 
 def test_the_options_of_a_list_select_among_the_named_tasks(shell: Shell) -> None:
     shell("cancel", "t1,t3")
-    assert printed(shell, "task list t4,j1,t1,t2 --state pending") == "t2 t4"
-    assert printed(shell, "task list t4,j1,t1 --limit 2") == "t3 t4"
-    assert printed(shell, "task list t4,j1,t1 --name solo") == "t1"
+    assert printed_ids(shell, "task list t4,j1,t1,t2 --state pending") == "t2 t4"
+    assert printed_ids(shell, "task list t4,j1,t1 --limit 2") == "t3 t4"
+    assert printed_ids(shell, "task list t4,j1,t1 --name solo") == "t1"
 
 
 def test_a_wait_prints_one_summary_for_each_task_and_job(shell: Shell) -> None:

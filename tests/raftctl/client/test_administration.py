@@ -83,7 +83,7 @@ async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Thre
     async with make_client(cluster) as client:
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
             await client.admin.add_member(*NEW, timeout_s=0.5)
-        cluster.refuse("AddMember", None)
+        cluster.fail_rpcs("AddMember", None)
         cluster.nodes["n1"].failures["AddMember"] = [Failure("change_pending"), Failure("invalid_change")]
         with pytest.raises(errors.InvalidChange):
             await client.admin.add_member(*NEW)
@@ -115,7 +115,7 @@ async def test_a_change_whose_answer_is_lost_is_not_repeated(
     assert sum(node.calls["RemoveMember"] for node in cluster.nodes.values()) == 1
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("NodeInfo")
     async with make_client(cluster) as client:
@@ -123,7 +123,7 @@ async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: ThreadedCluste
     assert cluster.nodes["n1"].calls["RemoveMember"] == 0
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 async def test_a_change_without_a_quorum_raises_no_quorum(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()

@@ -117,7 +117,7 @@ WRONG: list[tuple[object, str]] = [
 """Sample values, each with the annotations for which it may be valid."""
 
 
-def wrong_calls(
+def invalid_calls(
     function: Callable[..., Any], right: dict[str, object]
 ) -> Iterator[tuple[str, inspect.BoundArguments]]:
     """Yield argument sets with one invalid argument, together with its name."""
@@ -151,8 +151,8 @@ def test_each_wrong_type_is_refused_with_the_name_of_the_argument(
         right = RIGHT | {"Task": client.task("t1")}
         for owner in (client, client.admin, executor):
             functions += [one for name, one in inspect.getmembers(owner, inspect.ismethod) if name[0] != "_"]
-        calls = [(one, *wrong) for one in functions for wrong in wrong_calls(one, right)]
-        for name, bound in wrong_calls(Submission, right):
+        calls = [(one, *wrong) for one in functions for wrong in invalid_calls(one, right)]
+        for name, bound in invalid_calls(Submission, right):
             option = inspect.signature(client.with_options).bind(**{name: bound.arguments[name]})
             calls.append((client.with_options, name, option))
         for function, name, bound in calls:

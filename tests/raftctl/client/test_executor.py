@@ -22,7 +22,7 @@ from raftctl.client.sync_client import Client
 from tests.raftctl.harness.clients import shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
@@ -34,7 +34,7 @@ def square(x: int) -> int:
     return x * x
 
 
-def test_a_program_for_a_process_pool_runs_unchanged(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_a_program_for_a_process_pool_runs_unchanged(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     with RaftExecutor(4, cluster=cluster.endpoints) as executor:
         futures: dict[concurrent.futures.Future[int], int] = {
             executor.submit(square, n): n for n in range(10)
@@ -46,7 +46,7 @@ def test_a_program_for_a_process_pool_runs_unchanged(cluster: ThreadedCluster, s
         executor.submit(square, 2)
 
 
-def test_map_calls_submit_as_in_other_executors(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_map_calls_submit_as_in_other_executors(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     class Counting(RaftExecutor):
         count = 0
 
@@ -60,7 +60,7 @@ def test_map_calls_submit_as_in_other_executors(cluster: ThreadedCluster, slots:
 
 
 @pytest.mark.parametrize("size", [1, 3, 10, 50])
-def test_map_in_chunks_returns_the_same(cluster: ThreadedCluster, slots: Functions, size: int) -> None:
+def test_map_in_chunks_returns_the_same(cluster: ThreadedCluster, slots: FunctionRunner, size: int) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         assert list(executor.map(square, range(20), chunksize=size)) == [n * n for n in range(20)]
         assert len(cluster.tasks) == -(-20 // size)
@@ -77,7 +77,7 @@ def test_invalid_arguments_are_refused(cluster: ThreadedCluster) -> None:
         executor.map(square, [1], chunksize=0)
 
 
-def test_objects_describe_themselves(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_objects_describe_themselves(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     gate.clear()
     with RaftExecutor(cluster=cluster.endpoints) as executor, Client(cluster.endpoints) as client:
         futures = [executor.submit(wait_for_gate, n) for n in range(5)]
@@ -94,7 +94,7 @@ def test_objects_describe_themselves(cluster: ThreadedCluster, slots: Functions)
 
 
 def test_progress_is_shown_on_a_terminal(
-    cluster: ThreadedCluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, slots: FunctionRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rich._console", None)  # rich then creates a console for this terminal
     gate.clear()
@@ -120,13 +120,13 @@ def test_tab_completion_offers_the_public_names() -> None:
     assert all(getattr(raftctl, name) for name in dir(raftctl))
 
 
-def test_options_are_those_of_a_submission(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_options_are_those_of_a_submission(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     with RaftExecutor(cluster=cluster.endpoints, priority=7, retries=2) as executor:
         executor.submit(square, 3).result(DEADLINE_S)
     assert (cluster.tasks["t1"].priority, cluster.tasks["t1"].retries) == (7, 2)
 
 
-def test_max_workers_bounds_what_is_in_the_cluster(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_max_workers_bounds_what_is_in_the_cluster(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     cluster.hold()
     with RaftExecutor(cluster=cluster.endpoints, max_workers=2) as executor:
         futures = [executor.submit(square, n) for n in range(6)]
@@ -135,7 +135,9 @@ def test_max_workers_bounds_what_is_in_the_cluster(cluster: ThreadedCluster, slo
     assert [future.result() for future in futures] == [n * n for n in range(6)]
 
 
-def test_shutdown_can_cancel_calls_that_have_not_started(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_shutdown_can_cancel_calls_that_have_not_started(
+    cluster: ThreadedCluster, slots: FunctionRunner
+) -> None:
     cluster.hold()
     for node in cluster.nodes.values():
         node.failures["Cancel"] = [Failure("no_leader")]  # only the first try fails
@@ -156,7 +158,9 @@ def wait_for_gate(x: int) -> int:
 gate = threading.Event()
 
 
-def test_shutdown_does_not_cancel_calls_that_have_started(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_shutdown_does_not_cancel_calls_that_have_started(
+    cluster: ThreadedCluster, slots: FunctionRunner
+) -> None:
     gate.clear()
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=5)
     futures = [executor.submit(wait_for_gate, n) for n in range(50)]
@@ -168,7 +172,9 @@ def test_shutdown_does_not_cancel_calls_that_have_started(cluster: ThreadedClust
     assert [future.result() for future in futures if not future.cancelled()] == [0, 1]
 
 
-def test_shutdown_without_waiting_lets_everything_end(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_shutdown_without_waiting_lets_everything_end(
+    cluster: ThreadedCluster, slots: FunctionRunner
+) -> None:
     cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints)
     futures = [executor.submit(square, n) for n in range(6)]
@@ -182,7 +188,7 @@ def test_shutdown_without_waiting_lets_everything_end(cluster: ThreadedCluster, 
     )
 
 
-def test_calls_end_after_their_executor_is_collected(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_calls_end_after_their_executor_is_collected(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints)
     results = executor.map(square, range(6))
@@ -197,8 +203,10 @@ def test_calls_end_after_their_executor_is_collected(cluster: ThreadedCluster, s
     )
 
 
-@pytest.mark.usefixtures("_impatient")
-def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: ThreadedCluster, slots: Functions) -> None:
+@pytest.mark.usefixtures("_short_timeouts")
+def test_an_executor_is_broken_when_its_cluster_is_lost(
+    cluster: ThreadedCluster, slots: FunctionRunner
+) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         executor.submit(square, 2).result(DEADLINE_S)
         shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.5)
@@ -213,7 +221,7 @@ def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: ThreadedCluster
 
 
 def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
-    cluster: ThreadedCluster, slots: Functions, caplog: pytest.LogCaptureFixture
+    cluster: ThreadedCluster, slots: FunctionRunner, caplog: pytest.LogCaptureFixture
 ) -> None:
     gate.clear()
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=4)
@@ -232,10 +240,10 @@ def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
 
 
 def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
-    cluster: ThreadedCluster, slots: Functions
+    cluster: ThreadedCluster, slots: FunctionRunner
 ) -> None:
     gate.clear()
-    cluster.nodes["n1"].lie("KeepAlive", timeout_ms=20)
+    cluster.nodes["n1"].override_response("KeepAlive", timeout_ms=20)
     reports = cluster.nodes["n1"].calls
     executor = RaftExecutor(cluster=cluster.endpoints, cancel_on_disconnect=True)
     futures = [executor.submit(wait_for_gate, n) for n in range(3)]
@@ -250,7 +258,7 @@ def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
 
 
 def test_the_files_of_a_project_are_kept_while_the_executor_exists(
-    cluster: ThreadedCluster, slots: Functions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, slots: FunctionRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
     (tmp_path / "requirements.txt").write_text("")
@@ -260,14 +268,14 @@ def test_the_files_of_a_project_are_kept_while_the_executor_exists(
         assert cluster.blobs[task.files["project:/"]]
 
         def kept() -> bool:
-            return cluster.asked("BlobRecord") >= 3
+            return cluster.rpc_count("BlobRecord") >= 3
 
         wait_until(kept, DEADLINE_S, "the executor says regularly that it needs the files")
 
 
 def test_ctrl_c_says_if_the_cluster_has_not_cancelled_the_calls_yet(
     cluster: ThreadedCluster,
-    slots: Functions,
+    slots: FunctionRunner,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -312,7 +320,7 @@ threading.Thread(target=tell, daemon=True).start()
     "then", ["executor.shutdown()", "running.result()", ""], ids=["shutdown", "result", "at exit"]
 )
 def test_ctrl_c_ends_a_program_that_waits_for_a_call(
-    cluster: ThreadedCluster, slots: Functions, tmp_path: Path, then: str
+    cluster: ThreadedCluster, slots: FunctionRunner, tmp_path: Path, then: str
 ) -> None:
     os.mkfifo(tmp_path / "pipe")  # a task that reads this pipe ends when the test writes to it
     packed = pickle.dumps(cluster.endpoints).hex()
@@ -360,7 +368,7 @@ for x in (-1, -2):
 @pytest.mark.ci
 @pytest.mark.parametrize("then", ["", "executor.shutdown(wait=False)", "sys.exit(0)"])
 def test_the_interpreter_waits_for_submitted_calls(
-    cluster: ThreadedCluster, slots: Functions, then: str
+    cluster: ThreadedCluster, slots: FunctionRunner, then: str
 ) -> None:
     packed = pickle.dumps(cluster.endpoints).hex()
     ended = subprocess.run(
@@ -404,7 +412,7 @@ executor.shutdown()
 """
 
 
-def test_a_client_cannot_be_used_after_fork(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_a_client_cannot_be_used_after_fork(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     """A forked child has none of the client's threads. So the client must raise an error there, and the child must be
     able to exit.
     """

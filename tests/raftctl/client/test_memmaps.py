@@ -18,7 +18,7 @@ from raftd.errors import InvalidArguments
 from raftd.tasks.pickles import dump_definition, dump_result
 
 
-def sent(array: Any) -> bytes:
+def serialize(array: Any) -> bytes:
     with memmaps.in_calls(is_local=True):
         return dump_call(id, (array,), {})
 
@@ -33,8 +33,8 @@ def test_each_view_arrives_with_its_values_and_shares_them(tmp_path: Path) -> No
         np.asarray(whole)[1:],
     ):
         whole.flat = range(24)
-        [once] = pickle.loads(sent(view))[1]
-        [twice] = pickle.loads(sent(once))[1]
+        [once] = pickle.loads(serialize(view))[1]
+        [twice] = pickle.loads(serialize(once))[1]
         assert (type(twice), twice.tolist()) == (type(view), view.tolist())
         twice.fill(99)
         assert (view == 99).all()
@@ -43,10 +43,10 @@ def test_each_view_arrives_with_its_values_and_shares_them(tmp_path: Path) -> No
 def test_a_file_that_is_deleted_or_replaced_is_refused_but_a_result_is_copied(tmp_path: Path) -> None:
     file = tmp_path / "file"
     array = np.memmap(file, mode="w+", shape=2)
-    call = sent(array)
+    call = serialize(array)
     file.unlink()
     with pytest.raises(InvalidArguments, match="its file is deleted"):
-        sent(array)
+        serialize(array)
     assert pickle.loads(dump_result(memmaps.joblib_batch(lambda: array, True))).tolist() == [0, 0]
     file.write_bytes(b"ab")
     with pytest.raises(InvalidArguments, match="was replaced"):

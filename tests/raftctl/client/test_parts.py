@@ -24,7 +24,7 @@ from raftd.scheduler.state.model import MAX_FILES
 from raftd.tasks.pickles import stamp
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
@@ -65,10 +65,10 @@ def closure() -> Callable[[int], object]:
 
 
 @pytest.fixture
-def client(cluster: ThreadedCluster, slots: Functions) -> Iterator[Client]:
-    with Client(cluster.endpoints) as made:
-        made.call(len, b"").result(DEADLINE_S)  # stores the modules of this program
-        yield made
+def client(cluster: ThreadedCluster, slots: FunctionRunner) -> Iterator[Client]:
+    with Client(cluster.endpoints) as client:
+        client.call(len, b"").result(DEADLINE_S)  # stores the modules of this program
+        yield client
 
 
 def stored_bytes(cluster: ThreadedCluster) -> int:
@@ -140,14 +140,14 @@ def test_equal_parts_are_in_memory_once() -> None:
     assert all(one.parts[digest] is other.parts[digest] for digest in shared)
 
 
-def unpickled(call: PickledCall) -> Any:
+def unpickle(call: PickledCall) -> Any:
     return pickle.loads(
         b"".join(step if isinstance(step, bytes) else call.parts[step].data for step in call.steps)
     )
 
 
 @pytest.fixture
-def hashed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+def hashed_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Record the sizes of large values hashed in one piece. Nodes hash frame by frame."""
     sizes: list[int] = []
 
@@ -160,17 +160,17 @@ def hashed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
-def test_shared_arrays_are_hashed_once_also_if_they_have_the_same_size(hashed: list[int]) -> None:
+def test_shared_arrays_are_hashed_once_also_if_they_have_the_same_size(hashed_sizes: list[int]) -> None:
     arrays = np.arange(600_000), -np.arange(600_000)
     calls = [pickle_call(len, arrays, {}) for _ in range(3)]
     stamp(arrays)
-    assert hashed == [one.nbytes for one in arrays]
+    assert hashed_sizes == [one.nbytes for one in arrays]
     assert calls[0].steps == calls[2].steps
 
 
-def test_a_part_is_not_hashed_again_when_it_is_stored(client: Client, hashed: list[int]) -> None:
+def test_a_part_is_not_hashed_again_when_it_is_stored(client: Client, hashed_sizes: list[int]) -> None:
     assert client.call(len, b"p" * TABLE_BYTES).result(DEADLINE_S) == TABLE_BYTES
-    assert hashed == [TABLE_BYTES]
+    assert hashed_sizes == [TABLE_BYTES]
 
 
 @pytest.mark.parametrize("order", ["C", "F"])
@@ -181,8 +181,8 @@ def test_one_changed_byte_of_a_shared_array_is_noticed(order: Any, position: tup
     assert stamp(table) == first_stamp
     table[position] = 1
     assert stamp(table) != first_stamp
-    assert np.array_equal(unpickled(pickle_call(len, (table,), {}))[1][0], table)
-    assert not unpickled(first)[1][0].any()
+    assert np.array_equal(unpickle(pickle_call(len, (table,), {}))[1][0], table)
+    assert not unpickle(first)[1][0].any()
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_the_task_of_a_large_call_is_small(argument: list[object]) -> None:
     call = pickle_call(len, (argument,), {})
     assert len(call.parts) < MAX_FILES // 2 - 20, "with the values of futures, a call has two lists of parts"
     assert len(call.payload()) <= INLINE_BYTES
-    assert unpickled(call) == (len, (argument,), {})
+    assert unpickle(call) == (len, (argument,), {})
 
 
 def test_a_call_whose_blobs_were_deleted_while_it_waited_is_sent_again(

@@ -28,7 +28,7 @@ def run(data: bytes) -> Any:
     return fn(*args, **kwargs)
 
 
-def own(fn: Callable[..., Any]) -> Callable[..., Any]:
+def mark_as_main(fn: Callable[..., Any]) -> Callable[..., Any]:
     """Mark a function as defined in ``__main__``, so that cloudpickle pickles it by value."""
     assert isinstance(fn, FunctionType)
     fn.__module__ = "__main__"
@@ -36,7 +36,7 @@ def own(fn: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @pytest.fixture(autouse=True)
-def _forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def _clear_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pickling._FunctionCache, "last", None)
 
 
@@ -55,7 +55,7 @@ def pickled(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 def test_a_function_is_pickled_once_for_many_calls(pickled: list[object]) -> None:
-    square = own(lambda x: math.floor(x * x * factor))
+    square = mark_as_main(lambda x: math.floor(x * x * factor))
     assert [run(dump_call(square, (n,), {})) for n in range(5)] == [2 * n * n for n in range(5)]
     assert pickled == [square]
 
@@ -64,8 +64,8 @@ def test_functions_of_a_loop_share_their_code_but_not_their_closure() -> None:
     def times(n: int) -> Callable[[int], int]:
         return lambda x: x * n
 
-    functions = [own(lambda x, n=n: x + n) for n in range(3)]
-    functions += [own(times(n)) for n in range(3)]
+    functions = [mark_as_main(lambda x, n=n: x + n) for n in range(3)]
+    functions += [mark_as_main(times(n)) for n in range(3)]
     assert [run(dump_call(fn, (10,), {})) for fn in functions] == [10, 11, 12, 0, 10, 20]
 
 
@@ -76,7 +76,7 @@ def test_changed_variables_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
         return x * factor + count + offsets[0]
 
     def result() -> int:
-        found: int = run(dump_call(own(calculate), (10,), {}))
+        found: int = run(dump_call(mark_as_main(calculate), (10,), {}))
         return found
 
     assert result() == 22
@@ -95,7 +95,7 @@ def test_changed_defaults_and_attributes_are_seen() -> None:
     def calculate(x: int, y: int = 1, *, z: int = 0) -> int:
         return x + y + z
 
-    assert run(dump_call(own(calculate), (1,), {})) == 2
+    assert run(dump_call(mark_as_main(calculate), (1,), {})) == 2
     calculate.__defaults__ = (5,)
     assert run(dump_call(calculate, (1,), {})) == 6
     calculate.__kwdefaults__ = {"z": 3}
@@ -107,7 +107,7 @@ def test_changed_defaults_and_attributes_are_seen() -> None:
 
 
 def test_variables_that_appear_later_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
-    read = own(eval("lambda: later", globals()))
+    read = mark_as_main(eval("lambda: later", globals()))
     with pytest.raises(NameError):
         run(dump_call(read, (), {}))
     monkeypatch.setitem(globals(), "later", 7)
@@ -117,7 +117,7 @@ def test_variables_that_appear_later_are_seen(monkeypatch: pytest.MonkeyPatch) -
 def test_a_module_that_only_this_process_has_is_included() -> None:
     made = ModuleType("made")
     made.value = 1  # type: ignore[attr-defined]  # modules can have attributes
-    read = own(lambda: made.value)
+    read = mark_as_main(lambda: made.value)
     assert run(dump_call(read, (), {})) == 1
     made.value = 2  # type: ignore[attr-defined]  # as above
     assert run(dump_call(read, (), {})) == 2
@@ -126,7 +126,7 @@ def test_a_module_that_only_this_process_has_is_included() -> None:
 def test_the_method_of_a_list_is_pickled_with_its_list() -> None:
     known = [1]
     method = known.count
-    count = own(lambda: method(1))
+    count = mark_as_main(lambda: method(1))
     assert run(dump_call(count, (), {})) == 1
     known.append(1)
     assert run(dump_call(count, (), {})) == 2
@@ -145,7 +145,7 @@ class Point:
 
 
 def test_all_arguments_arrive() -> None:
-    first = own(lambda *args, **kwargs: (args, kwargs))
+    first = mark_as_main(lambda *args, **kwargs: (args, kwargs))
     shared = ["x"]
     for args, kwargs in (
         ((), {}),
@@ -166,7 +166,7 @@ def test_a_method_and_its_argument_stay_the_same_object() -> None:
 
 
 def test_an_import_can_change_what_a_function_needs(pickled: list[object]) -> None:
-    square = own(lambda x: x * x)
+    square = mark_as_main(lambda x: x * x)
     dump_call(square, (1,), {})
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "imported_later", ModuleType("imported_later"))

@@ -95,14 +95,14 @@ echo {a,b} {1..3} {01..10..2} {a..e} {1..{n}} {/usr/bin,/bin} {f}{,.bak} *.{fq,f
 """.strip().splitlines()
 
 
-def forms_of(command: str) -> list[list[str]]:
+def command_forms(command: str) -> list[list[str]]:
     """Return a command as argv and as a shell command line."""
     return [shlex.split(command), ["sh", "-c", command]]
 
 
 @pytest.mark.parametrize("command", [*map(shlex.quote, UNKNOWN_WORDS.split()), *UNKNOWN_COMMANDS])
 def test_unknown_placeholders_are_rejected_unless_braces_are_literal(command: str) -> None:
-    for args in forms_of(command):
+    for args in command_forms(command):
         with pytest.raises(InvalidRequest):
             encode_submission(Submission("shell", args, array=ARRAY))
         assert encode_submission(Submission("shell", args, array=ARRAY, literal_braces=True)).args == args
@@ -111,7 +111,7 @@ def test_unknown_placeholders_are_rejected_unless_braces_are_literal(command: st
 
 @pytest.mark.parametrize("command", OTHER_SYNTAX)
 def test_other_syntax_passes_but_does_not_hide_an_unknown_placeholder(command: str) -> None:
-    for args in forms_of(command):
+    for args in command_forms(command):
         assert encode_submission(Submission("shell", args, array=ARRAY)).args == args
         with pytest.raises(InvalidRequest, match=r"\{sample\}"):
             encode_submission(Submission("shell", [*args, "{sample}"], array=ARRAY))
@@ -135,10 +135,10 @@ def test_a_part_needs_a_value() -> None:
 
 @pytest.mark.parametrize("separator", [":::", "::::", ":::+", "::::+"])
 def test_separators_of_gnu_parallel_need_parallel(separator: str) -> None:
-    for args in forms_of(f"./parallel.sh --parallel {separator} parallel b"):
+    for args in command_forms(f"./parallel.sh --parallel {separator} parallel b"):
         with pytest.raises(InvalidRequest, match=":::"):
             encode_submission(Submission("shell", args))
         encode_submission(Submission("shell", args, literal_braces=True))
     for command in ("parallel gzip %s a", "nice /bin/parallel gzip %s a", "echo 'a %s b'"):
-        for args in forms_of(command % separator):
+        for args in command_forms(command % separator):
             encode_submission(Submission("shell", args))

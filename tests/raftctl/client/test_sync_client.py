@@ -95,7 +95,7 @@ def test_closing_ends_the_requests_of_other_threads(cluster: ThreadedCluster, me
     client = Client(cluster.endpoints)
     with concurrent.futures.ThreadPoolExecutor(1) as other:
         asking = other.submit(ASKS[method], client)
-        wait_until(lambda: cluster.asked(method), DEADLINE_S, "it is asked")
+        wait_until(lambda: cluster.rpc_count(method), DEADLINE_S, "it is asked")
         client.close()
         with pytest.raises(errors.ClientClosed):
             asking.result(DEADLINE_S)
@@ -109,7 +109,7 @@ async def test_closing_ends_the_requests_of_other_tasks(cluster: ThreadedCluster
         asking = [asyncio.create_task(client.status()), asyncio.create_task(client.blob_put(b"data"))]
         asking.append(asyncio.ensure_future(anext(watch)))
         for method in ("Status", "Watch", "BlobPut"):
-            await eventually(partial(cluster.asked, method), DEADLINE_S, "it is asked")
+            await eventually(partial(cluster.rpc_count, method), DEADLINE_S, "it is asked")
         await client.close()
         async with asyncio.timeout(DEADLINE_S):
             outcomes = await asyncio.gather(*asking, return_exceptions=True)
@@ -129,7 +129,7 @@ def test_an_iterator_collected_on_the_clients_thread_is_closed(cluster: Threaded
         held.clear()
 
     asyncio.run_coroutine_threadsafe(let_go(), client._thread.loop).result(DEADLINE_S)
-    wait_until(lambda: not cluster.all_watched(), DEADLINE_S, "there is no watch any more")
+    wait_until(lambda: not cluster.watch_stream_count(), DEADLINE_S, "there is no watch any more")
     client.close()
 
 
@@ -152,9 +152,9 @@ def ctrl_c_when(condition: Callable[[], object]) -> Iterator[None]:
 
 def test_ctrl_c_ends_an_iterator_that_waits(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
-        with ctrl_c_when(cluster.all_watched), pytest.raises(KeyboardInterrupt):
+        with ctrl_c_when(cluster.watch_stream_count), pytest.raises(KeyboardInterrupt):
             list(client.watch())
-        wait_until(lambda: not cluster.all_watched(), DEADLINE_S, "there is no watch any more")
+        wait_until(lambda: not cluster.watch_stream_count(), DEADLINE_S, "there is no watch any more")
 
 
 def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: ThreadedCluster) -> None:
@@ -163,7 +163,7 @@ def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: Thread
     cancelled, left = client.map(len, ["a", "b"])
     wait_until(lambda: cancelled.task_id and left.task_id, DEADLINE_S, "both are accepted")
     assert cancelled.cancel()
-    wait_until(lambda: cluster.asked("Cancel"), DEADLINE_S, "the task is being cancelled")
+    wait_until(lambda: cluster.rpc_count("Cancel"), DEADLINE_S, "the task is being cancelled")
     with ctrl_c_when(lambda: client._connection.driver._closed), pytest.raises(KeyboardInterrupt):
         client.close()
     with pytest.raises(errors.ClientClosed):
@@ -173,7 +173,7 @@ def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: Thread
 # --- the methods that it gets from AsyncClient ------------------------------------------------------------------------
 
 
-def methods_of(cls: type) -> dict[str, Callable[..., Any]]:
+def public_methods(cls: type) -> dict[str, Callable[..., Any]]:
     return {name: one for name, one in inspect.getmembers(cls, inspect.isfunction) if name[0] != "_"}
 
 
@@ -181,7 +181,7 @@ def methods_of(cls: type) -> dict[str, Callable[..., Any]]:
     ("blocking", "original"), [(Client, AsyncClient), (BlockingAdministration, Administration)]
 )
 def test_it_has_every_method_with_its_arguments_and_docstring(blocking: type, original: type) -> None:
-    found, expected = methods_of(blocking), methods_of(original)
+    found, expected = public_methods(blocking), public_methods(original)
     # `from_follower` returns an object with coroutines, which only a program with an event loop can use.
     assert found.keys() == expected.keys() - {"from_follower"}
     for name in found.keys() - {"close", "gather"}:  # `Client` has its own versions of these

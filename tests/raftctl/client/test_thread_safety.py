@@ -31,7 +31,7 @@ from raftd.tasks.surroundings import Surroundings
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.tasks.runtime_env import decode_runtime_env
-from tests.support.crash_points import in_new_process
+from tests.support.crash_points import run_in_new_process
 from tests.support.threads import BLOCKED_S, races
 from tests.support.waiting import wait_until
 
@@ -107,7 +107,7 @@ def fork_during_capture(state_dir: Path) -> None:
 
 @pytest.mark.ci
 def test_a_child_can_submit_if_it_was_forked_while_another_thread_submitted(tmp_path: Path) -> None:
-    in_new_process(fork_during_capture, tmp_path)
+    run_in_new_process(fork_during_capture, tmp_path)
 
 
 def test_concurrent_first_calls_have_the_same_program_name(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,7 +132,7 @@ def test_a_concurrent_call_does_not_cache_a_stale_environment(
             race.run(partial(call_with, caller, "old"), partial(call_with, caller, "new"))
             future = caller.call(int)
             task_id = wait_until(partial(getattr, future, "task_id"), DEADLINE_S, "the call is accepted")
-            assert cluster.surroundings(task_id).env[b"LANGUAGE"] == b"new"
+            assert cluster.runtime_env(task_id).env[b"LANGUAGE"] == b"new"
 
 
 @pytest.mark.ci

@@ -10,7 +10,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import HOST, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import find_by_marker
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import Raftctl, Ran
+from tests.raftctl.harness.shell import CommandResult, Raftctl
 
 
 @pytest.fixture
@@ -34,10 +34,10 @@ def stopped(directory: ClusterDirectory) -> ClusterRecord:
 def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> Iterator[Raftctl]:
     """Yield a function that runs a command line and checks its exit code. Fail if a node outlives the test."""
 
-    def run_line(line: str, code: ExitCode = ExitCode.OK) -> Ran:
-        ran = Ran(run(line.split()), *capsys.readouterr())
-        assert ran.code == code, ran
-        return ran
+    def run_line(line: str, code: ExitCode = ExitCode.OK) -> CommandResult:
+        result = CommandResult(run(line.split()), *capsys.readouterr())
+        assert result.code == code, result
+        return result
 
     yield run_line
     run_line("cluster down --all --purge")

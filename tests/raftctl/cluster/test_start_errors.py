@@ -42,7 +42,7 @@ def test_what_a_node_may_lack(info: NodeInfo | None, leader: NodeInfo | None, la
     assert not lack or format_reasons({"n2": lack, "n3": lack}).startswith("n2, n3 ")
 
 
-def refused(directory: ClusterDirectory, name: str, error: RaftdError) -> StartFailed:
+def make_start_error(directory: ClusterDirectory, name: str, error: RaftdError) -> StartFailed:
     """Return the startup error of a node that rejected its data directory."""
     directory.stderr(name).write_text(f"error: refused\ntry: {error.try_}\n")
     last_error.write(directory.error_file(name), error)
@@ -53,7 +53,7 @@ def refused(directory: ClusterDirectory, name: str, error: RaftdError) -> StartF
 def test_the_words_of_an_error_do_not_choose_the_advice(directory: ClusterDirectory) -> None:
     """A path, for example, can contain any words."""
     words = "/unable to apply entry 1/was removed from/node replace/\udcff"
-    failure = refused(directory, "n3", AlreadyInitialised(words, "it is not empty"))
+    failure = make_start_error(directory, "n3", AlreadyInitialised(words, "it is not empty"))
     assert failure.try_ == "choose an empty or a new directory: raftctl node start n3"
     assert (directory.unavailable_nodes()["n3"], directory.failed_entries()) == ("down", {})
 
@@ -61,13 +61,16 @@ def test_the_words_of_an_error_do_not_choose_the_advice(directory: ClusterDirect
 def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
     directory: ClusterDirectory, stopped: ClusterRecord
 ) -> None:
-    failure = refused(directory, "n3", LOST)
+    failure = make_start_error(directory, "n3", LOST)
     assert failure.message == f"n3 exited during its start (exit code 3): {LOST.message}"
     assert (failure.log_lines, failure.try_) == (("error: refused",), "raftctl node replace n3")
     assert directory.recovery_hint("n3") == "raftctl node replace n3"
     assert directory.recovery_hint("n2") == "raftctl node start n2"
     assert Degraded(stopped, [failure]).exit_code is ExitCode.DEGRADED
-    assert refused(directory, "w1", LOST).try_ == "raftctl node remove w1, then raftctl node add --worker"
+    assert (
+        make_start_error(directory, "w1", LOST).try_
+        == "raftctl node remove w1, then raftctl node add --worker"
+    )
     for name in ("n2", "n3"):
         shutil.rmtree(directory.data(name))
     second = lost_store_error(directory, stopped, "n2")
@@ -82,10 +85,10 @@ def test_members_that_cannot_apply_an_entry_are_recovered_unless_the_others_are_
 ) -> None:
     error = EntryFailed(17, ZeroDivisionError("a bug"))
     directory.remote_status |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
-    first = refused(directory, "n1", error)
+    first = make_start_error(directory, "n1", error)
     del directory.remote_status["n2"]
     assert first.try_ == "raftctl node replace n1"
-    second = refused(directory, "n2", error)
+    second = make_start_error(directory, "n2", error)
     assert second.try_.endswith("--accept-loss")
     assert Degraded(stopped, [first, second]).try_ == second.try_
     said = raftctl("status --timeout 0.1s", ExitCode.UNAVAILABLE).err
@@ -97,10 +100,10 @@ def test_moved_nodes_are_sent_to_recover_if_a_member_is_lost(
     directory: ClusterDirectory, stopped: ClusterRecord
 ) -> None:
     copy = CopiedDirectory("data", "a node", stopped=True)
-    moved = [refused(directory, name, copy) for name in ("n1", "n2", "n3")]
+    moved = [make_start_error(directory, name, copy) for name in ("n1", "n2", "n3")]
     assert "cluster start --moved" in Degraded(stopped, moved).try_
-    assert "cluster recover" in Degraded(stopped, [refused(directory, "n1", LOST), *moved[1:]]).try_
-    assert "cluster recover" in refused(directory, "n2", copy).try_
+    assert "cluster recover" in Degraded(stopped, [make_start_error(directory, "n1", LOST), *moved[1:]]).try_
+    assert "cluster recover" in make_start_error(directory, "n2", copy).try_
 
 
 @pytest.mark.usefixtures("stopped")

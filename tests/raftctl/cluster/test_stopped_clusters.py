@@ -23,7 +23,7 @@ from raftctl.discovery.process import LINUX, ProcessIdentity, identify, is_alive
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
 from tests.raftctl.harness.shell import Raftctl
-from tests.support.old_versions import tree_of
+from tests.support.old_versions import fingerprint_tree
 
 Start = Callable[..., ProcessIdentity]
 
@@ -112,13 +112,13 @@ def test_a_cluster_of_the_old_version_can_only_be_listed_stopped_and_deleted(
         path.write_text("join_file = 1")
     node = start()
     directory.write_process("n1", node)
-    before = tree_of(directory.path)
+    before = fingerprint_tree(directory.path)
     for words in ("up", "start", "restart", "info", "recover --force --into old.backup"):
         assert "the old version" in raftctl(f"cluster {words}", ExitCode.ERROR).err
     for words in ("status", "node start n2", "node add", "kill n1"):
         assert "the old version" in raftctl(words, ExitCode.ERROR).err
     assert [row["old_version"] for row in raftctl("cluster list -o json").value] == [True]
-    assert (tree_of(directory.path), is_alive(node)) == (before, True)
+    assert (fingerprint_tree(directory.path), is_alive(node)) == (before, True)
     raftctl("cluster stop")
     assert not is_alive(node)
     raftctl("cluster down")

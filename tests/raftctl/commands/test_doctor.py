@@ -27,7 +27,7 @@ from raftd.scheduler.state.model import Eligibility
 from raftd.storage.errors import EntryFailed
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.support.runbook import rows, shape
+from tests.support.runbook import mask_numbers, rows
 from tests.support.waiting import wait_until
 
 HOUR_S = 3_600
@@ -52,7 +52,7 @@ def test_a_healthy_cluster_has_no_errors(shell: Shell) -> None:
 
 @pytest.mark.cluster(3)
 def test_faults_of_nodes_are_errors_with_a_next_step(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n2"].lie("NodeInfo", disk_full=True)
+    cluster.nodes["n2"].override_response("NodeInfo", disk_full=True)
     cluster.stop("n3")
     ran = shell("doctor")
     assert ran.code == ExitCode.ERROR
@@ -69,18 +69,18 @@ def cordon_all(cluster: ThreadedCluster) -> None:
 
 FAULTS: dict[Runbook, Callable[[ThreadedCluster], object]] = {
     Runbook.NODE_DOWN: lambda cluster: cluster.stop("n2"),
-    Runbook.DISK_FULL: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", disk_full=True),
-    Runbook.DISK_LOST: lambda cluster: cluster.nodes["n1"].lie(
+    Runbook.DISK_FULL: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", disk_full=True),
+    Runbook.DISK_LOST: lambda cluster: cluster.nodes["n1"].override_response(
         "NodeInfo", peers=[PeerProgress(name="n2", progress="lost")]
     ),
-    Runbook.WRONG_CLOCK: lambda cluster: cluster.nodes["n2"].lie(
+    Runbook.WRONG_CLOCK: lambda cluster: cluster.nodes["n2"].override_response(
         "NodeInfo", clock_ms=round(time.time() + 2 * HOUR_S) * 1000
     ),
-    Runbook.SLOW_NODE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", late_ms=900),
-    Runbook.CERTIFICATE: lambda cluster: cluster.nodes["n2"].lie(
+    Runbook.SLOW_NODE: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", late_ms=900),
+    Runbook.CERTIFICATE: lambda cluster: cluster.nodes["n2"].override_response(
         "NodeInfo", old_certificate_ends_ms=1_800_000_000_000
     ),
-    Runbook.UPGRADE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", version="0.0.9"),
+    Runbook.UPGRADE: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", version="0.0.9"),
     Runbook.RESTORE: cordon_all,
 }
 """How to provoke each runbook situation. Those that need files are tested separately."""
@@ -99,10 +99,10 @@ def test_a_situation_is_named_with_the_words_of_the_page(
     FAULTS[situation](cluster)
     found = [one for one in shell("doctor", "-o", "json").value if one["see"]]
     assert {one["see"] for one in found} == {f"docs/operations.md#{situation}"}
-    assert {shape(one["message"]) for one in found} <= set(rows()[situation].messages)
+    assert {mask_numbers(one["message"]) for one in found} <= set(rows()[situation].messages)
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_a_lost_majority_is_named(
     cluster: ThreadedCluster,
@@ -120,10 +120,10 @@ def test_a_lost_majority_is_named(
     found = json.loads(capsys.readouterr().out)
     ((message, see),) = ((one["message"], one["see"]) for one in found if one["see"])
     assert see == "docs/operations.md#two-disks-lost"
-    assert rows()[Runbook.MAJORITY_LOST].messages[0] in shape(message)
+    assert rows()[Runbook.MAJORITY_LOST].messages[0] in mask_numbers(message)
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_an_entry_that_has_ended_a_majority_is_named(
     cluster: ThreadedCluster,
@@ -146,12 +146,12 @@ def test_an_entry_that_has_ended_a_majority_is_named(
     assert all(error.message in one["message"] for one in errors)
     ((message, try_, see),) = ((one["message"], one["try"], one["see"]) for one in errors if one["try"])
     assert (try_.endswith("--accept-loss"), see) == (True, "docs/operations.md#failed-entry")
-    assert rows()[Runbook.FAILED_ENTRY].messages[0] in shape(message)
+    assert rows()[Runbook.FAILED_ENTRY].messages[0] in mask_numbers(message)
 
 
 @pytest.mark.cluster(3)
 def test_nodes_with_different_states_are_errors(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n1"].lie("NodeInfo", other_states=["n2", "n3"])
+    cluster.nodes["n1"].override_response("NodeInfo", other_states=["n2", "n3"])
     cluster.stop("n3")
     ran = shell("doctor")
     assert ran.code == ExitCode.ERROR
@@ -162,7 +162,7 @@ def test_nodes_with_different_states_are_errors(shell: Shell, cluster: ThreadedC
 
 @pytest.mark.cluster(2)
 def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n2"].lie("NodeInfo", old_certificate_ends_ms=1_700_000_000_000)
+    cluster.nodes["n2"].override_response("NodeInfo", old_certificate_ends_ms=1_700_000_000_000)
     assert re.search(
         "warning  the certificate of n2 ends at 2023-11-1[45] .* not renewed", shell("doctor").out
     )
@@ -171,7 +171,7 @@ def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: Th
 
 @pytest.mark.cluster(2)
 def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n2"].lie("NodeInfo", version="0.1.0")
+    cluster.nodes["n2"].override_response("NodeInfo", version="0.1.0")
     assert f"warning  raftctl has version {__version__}, but n2 has 0.1.0\n" in shell("doctor").out
     assert re.search(r"n2 .*version 0\.1\.0", shell("status").out)
     assert "version 0.2" not in shell("status").out
@@ -186,7 +186,7 @@ def local(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: P
     return cluster.register("default", 1)
 
 
-def checked(capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str | None]]:
+def run_doctor(capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str | None]]:
     """Run ``raftctl doctor``. Map each message to its severity (such as ``error``) and hint."""
     run(["doctor", "-o", "json"])
     return {one["message"]: (one["level"], one["try"]) for one in json.loads(capsys.readouterr().out)}
@@ -195,11 +195,11 @@ def checked(capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str | No
 def test_a_token_that_others_can_read_is_an_error(
     local: ClusterDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = checked(capsys)
+    found = run_doctor(capsys)
     assert found.get("only you can read the token of the cluster") == ("ok", None), found
     file = local.path / "n1.join"
     file.chmod(0o644)
-    [(level, try_)] = [how for what, how in checked(capsys).items() if "with the cluster's token" in what]
+    [(level, try_)] = [how for what, how in run_doctor(capsys).items() if "with the cluster's token" in what]
     assert (level, try_) == ("error", f"chmod go= {file}")
 
 
@@ -212,7 +212,7 @@ def test_processes_of_a_deleted_cluster_are_named(
     ) as left:
         assert left.stdout is not None
         left.stdout.readline()
-        assert checked(capsys)["1 process is still running, although its node has ended"] == (
+        assert run_doctor(capsys)["1 process is still running, although its node has ended"] == (
             "warning",
             f"kill {left.pid}",
         )
@@ -234,7 +234,7 @@ def test_the_processes_of_a_paused_node_are_not_left_over(
             assert identity is not None
             local.write_process("n1", identity)
             wait_until(lambda: local.unavailable_nodes() == {"n1": "paused"}, 10, "the pause")
-            found = checked(capsys)
+            found = run_doctor(capsys)
         finally:
             node.kill()  # a paused process never ends by itself
     assert "no processes are left from nodes that have ended" in found
@@ -244,7 +244,7 @@ def test_too_little_disk_space_is_an_error(
     local: ClusterDirectory, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "MIN_FREE_BYTES", 1 << 60)
-    [(level, _)] = [how for what, how in checked(capsys).items() if "free for clusters" in what]
+    [(level, _)] = [how for what, how in run_doctor(capsys).items() if "free for clusters" in what]
     assert level == "error"
 
 

@@ -25,8 +25,8 @@ def election(cluster: ThreadedCluster) -> ThreadedCluster:
     votes = pb.RaftEvent(time_us=ELECTED_US - 1_500, event="voted", message="n2 votes for n1 in term 2")
     leads = pb.RaftEvent(time_us=ELECTED_US + 2_000, event="leads", message="n1 leads in term 2")
     asks.number, votes.number, leads.number, leads.term = 1, 1, 2, 2
-    cluster.nodes["n1"].lie("WatchRaft", events=[asks, leads])
-    cluster.nodes["n2"].lie("WatchRaft", events=[votes], since_us=votes.time_us)
+    cluster.nodes["n1"].override_response("WatchRaft", events=[asks, leads])
+    cluster.nodes["n2"].override_response("WatchRaft", events=[votes], since_us=votes.time_us)
     cluster.stop("n3")
     return cluster
 
@@ -82,7 +82,7 @@ def test_new_events_are_printed_until_ctrl_c(cluster: ThreadedCluster, words: tu
     with spawn_command(cluster, *words) as following:
         following.line("n1 leads in term 2")
         if words[0] == "events":
-            wait_until(cluster.all_watched, 20, "the watch is open")
+            wait_until(cluster.watch_stream_count, 20, "the watch is open")
             cluster.submit()
             following.line("t1     submitted")
         cluster.lead("n2")
@@ -95,7 +95,7 @@ def test_new_events_are_printed_until_ctrl_c(cluster: ThreadedCluster, words: tu
 def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: ThreadedCluster) -> None:
     """n1 was cut off and has an entry that the others do not have. n3 lacks the last entry."""
     for name, terms, commit_index in (("n1", (1, 2, 2), 2), ("n2", (1, 2, 3, 3), 4), ("n3", (1, 2, 3), 2)):
-        cluster.nodes[name].lie(
+        cluster.nodes[name].override_response(
             "ReadLog",
             entries=[
                 pb.LogRow(index=index, term=term, content="no-op" if term == 3 else "submit")

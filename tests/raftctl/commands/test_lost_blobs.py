@@ -39,7 +39,7 @@ def _no_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftd.leader.blob_repair.RepairPass.run", lambda *_: asyncio.sleep(0))
 
 
-def lose(cluster: ThreadedCluster) -> None:
+def lose_blob(cluster: ThreadedCluster) -> None:
     """Corrupt the only replica of `DATA` and make its node detect it."""
     path, blobs = cluster.blob_path(DIGEST), cluster.nodes["n1"].member.blobs
     path.chmod(0o600)
@@ -53,7 +53,7 @@ def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster
     shell("blob", "put", "data.bin", "--name", "data")
     shell("run", "-d", "--in", "data.bin", "false")
     cluster.end("t1", pb.TASK_STATE_FAILED)
-    lose(cluster)
+    lose_blob(cluster)
     status, found = shell("status", "--check"), shell("doctor")
     assert (status.code, found.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
     assert "1 blob lost; try: raftctl doctor" in status.out
@@ -69,7 +69,7 @@ def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster
 
 async def test_only_operators_learn_which_blobs_are_lost(cluster: ThreadedCluster) -> None:
     cluster.put_blob(DATA)
-    lose(cluster)
+    lose_blob(cluster)
     async with AsyncClient(cluster.invite("ann", "submitter")) as client:
         found = await doctor._check_blobs(client, await client.cluster_view())
     assert found[0].message == "1 blob lost"
@@ -104,7 +104,7 @@ def test_a_task_with_a_lost_result_runs_again(shell: Shell, cluster: ThreadedClu
     shell(*words)
     cluster.end("t1", blob=None if is_file else DATA, files={"out": DATA if is_file else b"intact"})
     assert "1 done" in shell(*words).err
-    lose(cluster)
+    lose_blob(cluster)
     refused = shell("run", "-d", "--in", "t1:out", "true") if is_file else shell("result", "t1")
     assert "is lost" in refused.err
     assert "raftctl blob put" in refused.err
@@ -141,7 +141,7 @@ async def test_uploads_are_renewed_until_they_are_submitted(
     monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
     async with AsyncClient(cluster.endpoints) as client:
         files = await client.upload_files("data.bin")
-        await eventually(lambda: cluster.asked("BlobRecord") >= 3, DEADLINE_S, "renewals")
+        await eventually(lambda: cluster.rpc_count("BlobRecord") >= 3, DEADLINE_S, "renewals")
         await client.submit(Submission("noop", files=files))
         assert client._connection.keepalive._renewal_task is not None
         await eventually(client._connection.keepalive._renewal_task.done, DEADLINE_S, "the renewals end")

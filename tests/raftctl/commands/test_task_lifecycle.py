@@ -30,7 +30,7 @@ from raftd.tasks.render.frame import FrameSpec
 from tests.raftctl.commands.render.tiles import tile_bytes
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import EVERYTHING, Failure
-from tests.raftctl.harness.shell import BackgroundCommand, Ran, Shell
+from tests.raftctl.harness.shell import BackgroundCommand, CommandResult, Shell
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
@@ -68,7 +68,7 @@ def test_every_option_of_submit_reaches_the_cluster(
     assert ran.code == 0, ran.err
     task = cluster.tasks["t1"]
     assert list(task.args) == ["1", "--not-an-option"]
-    assert cluster.surroundings("t1").env.items() >= {b"A": b"1=2", b"B": b""}.items()
+    assert cluster.runtime_env("t1").env.items() >= {b"A": b"1=2", b"B": b""}.items()
     assert (task.name, task.priority, task.retries, task.run_timeout_ms) == ("nap", 7, 3, 300_000)
 
 
@@ -123,7 +123,7 @@ def test_a_full_queue_is_a_rejection(shell: Shell, cluster: ThreadedCluster) -> 
     assert shell("submit", "noop").code == ExitCode.REJECTED
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_without_a_quorum_submit_says_how_to_retry(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
@@ -187,7 +187,9 @@ def test_how_long_ago_something_was_does_not_depend_on_the_clock_of_this_machine
     shell("submit", "noop", "--array", "0-1")
     later_ms = cluster.tasks["t1"].submitted_at_ms + 120_000
     for method in ("Get", "List"):
-        cluster.nodes["n1"].lies[method] = lambda response: setattr(response.read, "date_ms", later_ms)
+        cluster.nodes["n1"].response_hooks[method] = lambda response: setattr(
+            response.read, "date_ms", later_ms
+        )
     for words in (("task", "info", "t1"), ("task", "list")):
         assert "2m00s ago" in shell(*words).out
 
@@ -369,7 +371,7 @@ def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
 def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     file = tmp_path / "picture.png"
     rendering = BackgroundCommand(shell, "render", "--tiles", "2x1", "-o", str(file))
-    wait_until(cluster.all_watched, 10, "the watch is open")
+    wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="no light")
     ran = rendering.result()
     assert ran.code == ExitCode.TASK_FAILED
@@ -432,7 +434,9 @@ def test_invalid_values_are_refused(shell: Shell, cluster: ThreadedCluster, word
 
 
 def test_a_refused_watch_prints_the_reason(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.refuse(EVERYTHING, Failure("unauthenticated", "a wrong token", grpc.StatusCode.UNAUTHENTICATED))
+    cluster.fail_rpcs(
+        EVERYTHING, Failure("unauthenticated", "a wrong token", grpc.StatusCode.UNAUTHENTICATED)
+    )
     ran = shell("status", "-w", "-o", "json")
     assert "bug" not in ran.err
     assert "token" in ran.err
@@ -473,7 +477,7 @@ def test_a_task_that_no_node_can_run_is_accepted_with_a_note(
 
 def test_a_missing_explanation_is_not_an_error(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].always["Explain"] = Failure("internal", "oops", grpc.StatusCode.INTERNAL)
-    assert shell("submit", "noop", "--slots", "2") == Ran(0, "submitted t1\n", "")
+    assert shell("submit", "noop", "--slots", "2") == CommandResult(0, "submitted t1\n", "")
 
 
 def test_waiting_shows_one_live_line_on_a_terminal(
@@ -506,7 +510,7 @@ def test_waiting_shows_one_live_line_on_a_terminal(
 
 def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster: ThreadedCluster) -> None:
     following = BackgroundCommand(shell, "submit", "noop", "--array", "7-9", "--follow")
-    wait_until(cluster.all_watched, 10, "the watch is open")
+    wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.write("t1", b"one\n")
     cluster.write("t2", stderr=b"no light\n")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
@@ -546,7 +550,7 @@ def test_output_is_fetched_together_printed_in_order_and_not_requested_if_there_
 
 def test_following_a_task_says_only_once_why_it_waits(shell: Shell, cluster: ThreadedCluster) -> None:
     following = BackgroundCommand(shell, "submit", "noop", "--require", "gpu=yes", "--follow")
-    wait_until(cluster.all_watched, 10, "the watch is open")
+    wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.propose(SetLabels("n1", (("gpu", "yes"),)))
     cluster.end("t1")
     assert "note:" not in following.result().err, "the message comes later, and has no title"
@@ -646,7 +650,7 @@ def test_after_an_array_last_means_all_of_its_tasks(shell: Shell, cluster: Threa
 
 def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: ThreadedCluster) -> None:
     waiting = BackgroundCommand(shell, "submit", "noop", "--array", "7-9", "--wait")
-    wait_until(cluster.all_watched, 20, "the watch is open")
+    wait_until(cluster.watch_stream_count, 20, "the watch is open")
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1: no light")
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit status 1: no camera")
@@ -655,7 +659,11 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Thre
     again = "to run the failed tasks again: raftctl retry j1 --failed\n"
     summary = f"j1 ended: 1 succeeded, 2 failed\n{why}"
     assert (ran.out, ran.err) == (f"submitted j1: 3 tasks, t1 to t3\n{summary}", again)
-    assert shell("job", "wait", "j1") == shell("wait", "j1") == Ran(ExitCode.TASK_FAILED, summary, again)
+    assert (
+        shell("job", "wait", "j1")
+        == shell("wait", "j1")
+        == CommandResult(ExitCode.TASK_FAILED, summary, again)
+    )
     assert shell("job", "retry", "j1", "--failed").err.endswith("try: raftctl task retry j1 --failed\n")
 
 

@@ -18,12 +18,12 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 PORT = 8420
 HOST = f"127.0.0.1:{PORT}"
 TOKEN = "secret"
-OWN = {"host": HOST, "origin": f"http://{HOST}", "x-raftctl-token": TOKEN}
+SAME_ORIGIN_HEADERS = {"host": HOST, "origin": f"http://{HOST}", "x-raftctl-token": TOKEN}
 """Headers of an authenticated same-origin request."""
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     """An HTTP response."""
 
     status: int
@@ -42,17 +42,19 @@ class Browser:
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
-    async def get(self, path: str, headers: dict[str, str] = OWN) -> Answer:
+    async def get(self, path: str, headers: dict[str, str] = SAME_ORIGIN_HEADERS) -> Response:
         """Send a GET request."""
-        return await self._ask("GET", path, headers, b"")
+        return await self._request("GET", path, headers, b"")
 
-    async def post(self, path: str, value: Any = None, headers: dict[str, str] = OWN) -> Answer:
+    async def post(
+        self, path: str, value: Any = None, headers: dict[str, str] = SAME_ORIGIN_HEADERS
+    ) -> Response:
         """Send a POST request. The value is encoded as JSON unless it is bytes."""
-        return await self._ask(
+        return await self._request(
             "POST", path, headers, value if isinstance(value, bytes) else json.dumps(value).encode()
         )
 
-    async def _ask(self, method: str, path: str, headers: dict[str, str], body: bytes) -> Answer:
+    async def _request(self, method: str, path: str, headers: dict[str, str], body: bytes) -> Response:
         sent: list[Message] = []
         unread = [body]
 
@@ -70,12 +72,14 @@ class Browser:
             "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
         }  # fmt: skip
         await self._app(scope, receive, send)
-        answered = {name.decode(): value.decode() for name, value in sent[0]["headers"]}
-        return Answer(sent[0]["status"], answered, b"".join(one.get("body", b"") for one in sent[1:]))
+        response_headers = {name.decode(): value.decode() for name, value in sent[0]["headers"]}
+        return Response(
+            sent[0]["status"], response_headers, b"".join(event.get("body", b"") for event in sent[1:])
+        )
 
 
 @asynccontextmanager
-async def browser_of(cluster: ThreadedCluster, url: str = "") -> AsyncIterator[tuple[Browser, list[str]]]:
+async def open_browser(cluster: ThreadedCluster, url: str = "") -> AsyncIterator[tuple[Browser, list[str]]]:
     """Yield a browser and a list that records the nodes it kills."""
     killed: list[str] = []
 

@@ -16,7 +16,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 TIMEOUT_S = 30.0
 
 
-class Page:
+class FakePage:
     """Applies feed messages as the real dashboard does.
 
     Attributes:
@@ -47,44 +47,44 @@ class Page:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 while not condition():
-                    self._take(msgspec.json.decode(await anext(self._messages)))
+                    self._apply(msgspec.json.decode(await anext(self._messages)))
         except TimeoutError:
             raise AssertionError(f"timed out waiting for: {what}") from None
 
-    async def read_ends(self, count: int) -> None:
+    async def wait_for_finished(self, count: int) -> None:
         """Consume messages until this many tasks have finished."""
         await self.read_until(lambda: len(self.ended) >= count, f"the end of {count} tasks")
 
-    async def read_starts(self, count: int) -> None:
+    async def wait_for_snapshots(self, count: int) -> None:
         """Consume messages until this many full snapshots have arrived.
 
         The first may be sent before the feed has loaded the cluster's history.
         """
         await self.read_until(lambda: self.starts >= count, f"everything, {count} times")
 
-    def _take(self, message: dict[str, Any]) -> None:
+    def _apply(self, message: dict[str, Any]) -> None:
         match message["type"]:
             case "everything":
                 self.starts += 1
                 columns = message["attempts"]
                 self.ended, self.names, self.raft, self.failed = {}, {}, [], {}
                 self._texts = message["texts"]
-                self._take_rows(zip(columns["task"], columns["ended"], columns["name"], strict=True))
+                self._apply_rows(zip(columns["task"], columns["ended"], columns["name"], strict=True))
                 self.state, self.problem = message["state"], message["problem"]
             case "attempts":
                 self._texts += message["texts"]
-                self._take_rows((row[0], row[5], row[9]) for row in message["rows"])
+                self._apply_rows((row[0], row[5], row[9]) for row in message["rows"])
             case "state":
                 self.state = message["state"]
             case "problem":
                 self.problem = message["problem"]
         self.logs = {log["node"]: log for log in message.get("logs", self.logs.values())}
-        self.leaders = [one["leader"] for one in message.get("elections", ())] or self.leaders
+        self.leaders = [election["leader"] for election in message.get("elections", ())] or self.leaders
         self.raft += [event["message"] for event in message.get("raft", message.get("events", ()))]
         self.failed |= {int(task): reason for task, reason in message.get("reasons", {}).items()}
         self.titles |= {int(task): title for task, title in message.get("titles", {}).items()}
 
-    def _take_rows(self, rows: Any) -> None:
+    def _apply_rows(self, rows: Any) -> None:
         for task, ended, name in rows:
             self.names[task] = self._texts[name]
             if ended:
@@ -99,14 +99,14 @@ def submit(cluster: ThreadedCluster, count: int) -> list[str]:
 
 
 @asynccontextmanager
-async def feed_of(cluster: ThreadedCluster) -> AsyncIterator[tuple[Feed, Callable[[], Page]]]:
+async def open_feed(cluster: ThreadedCluster) -> AsyncIterator[tuple[Feed, Callable[[], FakePage]]]:
     """Yield a feed of the cluster, and a function that opens a page."""
     async with make_client(cluster) as client, AsyncExitStack() as stack:
         feed = Feed(client, "farm")
 
-        def open_page() -> Page:
+        def open_page() -> FakePage:
             messages = feed.messages()
             stack.push_async_callback(messages.aclose)
-            return Page(messages)
+            return FakePage(messages)
 
         yield feed, open_page

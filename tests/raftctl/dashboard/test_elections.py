@@ -84,7 +84,7 @@ SENTENCES = {
 """The expected explanation of the last election in each recording under ``elections``."""
 
 
-def recorded(name: str) -> list[RaftEvent]:
+def load_events(name: str) -> list[RaftEvent]:
     """Return the events of a recording."""
     lines = (Path(__file__).parent / "elections" / f"{name}.jsonl").read_text(encoding="utf-8").splitlines()
     known = {"started_at_ms": 0, "message": ""}
@@ -96,7 +96,7 @@ def recorded(name: str) -> list[RaftEvent]:
 
 @pytest.mark.parametrize("name", SENTENCES)
 def test_an_election_is_told_step_by_step(name: str) -> None:
-    *earlier, last = find_elections(recorded(name))
+    *earlier, last = find_elections(load_events(name))
     assert [step.sentence for step in last.steps] == [
         line.strip() for line in SENTENCES[name].strip().splitlines()
     ]
@@ -106,7 +106,7 @@ def test_an_election_is_told_step_by_step(name: str) -> None:
 
 
 def test_an_election_can_be_read_while_it_goes_on() -> None:
-    events = recorded("killed_leader")
+    events = load_events("killed_leader")
     won = next(position for position, event in enumerate(events) if event.event == "leads")
     last = find_elections(events[:won])[-1]
     assert (last.leader, last.term) == (None, 3)
@@ -114,7 +114,7 @@ def test_an_election_can_be_read_while_it_goes_on() -> None:
 
 
 def test_a_node_that_is_cut_off_begins_no_election() -> None:
-    events = recorded("later_term")
+    events = load_events("later_term")
     healed = next(position for position, event in enumerate(events) if event.event == "healed")
     assert events[healed - 1].event == "asks_for_pre_votes"
     assert [one.leader for one in find_elections(events[:healed])] == ["n3"]

@@ -17,28 +17,28 @@ from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.server import create_replay_app
 from raftctl.dashboard.standalone import MODULE_OVERRIDES, STATIC_DIR, build_replay_html, bundle_modules
 from tests.raftctl.dashboard.fake_browser import HOST, PORT, TOKEN, Browser
-from tests.raftctl.dashboard.fake_page import Page, feed_of, submit
+from tests.raftctl.dashboard.fake_page import FakePage, open_feed, submit
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually
 
 TIMEOUT_S = 30.0
 
 
-async def played(lines: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
+async def stream_messages(lines: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
     """Yield recorded messages as a server sends them."""
     for line in lines:
         yield line
 
 
-async def replay(path: Path) -> Page:
+async def replay(path: Path) -> FakePage:
     """Return a page that has consumed a whole recording."""
-    page = Page(played(read_messages(path)))
+    page = FakePage(stream_messages(read_messages(path)))
     with pytest.raises(StopAsyncIteration):
         await page.read_until(lambda: False, "the end of the recording")
     return page
 
 
-def known(page: Page) -> dict[str, Any]:
+def displayed_state(page: FakePage) -> dict[str, Any]:
     """Return the displayed state, without details of how it was delivered."""
     return {name: value for name, value in vars(page).items() if name not in ("_messages", "starts")}
 
@@ -48,9 +48,9 @@ async def test_a_recording_has_the_same_tasks_elections_and_state(
     cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     path = tmp_path / "run.gz"
-    async with feed_of(cluster) as (feed, open_page):
+    async with open_feed(cluster) as (feed, open_page):
         live = open_page()
-        await live.read_starts(2)
+        await live.wait_for_snapshots(2)
         with path.open("wb") as file:
             recording = asyncio.create_task(write_messages(feed.messages(), file))
             for task_id in submit(cluster, 3):
@@ -64,7 +64,9 @@ async def test_a_recording_has_the_same_tasks_elections_and_state(
             )
 
             async def is_same() -> bool:
-                return known(await replay(path)) == known(live)  # the file can be read while it is written
+                return displayed_state(await replay(path)) == displayed_state(
+                    live
+                )  # the file can be read while it is written
 
             def is_recorded() -> bool | Awaitable[bool]:
                 return is_same()

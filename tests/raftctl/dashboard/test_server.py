@@ -14,7 +14,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import ArraySpec, TaskSpec
 from raftd.tasks.builtin import PYTHON_VERSION
-from tests.raftctl.dashboard.fake_browser import HOST, OWN, PORT, browser_of
+from tests.raftctl.dashboard.fake_browser import HOST, PORT, SAME_ORIGIN_HEADERS, open_browser
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
@@ -35,12 +35,12 @@ from tests.raftctl.harness.faults import Failure
     ids=str,
 )
 async def test_requests_of_others_get_403(cluster: ThreadedCluster, headers: dict[str, str]) -> None:
-    async with browser_of(cluster) as (browser, killed):
+    async with open_browser(cluster) as (browser, killed):
         for answer in (
-            await browser.get("/messages", OWN | headers),
-            await browser.get("/tasks/t1", OWN | headers),
-            await browser.get("/tasks", OWN | headers),
-            await browser.post("/nodes/n1/kill", headers=OWN | headers),
+            await browser.get("/messages", SAME_ORIGIN_HEADERS | headers),
+            await browser.get("/tasks/t1", SAME_ORIGIN_HEADERS | headers),
+            await browser.get("/tasks", SAME_ORIGIN_HEADERS | headers),
+            await browser.post("/nodes/n1/kill", headers=SAME_ORIGIN_HEADERS | headers),
         ):
             assert answer.status == 403
         assert killed == []
@@ -49,7 +49,7 @@ async def test_requests_of_others_get_403(cluster: ThreadedCluster, headers: dic
 
 
 async def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: ThreadedCluster) -> None:
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         for path in ("/", *(f"/page/{file.name}" for file in STATIC_DIR.iterdir())):
             answer = await browser.get(path, {"host": HOST})
             assert answer.status == 200
@@ -61,7 +61,7 @@ async def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: T
 async def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: ThreadedCluster) -> None:
     hub = {"host": "hub.example", "origin": "https://hub.example"}
     forwarded = {"x-forwarded-host": "hub.example", "forwarded": "host=hub.example;proto=https"}
-    async with browser_of(cluster, "https://hub.example/user/anna") as (browser, _):
+    async with open_browser(cluster, "https://hub.example/user/anna") as (browser, _):
         for path, headers, status in (
             ("/tasks", {}, 200),
             ("/tasks", hub, 200),
@@ -73,7 +73,7 @@ async def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Thr
             ("/tasks", hub | forwarded | {"host": "evil.example"}, 403),
             ("/tasks", {"origin": "https://evil.example", "x-forwarded-host": "evil.example"}, 403),
         ):
-            assert (await browser.get(path, OWN | headers)).status == status, (path, headers)
+            assert (await browser.get(path, SAME_ORIGIN_HEADERS | headers)).status == status, (path, headers)
         for path in ("/user/anna/", "/user/anna/page/main.js"):
             assert (await browser.get(path, hub)).status == 200
         for path in ("/", "/user/anna"):  # the address in the browser lacks its last slash
@@ -86,7 +86,7 @@ async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Threade
     for task_id in ("t2", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=f"cannot read {task_id}.csv")
     cluster.start("t1")
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         for query, expected, more in (
             ("", [1, 5, 4, 3, 2], False),
             ("limit=2", [1, 5], True),
@@ -111,7 +111,7 @@ async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
     async with make_client(cluster) as client:
         await client.retry("t1")
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         assert (await browser.get("/selection?state=failed")).value["ids"] == ["t2"]
         assert (await browser.get("/tasks/t1")).value["replaced_by"] == "t3"
         assert (await browser.get("/jobs/j1")).value["failed"] == 1
@@ -123,7 +123,7 @@ async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: Threade
             await client.submit(Submission("noop", after=tuple(map(Dependency, after))))
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         [new] = (await browser.post("/retry", ["t1"])).value
         assert (new["id"], new["revived"], "t4" in new["note"]) == ("t5", 1, True)
 
@@ -133,7 +133,7 @@ async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster:
         await client.admin.set_settings({"max_array": 3})
     cluster.submit(array=ArraySpec(1, 10))
     cluster.submit()
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         found = (await browser.get("/selection?state=pending")).value
         assert found == {"ids": ["t11"], "jobs": ["j1"], "count": 11}
         assert (await browser.post("/cancel", found["jobs"] + found["ids"])).value == {"count": 11}
@@ -142,14 +142,14 @@ async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster:
 async def test_the_result_of_a_function_is_described(cluster: ThreadedCluster) -> None:
     cluster.propose(Submit("call", bytes(16), 0, TaskSpec("python", (PYTHON_VERSION,)), None))
     cluster.end("t1", inline=pickle.dumps({"acc": 0.93}))
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         assert (await browser.get("/tasks/t1/result")).body == b"{'acc': 0.93}"
 
 
 async def test_pages_cancel_and_retry_work(cluster: ThreadedCluster) -> None:
     cluster.submit(count=3)
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit code 3")
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         answer = await browser.post("/cancel", ["t1", "t2"])
         assert json.loads(answer.body) == {"count": 2}
         assert cluster.tasks["t2"].state == pb.TASK_STATE_CANCELLED
@@ -163,7 +163,7 @@ async def test_a_refused_retry_does_not_stop_the_others(cluster: ThreadedCluster
     cluster.submit(count=3)
     for task_id in ("t1", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         answer = await browser.post("/retry", ["t1", "t2", "t99", "t3"])
         assert (answer.status, "t2 " in json.loads(answer.body)["message"]) == (400, True)
         assert list(cluster.tasks) == ["t1", "t2", "t3", "t4", "t5"]
@@ -172,17 +172,17 @@ async def test_a_refused_retry_does_not_stop_the_others(cluster: ThreadedCluster
 async def test_output_that_cannot_be_read_ends_with_the_reason(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"epoch 1")
-    cluster.refuse(
+    cluster.fail_rpcs(
         "Logs", Failure("not_found", "n2 has lost it", grpc.StatusCode.NOT_FOUND, after_messages=1)
     )
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         answer = await browser.get("/tasks/t1/output")
         assert answer.status == 200
         assert answer.body == b"epoch 1\n[the rest cannot be read: n2 has lost it]\n"
 
 
 async def test_pages_show_why_a_request_has_failed(cluster: ThreadedCluster) -> None:
-    async with browser_of(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _):
         for answer, words in (
             (await browser.get("/tasks/t99"), "t99"),
             (await browser.post("/cancel", ["t99"]), "t99"),

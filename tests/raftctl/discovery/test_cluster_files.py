@@ -47,20 +47,20 @@ def test_a_record_with_wrong_keys_or_values_is_refused(directory: ClusterDirecto
             directory.read()
 
 
-def found(directory: ClusterDirectory) -> Sequence[join_file.JoinFile]:
+def bootstrap(directory: ClusterDirectory) -> Sequence[join_file.JoinFile]:
     """Create the files of a cluster, and return the join files of its members."""
     directory.create(COMPLETE)
     return list(join_files.prepare(directory.path, "c", ["127.0.0.1:4001", "127.0.0.1:4005"], None).values())
 
 
 def test_only_the_owner_can_read_the_files(directory: ClusterDirectory) -> None:
-    found(directory)
+    bootstrap(directory)
     assert stat.S_IMODE(directory.path.stat().st_mode) == 0o700
     assert {stat.S_IMODE(directory.join_file(node).stat().st_mode) for node in RECORD.nodes} == {0o600}
 
 
 def test_endpoints_name_every_node_and_hide_the_token(directory: ClusterDirectory) -> None:
-    founders = found(directory)
+    founders = bootstrap(directory)
     endpoints = cluster_files.load_endpoints("c")
     assert endpoints.addresses == (("n1", "127.0.0.1:4001"), ("n2", "127.0.0.1:4002"))
     assert endpoints.token == founders[0].token
@@ -70,7 +70,7 @@ def test_endpoints_name_every_node_and_hide_the_token(directory: ClusterDirector
 def test_clients_and_workers_get_a_new_signing_key_that_one_member_has_missed(
     directory: ClusterDirectory,
 ) -> None:
-    _, second = found(directory)
+    _, second = bootstrap(directory)
     join_file.write(
         directory.invitation_file, second.for_invitation("w", "worker", "invited", second.members)
     )
@@ -214,7 +214,7 @@ def test_a_node_that_has_not_joined_is_not_counted_but_clients_ask_it(
     joining = NodeRecord("n7", "0000000000000007", 4007, joined=False)
     grown = COMPLETE.with_node(joining)
     assert (grown.names, grown.numbers_given) == (("n1", "n2", "n7"), 7)
-    found(directory)
+    bootstrap(directory)
     directory.write(grown)
     assert directory.read() == grown
     assert [name for name, _ in cluster_files.load_endpoints("c").addresses] == ["n1", "n2", "n7"]

@@ -11,7 +11,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
 
-def asked_by(shell: Shell, cluster: ThreadedCluster, *words: str) -> set[str]:
+def probed_nodes(shell: Shell, cluster: ThreadedCluster, *words: str) -> set[str]:
     """Run a command that must succeed, and return the nodes it probed."""
     before = {name: node.calls["NodeInfo"] for name, node in cluster.nodes.items()}
     ran = shell(*words)
@@ -20,7 +20,7 @@ def asked_by(shell: Shell, cluster: ThreadedCluster, *words: str) -> set[str]:
 
 
 @pytest.fixture(autouse=True)
-def _no_second_opinion(monkeypatch: pytest.MonkeyPatch) -> None:
+def _disable_leader_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the client from probing other nodes for a new leader when the machine is busy."""
     monkeypatch.setattr("raftctl.client.routing.timeouts.LEADER_WATCH_DELAY_S", 3_600.0)
 
@@ -28,10 +28,10 @@ def _no_second_opinion(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.cluster(3)
 def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.lead("n3")
-    assert asked_by(shell, cluster, "submit", "noop") == {"n1", "n3"}
-    assert asked_by(shell, cluster, "status") == {"n1", "n2", "n3"}
-    assert asked_by(shell, cluster, "submit", "noop") == {"n3"}
-    assert asked_by(shell, cluster, "task", "list") == {"n3"}
+    assert probed_nodes(shell, cluster, "submit", "noop") == {"n1", "n3"}
+    assert probed_nodes(shell, cluster, "status") == {"n1", "n2", "n3"}
+    assert probed_nodes(shell, cluster, "submit", "noop") == {"n3"}
+    assert probed_nodes(shell, cluster, "task", "list") == {"n3"}
 
 
 @pytest.mark.cluster(3)
@@ -40,8 +40,8 @@ def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: ThreadedClust
     shell("submit", "noop")
     cluster.stop("n3")
     cluster.lead("n2")
-    assert "n2" in asked_by(shell, cluster, "submit", "noop")
-    assert asked_by(shell, cluster, "submit", "noop") == {"n2"}
+    assert "n2" in probed_nodes(shell, cluster, "submit", "noop")
+    assert probed_nodes(shell, cluster, "submit", "noop") == {"n2"}
 
 
 @pytest.mark.cluster(3)
@@ -58,7 +58,7 @@ def test_the_leader_of_another_cluster_gets_no_call(shell: Shell, cluster: Threa
     """It would get the token of this cluster."""
     with ThreadedCluster() as other:
         last.save_leader(other.nodes["n1"].address)
-        assert asked_by(shell, cluster, "submit", "noop") == {"n1"}
+        assert probed_nodes(shell, cluster, "submit", "noop") == {"n1"}
         assert not other.nodes["n1"].calls
 
 
@@ -68,7 +68,7 @@ def test_commands_work_if_the_leader_cannot_be_noted(
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     (tmp_path / "raftctl" / "_leader").mkdir(parents=True)
-    assert asked_by(shell, cluster, "submit", "noop") == {"n1"}
+    assert probed_nodes(shell, cluster, "submit", "noop") == {"n1"}
     assert [path.name for path in (tmp_path / "raftctl").glob("_leader*")] == ["_leader"]
 
 
@@ -78,6 +78,6 @@ def test_a_node_that_knows_no_leader_is_not_asked_first_again(shell: Shell, clus
     cluster.lead("n3")
     shell("submit", "noop")
     cluster.lead("n1")
-    cluster.nodes["n3"].lie("NodeInfo", leader="", leader_address="")
+    cluster.nodes["n3"].override_response("NodeInfo", leader="", leader_address="")
     shell("task", "list", "--stale")
-    assert asked_by(shell, cluster, "task", "list", "--stale") == {"n1"}
+    assert probed_nodes(shell, cluster, "task", "list", "--stale") == {"n1"}

@@ -55,7 +55,7 @@ def test_a_zombie_is_gone(child: "subprocess.Popen[bytes]", identity: process.Pr
 
 
 @contextmanager
-def half_ended_process() -> Iterator[process.ProcessIdentity]:
+def half_exited_process() -> Iterator[process.ProcessIdentity]:
     """Yield a process whose main thread has exited while another thread keeps running.
 
     A killed node is briefly in this state.
@@ -79,7 +79,7 @@ def half_ended_process() -> Iterator[process.ProcessIdentity]:
 
 def test_a_process_is_not_gone_before_its_last_thread_has_ended() -> None:
     """A killed node holds its port until its last thread has ended. ``raftctl kill`` must not return before that."""
-    with half_ended_process() as found:
+    with half_exited_process() as found:
         assert process.is_alive(found)
         assert process.is_exiting(found)
         assert process.send_signal(found, signal.SIGKILL)

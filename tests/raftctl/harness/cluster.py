@@ -38,15 +38,15 @@ from raftd.storage.identity import Identity
 from raftd.tasks import surroundings
 from raftd.wire.proto_mapper import parse_id
 from tests.raftctl.harness.faults import EVERYTHING, Failure
-from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignoring_load
-from tests.support.certificates import TOKEN, member_file, signer_of, write_join_file
+from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignore_machine_load
+from tests.support.certificates import TOKEN, get_signer, member_file, write_join_file
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
 T = TypeVar("T")
 
 CLUSTER_ID = 0xC1
-CERTIFICATES = signer_of(CLUSTER_ID).certificate.decode()
+CERTIFICATES = get_signer(CLUSTER_ID).certificate.decode()
 SEGMENT_BYTES = 64 * 1024
 TIMEOUT_S = 60.0
 
@@ -65,7 +65,9 @@ class ThreadedCluster:
     def __init__(self, size: int = 1, **settings: Any) -> None:
         self.nodes: dict[str, Node] = {}
         self._addresses = {f"n{number}": f"127.0.0.1:{free_port()}" for number in range(1, size + 1)}
-        self._founders = [f"{name}={name[1:]:0>16}@{address}" for name, address in self._addresses.items()]
+        self._initial_members = [
+            f"{name}={name[1:]:0>16}@{address}" for name, address in self._addresses.items()
+        ]
         self._settings = {"slots": 2, "allow": (ALLOW_ALL,), **settings}
         self.is_held = True
         self._fatal: list[BaseException] = []
@@ -75,13 +77,13 @@ class ThreadedCluster:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self.path = Path(stack.enter_context(TemporaryDirectory(prefix="nodes-")))
-            stack.enter_context(ignoring_load(self.nodes))
+            stack.enter_context(ignore_machine_load(self.nodes))
             closing = asyncio.Event()
             thread = threading.Thread(target=self._serve, args=(closing,), name="cluster")
             thread.start()
             stack.callback(thread.join)
             stack.callback(self._loop.call_soon_threadsafe, closing.set)
-            self.run(self._found())
+            self.run(self._bootstrap())
             self._stack = stack.pop_all()
         return self
 
@@ -124,7 +126,7 @@ class ThreadedCluster:
 
     def write_join_file(self, path: Path) -> str:
         """Write n1's join file and return its path."""
-        return str(write_join_file(path, CLUSTER_ID, "n1", self._founders, cluster="farm"))
+        return str(write_join_file(path, CLUSTER_ID, "n1", self._initial_members, cluster="farm"))
 
     def register(self, name: str, size: int | None = None) -> ClusterDirectory:
         """Register the first ``size`` nodes (default: all) as a local cluster."""
@@ -152,7 +154,7 @@ class ThreadedCluster:
 
     def no_leader(self) -> None:
         """Turn all running members into leaderless followers until `lead` is called."""
-        self.run(self._forget_leader())
+        self.run(self._clear_leader())
 
     def pause(self, name: str) -> None:
         """Make client RPCs to a node hang. It still accepts connections and serves its peers."""
@@ -172,7 +174,7 @@ class ThreadedCluster:
 
     def remove(self, name: str) -> None:
         """Remove a follower from the cluster."""
-        self.run(self._leading.member.membership.remove(name, force=True, timeout=TIMEOUT_S))
+        self.run(self._leader_node.member.membership.remove(name, force=True, timeout=TIMEOUT_S))
         self.run(self._catch_up())
 
     def start_node(self, name: str) -> Node:
@@ -180,13 +182,13 @@ class ThreadedCluster:
         if name not in self.nodes:
             store_id = len(self.nodes) + 1
             config = self._config(name, f"127.0.0.1:{free_port()}")
-            write_join_file(config.join_file, CLUSTER_ID, name, self._founders, address=config.listen)
+            write_join_file(config.join_file, CLUSTER_ID, name, self._initial_members, address=config.listen)
             create_joining_dir(config.data_dir, Identity(CLUSTER_ID, store_id, name), SEGMENT_BYTES)
             self.nodes[name] = Node(config, store_id)
         self.run(self._start_node(self.nodes[name]))
         return self.nodes[name]
 
-    def refusal_of(self, name: str) -> BaseException:
+    def wait_for_fatal_error(self, name: str) -> BaseException:
         """Wait for a worker's fatal error, stop the worker and return the error."""
         self.run(_until(lambda: self._fatal, f"{name} ends"))
         self.run(self.nodes[name].stop())
@@ -197,9 +199,9 @@ class ThreadedCluster:
     def start_worker(self, name: str, token: str = "") -> Node:
         """Start a new worker, by default with an invitation of its own, and wait until it can run tasks."""
         config = self._config(name, f"127.0.0.1:{free_port()}")
-        of_member = member_file(CLUSTER_ID, "workers", self._founders)
+        template = member_file(CLUSTER_ID, "workers", self._initial_members)
         token = token or self.invite(f"for-{name}", join_file.WORKER).token
-        invitation = replace(of_member, role=join_file.WORKER, signing_key="", token=token)
+        invitation = replace(template, role=join_file.WORKER, signing_key="", token=token)
         join_file.write(config.join_file, invitation, replace=True)
         store_id = create_worker_dir(config.data_dir, name, CLUSTER_ID)
         self.run(accept_invitation(str(config.data_dir), invitation))
@@ -217,11 +219,13 @@ class ThreadedCluster:
             **self._settings,
         )
 
-    async def _found(self) -> None:
+    async def _bootstrap(self) -> None:
         for store_id, (name, address) in enumerate(self._addresses.items(), 1):
             config = self._config(name, address)
-            write_join_file(config.join_file, CLUSTER_ID, name, self._founders)
-            create_bootstrap_dir(config.data_dir, name, f"{CLUSTER_ID:x}", self._founders, SEGMENT_BYTES)
+            write_join_file(config.join_file, CLUSTER_ID, name, self._initial_members)
+            create_bootstrap_dir(
+                config.data_dir, name, f"{CLUSTER_ID:x}", self._initial_members, SEGMENT_BYTES
+            )
             self.nodes[name] = Node(config, store_id)
         # Start n1 last, or it would find its peers' ports closed and back off.
         for node in reversed(self.nodes.values()):
@@ -237,14 +241,14 @@ class ThreadedCluster:
 
     async def _lead(self, node: Node) -> None:
         if self.leader:
-            await self._leading.member.membership.transfer(node.name, timeout=TIMEOUT_S)
+            await self._leader_node.member.membership.transfer(node.name, timeout=TIMEOUT_S)
             await self._settle()
             return
-        if any(one.member.node.leader for one in self._members()):
-            await self._forget_leader()  # a follower with a known leader rejects votes
+        if any(peer.member.node.leader for peer in self._members()):
+            await self._clear_leader()  # a follower with a known leader rejects votes
         await self._elect(node)
 
-    async def _forget_leader(self) -> None:
+    async def _clear_leader(self) -> None:
         if self.leader:
             await self._catch_up()  # so that each member can win the next election
         term = 1 + max(node.member.node.status().term for node in self._members())
@@ -262,24 +266,26 @@ class ThreadedCluster:
     async def _settle(self) -> None:
         """Wait until a leader is serving and every running executor can accept tasks."""
         await _until(lambda: self.leader, "a leader")
-        leader = self._leading.member
+        leader = self._leader_node.member
         members = {member.name for member in leader.state.members}
         nodes = [
-            one for one in self.nodes.values() if one.is_running and (one.is_worker or one.name in members)
+            node
+            for node in self.nodes.values()
+            if node.is_running and (node.is_worker or node.name in members)
         ]
 
         async def are_ready() -> bool:
             # Without a read barrier, the first lease would wait for the next Raft heartbeat.
             await leader.node.read_barrier(timeout=TIMEOUT_S)
             attached = leader.leadership.sessions.attached
-            return all(one.name in attached and one.serving.executor.attach.lease_valid for one in nodes)
+            return all(node.name in attached and node.serving.executor.attach.lease_valid for node in nodes)
 
         await _until(are_ready, "all executors are attached")
         await self._catch_up()
 
     async def _catch_up(self) -> None:
         """Wait until all running members reach the leader's applied index."""
-        leader = self._leading.member
+        leader = self._leader_node.member
         index, members = leader.state.applied_index, {member.name for member in leader.state.members}
         followers = [node.member for node in self._members() if node.name in members]
         for follower in followers:
@@ -294,13 +300,13 @@ class ThreadedCluster:
         return [node for node in list(self.nodes.values()) if node.is_running and not node.is_worker]
 
     @property
-    def _leading(self) -> Node:
+    def _leader_node(self) -> Node:
         assert self.leader, "no node leads: call lead() first"
         return self.nodes[self.leader]
 
     # --- client RPCs ------------------------------------------------------------------------------------------------
 
-    def asked(self, method: str) -> int:
+    def rpc_count(self, method: str) -> int:
         """Return the number of RPCs to a method across all nodes."""
         return sum(node.calls[method] for node in self.nodes.values())
 
@@ -313,7 +319,7 @@ class ThreadedCluster:
         """The batch size of each ``Submit`` request."""
         return [len(request.submissions) for request in self.requests("Submit")]
 
-    def refuse(self, method: str, failure: Failure | None) -> None:
+    def fail_rpcs(self, method: str, failure: Failure | None) -> None:
         """Make every RPC to a method fail on all nodes. None clears the fault."""
         for node in self.nodes.values():
             if failure is None:
@@ -321,11 +327,11 @@ class ThreadedCluster:
             else:
                 node.always[method] = failure
 
-    def all_watched(self) -> int:
+    def watch_stream_count(self) -> int:
         """Return the number of open ``Watch`` streams."""
         return sum(node.open["Watch"] for node in self.nodes.values() if node.is_running)
 
-    def connected(self) -> int:
+    def run_stream_count(self) -> int:
         """Return the number of open ``Run`` streams."""
         return sum(node.open["Run"] for node in self.nodes.values() if node.is_running)
 
@@ -350,7 +356,7 @@ class ThreadedCluster:
 
         def encode() -> dict[str, pb.Task]:
             state = self._state
-            return {f"t{one.id}": encode_task(one, state.dates) for one in state.tasks.values()}
+            return {f"t{task.id}": encode_task(task, state.dates) for task in state.tasks.values()}
 
         return self.call(encode)
 
@@ -361,7 +367,7 @@ class ThreadedCluster:
     @property
     def blobs(self) -> dict[str, bytes]:
         """A copy of all blobs, by digest."""
-        digests = self.call(lambda: [one.ref.digest for one in self._state.blobs.values()])
+        digests = self.call(lambda: [blob.ref.digest for blob in self._state.blobs.values()])
         return {digest: self.blob_path(digest).read_bytes() for digest in digests}
 
     def blob_path(self, digest: str) -> Path:
@@ -370,28 +376,28 @@ class ThreadedCluster:
 
     def put_blob(self, data: bytes) -> str:
         """Store a blob, and return its digest."""
-        (ref,), holders = self.run(self._leading.member.blobs.store([data]))
+        (ref,), holders = self.run(self._leader_node.member.blobs.store([data]))
         self.propose(commands.RecordBlob(ref, holders))
         return ref.digest
 
-    def surroundings(self, task_id: str) -> surroundings.Surroundings:
+    def runtime_env(self, task_id: str) -> surroundings.Surroundings:
         """Return the runtime environment submitted with a task."""
         spec = self.spec(task_id)
-        found = surroundings.read(dict(spec.env), dict(spec.files)[SURROUNDINGS], self.blob_path)
-        assert found is not None
-        return found
+        runtime_env = surroundings.read(dict(spec.env), dict(spec.files)[SURROUNDINGS], self.blob_path)
+        assert runtime_env is not None
+        return runtime_env
 
-    def forget_changes(self) -> None:
+    def reset_change_feeds(self) -> None:
         """Clear every member's change feed, as on overflow, leaving a gap for watches."""
         for node in self._members():
             self.call(partial(node.member.change_feed.reset, self.index))
 
-    def propose(self, *wanted: commands.Command) -> None:
+    def propose(self, *batch: commands.Command) -> None:
         """Propose commands as one log entry and assert that none is rejected."""
-        self.run(self._propose(*wanted))
+        self.run(self._propose(*batch))
 
-    async def _propose(self, *wanted: commands.Command) -> None:
-        for reply in await self._leading.member.node.propose(wanted, timeout=TIMEOUT_S):
+    async def _propose(self, *batch: commands.Command) -> None:
+        for reply in await self._leader_node.member.node.propose(batch, timeout=TIMEOUT_S):
             assert not isinstance(reply, Rejection), reply
         await self._catch_up()
 
@@ -416,19 +422,19 @@ class ThreadedCluster:
         """
         return self.run(self._start(parse_id(task_id, "t"), on))[1]
 
-    async def _start(self, number: int, on: str = "") -> tuple[Node, RunRequest]:
-        await _until(lambda: number in self._state.tasks, f"t{number} is submitted")
-        if self._state.tasks[number].current is None:
+    async def _start(self, task_id: int, on: str = "") -> tuple[Node, RunRequest]:
+        await _until(lambda: task_id in self._state.tasks, f"t{task_id} is submitted")
+        if self._state.tasks[task_id].current is None:
             names = [on] if on else [node.name for node in self.nodes.values() if node.is_running]
             records = [self._state.nodes[name] for name in names if name in self._state.nodes]
             free = [(one, slot) for one in records for slot, task in enumerate(one.executing) if task is None]
-            assert free, f"no slot is free for t{number}"
+            assert free, f"no slot is free for t{task_id}"
             record, slot = free[0]
-            seal = self._leading.leadership.sessions.new_seal(record.name)
-            await self._propose(commands.Occupy(number, record.name, record.incarnation, slot, seal=seal))
-        node = self.nodes[self._state.tasks[number].attempts[-1].node]
-        await _until(lambda: number in node.slots.running, f"t{number} begins")
-        return node, node.slots.request(number)
+            seal = self._leader_node.leadership.sessions.new_seal(record.name)
+            await self._propose(commands.Occupy(task_id, record.name, record.incarnation, slot, seal=seal))
+        node = self.nodes[self._state.tasks[task_id].attempts[-1].node]
+        await _until(lambda: task_id in node.slots.running, f"t{task_id} begins")
+        return node, node.slots.request(task_id)
 
     def write(self, task_id: str, stdout: bytes = b"", stderr: bytes = b"") -> None:
         """Write task output, starting the task if necessary."""
@@ -472,13 +478,13 @@ class ThreadedCluster:
             report.output_files[name] = digest, len(data), 0o755 if data.startswith(b"#!") else 0o644, 10**18
         self.run(self._end(node, request.task_id, report))
 
-    async def _end(self, node: Node, number: int, report: EndReport) -> None:
+    async def _end(self, node: Node, task_id: int, report: EndReport) -> None:
         def is_recorded() -> bool:
-            task = self._state.tasks.get(number)
+            task = self._state.tasks.get(task_id)
             return task is None or task.current is None or str(task.current.token) != report.token
 
-        node.slots.end(number, report)
-        await _until(is_recorded, f"the end of t{number} is recorded")
+        node.slots.end(task_id, report)
+        await _until(is_recorded, f"the end of t{task_id} is recorded")
         await self._catch_up()
 
 

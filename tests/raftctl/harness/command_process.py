@@ -27,7 +27,7 @@ class CommandProcess:
     def __init__(
         self,
         cluster: ThreadedCluster,
-        *words: str,
+        *args: str,
         terminal: tuple[int, int] | None = None,
         reads: int | None = None,
         stdin: int = subprocess.DEVNULL,
@@ -43,7 +43,7 @@ class CommandProcess:
         if terminal is not None:
             termios.tcsetwinsize(out[1], terminal)
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "raftctl", "--address", addresses, *words],
+            [sys.executable, "-m", "raftctl", "--address", addresses, *args],
             stdin=stdin,
             stdout=out[1],
             stderr=err[1],
@@ -53,8 +53,8 @@ class CommandProcess:
         self.err: list[str] = []
         self._unread: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._readers = [
-            threading.Thread(target=self._read, args=one)
-            for one in ((out[0], self.out, reads), (err[0], self.err, None))
+            threading.Thread(target=self._read, args=reader_args)
+            for reader_args in ((out[0], self.out, reads), (err[0], self.err, None))
         ]
         for descriptor in (out[1], err[1]):
             os.close(descriptor)
@@ -71,8 +71,8 @@ class CommandProcess:
 
     def line(self, containing: str) -> str:
         """Return the next line of stdout that contains this text."""
-        end = time.monotonic() + 20
-        while containing not in (line := self._unread.get(timeout=max(end - time.monotonic(), 0))):
+        deadline = time.monotonic() + 20
+        while containing not in (line := self._unread.get(timeout=max(deadline - time.monotonic(), 0))):
             pass
         return line
 
@@ -91,15 +91,15 @@ class CommandProcess:
 @contextmanager
 def spawn_command(
     cluster: ThreadedCluster,
-    *words: str,
+    *args: str,
     terminal: tuple[int, int] | None = None,
     reads: int | None = None,
     stdin: int = subprocess.DEVNULL,
 ) -> Iterator[CommandProcess]:
-    running = CommandProcess(cluster, *words, terminal=terminal, reads=reads, stdin=stdin)
+    command = CommandProcess(cluster, *args, terminal=terminal, reads=reads, stdin=stdin)
     try:
-        yield running
+        yield command
     finally:
-        if running.process.poll() is None:
-            running.process.kill()
-        running.end()
+        if command.process.poll() is None:
+            command.process.kill()
+        command.end()

@@ -76,10 +76,10 @@ class Faults:
         self.failures: dict[str, list[Failure]] = defaultdict(list)
         self.always: dict[str, Failure] = {}
         self.hangs: set[str] = set()
-        self.lies: dict[str, Callable[[Any], object]] = {}
+        self.response_hooks: dict[str, Callable[[Any], object]] = {}
         self.delays_s: dict[str, float] = {}
 
-    def lie(self, method: str, **fields: object) -> None:
+    def override_response(self, method: str, **fields: object) -> None:
         """Override these fields in every response of a method."""
 
         def replace(response: Any) -> None:
@@ -87,17 +87,17 @@ class Faults:
                 response.ClearField(name)
             response.MergeFrom(type(response)(**fields))
 
-        self.lies[method] = replace
+        self.response_hooks[method] = replace
 
-    async def answer(self, method: str, handle: Callable[[Call], Awaitable[T]]) -> T:
+    async def dispatch(self, method: str, handle: Callable[[FaultyRpc], Awaitable[T]]) -> T:
         """Run an RPC handler subject to the injected faults. Raises ``RpcFailed``."""
         self.calls[method] += 1
         always = self.always.get(method, self.always.get(EVERYTHING))
         failure = self.failures[method].pop(0) if self.failures[method] else always
-        call = Call(self, method, failure)
+        call = FaultyRpc(self, method, failure)
         self.open[method] += 1
         try:
-            await call.hang_if_wanted()
+            await call.maybe_hang()
             if failure is not None and not failure.after_applying and not failure.after_messages:
                 raise failure.error()
             response = await handle(call)
@@ -108,7 +108,7 @@ class Faults:
             self.open[method] -= 1
 
 
-class Call:
+class FaultyRpc:
     """Applies faults to the messages of one RPC."""
 
     def __init__(self, faults: Faults, method: str, failure: Failure | None) -> None:
@@ -117,29 +117,29 @@ class Call:
         self._failure = failure
         self._sent_count = 0
 
-    async def hang_if_wanted(self) -> None:
+    async def maybe_hang(self) -> None:
         """Block forever if the method is set to hang."""
         if self._method in self._faults.hangs or EVERYTHING in self._faults.hangs:
             await asyncio.Event().wait()
 
-    async def received(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    async def intercept_requests(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
         """Record, delay and yield the messages of a request stream."""
         async for request in requests:
             self._faults.requests[self._method].append(copy(request))
             await self._delay()
             yield request
 
-    async def to_send(self, response: T) -> T:
+    async def intercept_response(self, response: T) -> T:
         """Apply delays, hangs and hooks to a response."""
         await self._delay()
-        await self.hang_if_wanted()
-        if (lie := self._faults.lies.get(self._method)) is not None:
-            lie(response)
+        await self.maybe_hang()
+        if (hook := self._faults.response_hooks.get(self._method)) is not None:
+            hook(response)
         return response
 
     async def write(self, context: Context, response: Any) -> None:
         """Send a stream message. Raises ``RpcFailed`` if a failure is due after it."""
-        await context.write(await self.to_send(response))
+        await context.write(await self.intercept_response(response))
         self._sent_count += 1
         if self._failure is not None and self._failure.after_messages == self._sent_count:
             raise self._failure.error()
@@ -168,28 +168,28 @@ class FaultyInterceptor(ClientInterceptor):
             return handler  # see FaultySubmissions; the handler that rejects an invalid token is streaming
 
         async def answer(request: Any, context: Context) -> Any:
-            async def handle(call: Call) -> Any:
-                requests = call.received(request) if handler.request_streaming else request
+            async def handle(call: FaultyRpc) -> Any:
+                requests = call.intercept_requests(request) if handler.request_streaming else request
                 faulty = _FaultyContext(context, call)
-                answers = get_behaviour(handler)(requests, faulty)
+                responses = get_behaviour(handler)(requests, faulty)
                 if handler.response_streaming:
-                    return await write_responses(answers, faulty.write)
-                return await call.to_send(await answers)
+                    return await write_responses(responses, faulty.write)
+                return await call.intercept_response(await responses)
 
             if not handler.request_streaming:
                 self._faults.requests[method].append(copy(request))
             elif not handler.response_streaming:
                 # Read the first message of an upload, as its handler does. Otherwise gRPC hides the status.
-                request = _prepended(await anext(request), request)
+                request = _prepend(await anext(request), request)
             try:
-                return await self._faults.answer(method, handle)
-            except RpcFailed as failed:
-                await context.abort(failed.code, failed.details, failed.trailing)
+                return await self._faults.dispatch(method, handle)
+            except RpcFailed as error:
+                await context.abort(error.code, error.details, error.trailing)
 
         return with_behaviour(handler, answer)
 
 
-async def _prepended(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
+async def _prepend(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
     yield first
     async for request in rest:
         yield request
@@ -198,7 +198,7 @@ async def _prepended(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]
 class _FaultyContext:
     """Wraps an RPC context to intercept handlers that call ``write`` instead of yielding."""
 
-    def __init__(self, context: Context, call: Call) -> None:
+    def __init__(self, context: Context, call: FaultyRpc) -> None:
         self._context = context
         self._call = call
 
@@ -223,13 +223,13 @@ class FaultySubmissions(SubmissionHandler):
         if was_forwarded(context):
             return await submit(request, context, call_count)
 
-        async def handle(call: Call) -> pb.SubmitResponse:
-            return await call.to_send(await submit(request, context, call_count))
+        async def handle(call: FaultyRpc) -> pb.SubmitResponse:
+            return await call.intercept_response(await submit(request, context, call_count))
 
         self._faults.requests["Submit"].append(copy(request))
         try:
-            return await self._faults.answer("Submit", handle)
-        except RpcFailed as failed:
+            return await self._faults.dispatch("Submit", handle)
+        except RpcFailed as error:
             if isinstance(cast("object", context), LocalContext):  # as ``Forwarder`` does
-                raise failed.error() from None
+                raise error.error() from None
             raise

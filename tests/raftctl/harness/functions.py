@@ -39,13 +39,13 @@ class _Context(threading.local):
     """A thread-local replacement for the process-wide task context."""
 
     def __init__(self, cluster: ThreadedCluster) -> None:
-        self._own = TaskContext(_Link(cluster), task_id="t1", attempt=1, fencing_token="1.1")
+        self._context = TaskContext(_Link(cluster), task_id="t1", attempt=1, fencing_token="1.1")
 
     def __getattr__(self, name: str) -> object:
-        return getattr(self._own, name)
+        return getattr(self._context, name)
 
 
-class Functions:
+class FunctionRunner:
     """Runs every task that the leader schedules. Use as a context manager.
 
     While scheduling is suspended (`ThreadedCluster.hold`), tasks that the test starts stay under its control.

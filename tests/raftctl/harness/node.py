@@ -28,22 +28,22 @@ from raftd.services.member_service import ServingMember
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.tasks import registry
 from tests.raftctl.harness.faults import Faults, FaultyInterceptor, FaultySubmissions
-from tests.raftctl.harness.slots import NoSupervisor, PlayedExecutor, PlayedSlots
+from tests.raftctl.harness.slots import FakeSlotExecutor, FakeSlotPool, StubSupervisor
 
 ELECTION_TICKS = 10_000
 LONG_MS = SETTING_RANGES["lease_ms"].maximum
-ANSWER_S = 20.0
+MIN_RPC_TIMEOUT_S = 20.0
 """Minimum RPC timeout for a healthy node, overriding the client's own."""
 
 _registry = cache(registry.load)
 
 
 @contextmanager
-def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
+def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
     """Make these nodes and their clients insensitive to machine load during the block."""
-    ask = ChannelPool.call_node
+    call_node = ChannelPool.call_node
 
-    async def ask_patiently(
+    async def call_with_min_timeout(
         self: ChannelPool,
         address: str,
         pick: UnaryRpc[Req, Res],
@@ -54,12 +54,12 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         if any(
             node.address == address and node.is_running and not node.hangs for node in list(nodes.values())
         ):
-            timeout_s = max(timeout_s, ANSWER_S)
-        return await ask(self, address, pick, request, timeout_s, worker)
+            timeout_s = max(timeout_s, MIN_RPC_TIMEOUT_S)
+        return await call_node(self, address, pick, request, timeout_s, worker)
 
     with pytest.MonkeyPatch.context() as patch:
         # A short timeout would occasionally expire before a healthy node responds.
-        patch.setattr(ChannelPool, "call_node", ask_patiently)
+        patch.setattr(ChannelPool, "call_node", call_with_min_timeout)
         # A leader would step down after a slow write or a process stall during a write.
         patch.setattr("raftd.node.role.STALL_MS", LONG_MS)
         patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)
@@ -78,7 +78,7 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         yield
 
 
-class HeldLeadership(Leadership):
+class PausableLeadership(Leadership):
     """A leader that schedules no tasks while ``is_held`` is set."""
 
     is_held = True
@@ -128,14 +128,14 @@ class Node(Faults):
         return self._server.blobs if isinstance(self._server, WorkerServer) else self.member.blobs
 
     @property
-    def slots(self) -> PlayedSlots:
-        assert isinstance(self.serving.executor, PlayedExecutor)
-        return self.serving.executor.played
+    def slots(self) -> FakeSlotPool:
+        assert isinstance(self.serving.executor, FakeSlotExecutor)
+        return self.serving.executor.fake_pool
 
     @property
-    def leadership(self) -> HeldLeadership:
+    def leadership(self) -> PausableLeadership:
         """The member's leader-only components."""
-        assert isinstance(self.member.leadership, HeldLeadership)
+        assert isinstance(self.member.leadership, PausableLeadership)
         return self.member.leadership
 
     async def start(self, fatal: FatalHandler, is_up: Callable[[int], bool]) -> None:
@@ -145,7 +145,7 @@ class Node(Faults):
             is_up: whether the node with a given store id is running. Replaces the leader's liveness check.
         """
         config, path = self.config, str(self.config.data_dir)
-        with self._replaced_parts():
+        with self._patch_components():
             if self.is_worker:
                 self._server = WorkerServer(config, WorkerDirectory.open(path), fatal)
             else:
@@ -160,16 +160,16 @@ class Node(Faults):
         self.is_running = True
 
     @contextmanager
-    def _replaced_parts(self) -> Iterator[None]:
+    def _patch_components(self) -> Iterator[None]:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("raftd.rpc.server.ClientInterceptor", partial(FaultyInterceptor, self))
             patch.setattr(
                 "raftd.services.scheduler.service.SubmissionHandler", partial(FaultySubmissions, self)
             )
-            patch.setattr("raftd.app.member_server.Leadership", HeldLeadership)
-            patch.setattr("raftd.app.components.Executor", PlayedExecutor)
-            patch.setattr("raftd.executor.executor.SlotPool", PlayedSlots)
-            patch.setattr("raftd.executor.executor.SupervisorClient", NoSupervisor)
+            patch.setattr("raftd.app.member_server.Leadership", PausableLeadership)
+            patch.setattr("raftd.app.components.Executor", FakeSlotExecutor)
+            patch.setattr("raftd.executor.executor.SlotPool", FakeSlotPool)
+            patch.setattr("raftd.executor.executor.SupervisorClient", StubSupervisor)
             patch.setattr(registry, "load", _registry)  # it reads the metadata of all installed packages
             yield
 

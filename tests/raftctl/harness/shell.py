@@ -19,7 +19,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 @dataclass(frozen=True, slots=True)
-class Ran:
+class CommandResult:
     """The exit code and output of a command line."""
 
     code: int
@@ -40,16 +40,16 @@ class Shell:
         self._capture = capture
         last.save_leader("")  # this cluster may reuse the port of an earlier test's cached leader
 
-    def __call__(self, *words: str) -> Ran:
+    def __call__(self, *args: str) -> CommandResult:
         addresses = ",".join(node.address for node in self._cluster.nodes.values() if not node.is_worker)
-        code = run(["--address", addresses, *words])
-        said = self._capture.readouterr()
+        code = run(["--address", addresses, *args])
+        captured = self._capture.readouterr()
         # Hints repeat the flag that this shell added. test_hints.py covers that.
-        out, err = (text.replace(f"raftctl --address {addresses} ", "raftctl ") for text in said)
-        return Ran(code, out, err)
+        out, err = (text.replace(f"raftctl --address {addresses} ", "raftctl ") for text in captured)
+        return CommandResult(code, out, err)
 
 
-Raftctl = Callable[..., Ran]
+Raftctl = Callable[..., CommandResult]
 
 
 def use_invitation(cluster: ThreadedCluster, joined: str, name: str, role: str) -> None:
@@ -62,11 +62,11 @@ def use_invitation(cluster: ThreadedCluster, joined: str, name: str, role: str) 
 class BackgroundCommand:
     """A command that runs on a thread, concurrently with the test."""
 
-    def __init__(self, shell: Shell, *words: str) -> None:
-        self._ran: list[Ran] = []
-        self._thread = threading.Thread(target=lambda: self._ran.append(shell(*words)), daemon=True)
+    def __init__(self, shell: Shell, *args: str) -> None:
+        self._results: list[CommandResult] = []
+        self._thread = threading.Thread(target=lambda: self._results.append(shell(*args)), daemon=True)
         self._thread.start()
 
-    def result(self) -> Ran:
+    def result(self) -> CommandResult:
         self._thread.join(20)
-        return self._ran[0]
+        return self._results[0]

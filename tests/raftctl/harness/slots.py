@@ -13,7 +13,7 @@ from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import EndReport, RunRequest
 
 
-class PlayedSlots(SlotPool):
+class FakeSlotPool(SlotPool):
     """Slots whose attempts run until the test finishes them or the executor stops them.
 
     Attributes:
@@ -65,7 +65,9 @@ class PlayedSlots(SlotPool):
         self.signals.append((attempt.assignment.task_id, number))
 
     def kill(self, slot: int) -> None:
-        self.running = {key: one for key, one in self.running.items() if one.assignment.slot != slot}
+        self.running = {
+            key: attempt for key, attempt in self.running.items() if attempt.assignment.slot != slot
+        }
         self.set_added(slot, False)
         self.set_added(slot, True)
 
@@ -79,7 +81,7 @@ class PlayedSlots(SlotPool):
             self._soon(self.core.on_slot_exited, slot, AttemptOutcome.CRASHED, "its slot's process ended")
 
 
-class NoSupervisor:
+class StubSupervisor:
     """A ``SupervisorClient`` stub that starts no processes."""
 
     def __init__(self, *_: object) -> None:
@@ -95,12 +97,12 @@ class NoSupervisor:
         """Do nothing."""
 
 
-class PlayedExecutor(Executor):
-    """An executor with `PlayedSlots`. It stops as if killed, without notifying the leader."""
+class FakeSlotExecutor(Executor):
+    """An executor with `FakeSlotPool`. It stops as if killed, without notifying the leader."""
 
     @property
-    def played(self) -> PlayedSlots:
-        assert isinstance(self._pool, PlayedSlots)
+    def fake_pool(self) -> FakeSlotPool:
+        assert isinstance(self._pool, FakeSlotPool)
         return self._pool
 
     async def start(self) -> None:

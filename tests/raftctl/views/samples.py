@@ -14,7 +14,7 @@ from raftctl.client.reads.cluster_view import ClusterView
 NOW = 1_700_000_100_000
 
 
-def drawn(renderable: RenderableType, width: int = 80) -> str:
+def render_text(renderable: RenderableType, width: int = 80) -> str:
     """Render at this console width, without colours or trailing whitespace."""
     out = StringIO()
     Console(file=out, width=width, color_system=None, highlight=False).print(renderable)

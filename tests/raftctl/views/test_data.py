@@ -41,7 +41,7 @@ CHANGE = m.Change(12, NOW, "running", TASK, "", "")
 INFOS = {"n3": node_info("n3", "leader", late_ms=1.25), "n1": node_info("n1", started_at_ms=None)}
 
 
-def printed() -> dict[str, Any]:
+def sample_output() -> dict[str, Any]:
     """Return a sample of every kind of value that commands print."""
     values = {
         "status": data.dump_status(view(), "default"),
@@ -85,7 +85,7 @@ def printed() -> dict[str, Any]:
 
 def test_promised_keys_keep_their_values() -> None:
     promised = json.loads(PROMISED.read_text(encoding="utf-8"))
-    assert differences("", promised, printed()) == []
+    assert differences("", promised, sample_output()) == []
 
 
 def differences(path: str, promised: Any, found: Any) -> list[str]:

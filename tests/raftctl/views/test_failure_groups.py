@@ -9,7 +9,7 @@ from raftctl.views import failure_groups
 from tests.raftctl.views.samples import task
 
 
-def grouped(*texts: str) -> list[tuple[int, str]]:
+def summarize_groups(*texts: str) -> list[tuple[int, str]]:
     """Return the size and the text of each group."""
     failed = [task(number, TaskState.FAILED, reason=text) for number, text in enumerate(texts, start=1)]
     return [(len(one.tasks), one.reason) for one in failure_groups.group_failures(failed)]
@@ -46,7 +46,7 @@ def test_the_largest_group_is_first_and_has_its_tasks() -> None:
     ],
 )
 def test_reasons_that_differ_only_in_data_are_one_group(first: str, second: str, shown: str) -> None:
-    assert grouped(first, second) == [(2, shown)]
+    assert summarize_groups(first, second) == [(2, shown)]
 
 
 @pytest.mark.parametrize(
@@ -60,10 +60,10 @@ def test_reasons_that_differ_only_in_data_are_one_group(first: str, second: str,
     ],
 )
 def test_other_reasons_stay_apart(first: str, second: str) -> None:
-    assert grouped(first, second) == [(1, first), (1, second)]
+    assert summarize_groups(first, second) == [(1, first), (1, second)]
 
 
 def test_only_the_first_line_of_a_reason_counts() -> None:
-    assert grouped("ValidationError: 1 error\nprice", "ValidationError: 1 error\nname") == [
+    assert summarize_groups("ValidationError: 1 error\nprice", "ValidationError: 1 error\nname") == [
         (2, "ValidationError: 1 error")
     ]

@@ -11,13 +11,13 @@ from raftctl.client import models as m
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import data, status
 from raftctl.views.occupancy import classify_nodes
-from tests.raftctl.views.samples import NOW, drawn, node_info, node_row, view
+from tests.raftctl.views.samples import NOW, node_info, node_row, render_text, view
 
 TROUBLE = ("none", "lost", "silent", "down", "cut off", "cordoned", "disk full", "no slots")
 WORK = ("executing", "free", "neither")
 
 
-def in_trouble(trouble: str, work: str) -> ClusterView:
+def unhealthy_view(trouble: str, work: str) -> ClusterView:
     """Return a cluster led by n1 in which n2 has this problem."""
     rows = {name: node_row(name) for name in ("n1", "n2")}
     infos = {name: node_info(name) for name in ("n1", "n2")}
@@ -48,8 +48,8 @@ def in_trouble(trouble: str, work: str) -> ClusterView:
 
 @pytest.mark.parametrize(("trouble", "work"), list(product(TROUBLE, WORK)))
 def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: str) -> None:
-    seen = in_trouble(trouble, work)
-    page = drawn(status.render_status(seen, "default", NOW), 120)
+    seen = unhealthy_view(trouble, work)
+    page = render_text(status.render_status(seen, "default", NOW), 120)
     found = classify_nodes(seen)
     away = [row.node.name for row in found.away]
     gone = trouble in ("lost", "silent", "down", "cut off")
@@ -62,17 +62,17 @@ def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: s
 
 
 def test_a_silent_node_is_shown_with_its_tasks_and_when_they_are_placed_again() -> None:
-    seen = in_trouble("cut off", "executing")
-    text = drawn(status.render_nodes(seen, seen.status.nodes, age_ms=1_000), 80)
+    seen = unhealthy_view("cut off", "executing")
+    text = render_text(status.render_nodes(seen, seen.status.nodes, age_ms=1_000), 80)
     assert "n2    cut off     -  t9 starts again in 3 s" in text
-    assert "down" in drawn(status.render_status(in_trouble("down", "free"), "default", NOW))
+    assert "down" in render_text(status.render_status(unhealthy_view("down", "free"), "default", NOW))
 
 
 def test_limits_of_a_working_node_are_shown() -> None:
-    assert "0/1  cordoned" in drawn(
-        status.render_status(in_trouble("cordoned", "executing"), "default", NOW), 120
+    assert "0/1  cordoned" in render_text(
+        status.render_status(unhealthy_view("cordoned", "executing"), "default", NOW), 120
     )
-    free = drawn(status.render_status(in_trouble("disk full", "free"), "default", NOW))
+    free = render_text(status.render_status(unhealthy_view("disk full", "free"), "default", NOW))
     assert "0/1  disk full" in free
 
 
@@ -88,5 +88,5 @@ def test_limits_of_a_working_node_are_shown() -> None:
 def test_a_partition_is_at_the_top(cuts: list[tuple[str, str]], said: str | None) -> None:
     one_way = cuts == [("n1", "n2")]
     both = tuple(cuts) if one_way else (*cuts, *((b, a) for a, b in cuts))
-    lines = drawn(status.render_status(replace(view(), cuts=both), "default", NOW)).splitlines()
+    lines = render_text(status.render_status(replace(view(), cuts=both), "default", NOW)).splitlines()
     assert lines[2] == (said or "")

@@ -21,7 +21,7 @@ from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, task,
 MINE = Details(user="me")
 
 
-def lines_of(
+def render_lines(
     seen: ClusterView,
     size: tuple[int, int] = (80, 24),
     details: Details = MINE,
@@ -30,7 +30,7 @@ def lines_of(
     return [line.plain for line in render_screen(seen, details, history or History(), "default", size, NOW)]
 
 
-def changed(**changes: object) -> ClusterView:
+def make_view(**changes: object) -> ClusterView:
     return replace(view(), status=replace(view().status, **changes))
 
 
@@ -55,14 +55,14 @@ def test_the_parts_fill_the_terminal_and_further_rows_move_only_the_log() -> Non
 def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
     odd, found, history = "漢字\x1b[2J\n\t" * 20, view().status, History()
     history.record_change(change(1, "failed", odd), NOW)
-    seen = changed(
+    seen = make_view(
         executing=(replace(found.executing[0], task=odd, owner=odd, message=odd, progress=None),),
         jobs=(replace(found.jobs[0], task=odd, owner=odd),),
         nodes=(*found.nodes, replace(node_row("w1"), name="w" * 63)),
         needs_gpus=True,
         needs_memory=True,
     )
-    lines = lines_of(seen, size, history=history)
+    lines = render_lines(seen, size, history=history)
     assert (
         [cell_len(line) for line in lines] == [len(to_ascii(line)) for line in lines] == [size[0]] * size[1]
     )
@@ -77,9 +77,9 @@ def test_members_and_nodes_in_trouble_come_first(lost: int, counted: str) -> Non
     workers = [
         node_row(f"a{at}", role="worker", health="up" if at < 60 - lost else "lost") for at in range(60)
     ]
-    seen = changed(nodes=(*workers, *view().status.nodes))
+    seen = make_view(nodes=(*workers, *view().status.nodes))
     seen = replace(seen, infos={**seen.infos, **{one.name: node_info(one.name) for one in workers}})
-    lines = lines_of(seen)
+    lines = render_lines(seen)
     names = [line.split()[1] for line in lines[2:9]]
     assert names[:5] == ["n1", "n2", "n3", "n4", "n5"]
     assert f"a{60 - lost}" in names
@@ -88,26 +88,28 @@ def test_members_and_nodes_in_trouble_come_first(lost: int, counted: str) -> Non
 
 def test_rows_and_parts_that_do_not_fit_are_mentioned() -> None:
     running = tuple(replace(view().status.executing[0], task_id=f"t{at}") for at in range(17))
-    text = "".join(lines_of(changed(executing=running)))
+    text = "".join(render_lines(make_view(executing=running)))
     assert "and 12 more" in text
     assert "and 5 more" in text, "the status has only two of seven jobs"
-    assert "no room for Log" in lines_of(view(), (80, 18))[-1]
-    assert "no room for Jobs and Log" in lines_of(view(), (80, 10))[1]
+    assert "no room for Log" in render_lines(view(), (80, 18))[-1]
+    assert "no room for Jobs and Log" in render_lines(view(), (80, 10))[1]
 
 
 def test_the_only_owner_is_shown_to_others_and_the_columns_stay() -> None:
     seen, history = (
-        changed(executing=(replace(view().status.executing[0], owner="ada"),), needs_gpus=True),
+        make_view(executing=(replace(view().status.executing[0], owner="ada"),), needs_gpus=True),
         History(),
     )
-    lines = lines_of(seen, details=Details("me", needs={"t17": m.Needs(milli_gpus=2_000)}), history=history)
+    lines = render_lines(
+        seen, details=Details("me", needs={"t17": m.Needs(milli_gpus=2_000)}), history=history
+    )
     assert lines[10].split()[1:7] == ["n1", "t17", "4", "s", "ada", "2"]
-    assert lines_of(changed(executing=()), history=history)[9] == lines[9]
-    assert "OWNER" not in lines_of(seen, details=Details("ada"))[9]
+    assert render_lines(make_view(executing=()), history=history)[9] == lines[9]
+    assert "OWNER" not in render_lines(seen, details=Details("ada"))[9]
 
 
 def test_the_sentence_names_the_trouble() -> None:
-    assert lines_of(replace(view(), absent={"n5": "down"}))[0].startswith(
+    assert render_lines(replace(view(), absent={"n5": "down"}))[0].startswith(
         "n5 is down. n3 leads, and the work goes on."
     )
     side = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
@@ -117,18 +119,18 @@ def test_the_sentence_names_the_trouble() -> None:
     assert "none gets a majority" in build_headline(old, leaderless_ms=60_000)[0]
     cut = replace(old, cuts=tuple((a, b) for a, b in permutations(side, 2) if side[a] != side[b]))
     assert (
-        lines_of(cut)[0].strip()
+        render_lines(cut)[0].strip()
         == "No majority: n1+n2, n3+n4 and n5 cannot reach each other. The tables are old."
     )
-    assert lines_of(cut, (50, 24))[0].endswith("The tables are old.")
+    assert render_lines(cut, (50, 24))[0].endswith("The tables are old.")
     three = {name: node_info(name) for name in ("n1", "n2", "n3")}
     one_way = replace(old, infos=three, cuts=(("n1", "n2"), ("n1", "n3")))
     assert build_headline(one_way)[0].plain == "No majority: n1 cannot reach n2 and n3; n4 and n5 are silent."
 
 
 def test_old_tables_name_no_leader_and_no_time_left() -> None:
-    assert " left" in "".join(lines_of(view()))
-    assert " left" not in "".join(lines_of(replace(view(stale=True), problem=NoLeader("none"))))
+    assert " left" in "".join(render_lines(view()))
+    assert " left" not in "".join(render_lines(replace(view(stale=True), problem=NoLeader("none"))))
     lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, problem="no node answers")
     assert [line.plain.split()[2] for line in lines[2:7]] == ["silent"] * 4 + ["lost"]
     assert not any(" left" in line or " again in " in line for line in lines)
@@ -147,14 +149,14 @@ def test_a_lane_shows_work_failures_and_trouble() -> None:
     history.record_view(view(), NOW)
     history.record_change(change(1, "succeeded"), NOW + 1_000)  # it ran between two statuses
     history.record_change(change(2, "failed"), NOW + 2_000)
-    history.record_view(changed(nodes=(node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
+    history.record_view(make_view(nodes=(node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
     history.record_view(replace(view(), infos={}), NOW + 4_000)
     assert history.render_sparkline("n2", 2, 10, NOW + 8_000).plain == " ▁▄█▆···· "
 
 
 def test_failures_and_elections_stay_in_the_log_for_a_while() -> None:
     history = History()
-    history.record_view(changed(term=3), NOW)
+    history.record_view(make_view(term=3), NOW)
     history.record_view(view(), NOW)
     history.record_change(change(1, "failed", "boom"), NOW)
     for index in range(2, 500):

@@ -11,7 +11,7 @@ from raftctl.client import models as m
 from raftctl.client import nodes
 from raftctl.client.errors import NoQuorum
 from raftctl.views import failures, raft, status, tasks
-from tests.raftctl.views.samples import NOW, attempt, drawn, node_info, node_row, task, view
+from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, render_text, task, view
 
 ENDED = format_time(NOW - 58_000)
 PAGE = f"""\
@@ -63,13 +63,13 @@ t16     n4    1.5s  {ENDED}  render-tile 42"""
 
 
 def test_the_status_page() -> None:
-    assert drawn(status.render_status(view(), "default", NOW)) == PAGE
+    assert render_text(status.render_status(view(), "default", NOW)) == PAGE
 
 
 @pytest.mark.parametrize("width", [60, 80, 120, 200])
 def test_no_width_breaks_a_row(width: int) -> None:
     """Only the text of the task is cut; ids, nodes and numbers stay complete."""
-    text = drawn(status.render_status(view(), "default", NOW), width)
+    text = render_text(status.render_status(view(), "default", NOW), width)
     lines = text.splitlines()
     assert max(map(len, lines)) <= width
     for word in ("t17", "t18", "Free Nodes", " 4 s", "succeeded", "lost", "52/100", "boom"):
@@ -79,7 +79,7 @@ def test_no_width_breaks_a_row(width: int) -> None:
 
 def test_a_stale_page_shows_the_reason_and_the_index() -> None:
     stale = replace(view(stale=True), problem=NoQuorum("no quorum: 2 of 5 voters are up"))
-    lines = drawn(status.render_status(stale, "default", NOW), 120).splitlines()
+    lines = render_text(status.render_status(stale, "default", NOW), 120).splitlines()
     assert "leader none" in lines[1]
     assert lines[2] == "STALE: no quorum: 2 of 5 voters are up; according to n3, index 1204"
 
@@ -88,7 +88,7 @@ def test_a_delayed_task_starts_and_a_failed_one_is_retried() -> None:
     late = replace(task(19, m.TaskState.PENDING), not_before_ms=NOW + 60_000)
     failed = replace(late, attempts=(attempt(outcome=m.AttemptOutcome.FAILED),))
     seen = view()
-    text = drawn(
+    text = render_text(
         status.render_status(
             replace(seen, status=replace(seen.status, next_pending=(late, failed))), "default", NOW
         )
@@ -117,7 +117,7 @@ def test_a_free_node_with_a_full_disk_is_listed_once() -> None:
     seen = view()
     (free, *_) = seen.status.free_nodes
     full = {free.node: replace(seen.infos[free.node], disk_full=True)}
-    text = drawn(status.render_status(replace(seen, infos={**seen.infos, **full}), "default", NOW))
+    text = render_text(status.render_status(replace(seen, infos={**seen.infos, **full}), "default", NOW))
     (line,) = (line for line in text.splitlines() if "disk full" in line)
     assert line.startswith(free.node)
 
@@ -128,7 +128,7 @@ def test_an_empty_cluster_still_has_the_main_tables() -> None:
         bare,
         status=replace(bare.status, executing=(), free_nodes=(), nodes=(), next_pending=(), recent=()),
     )
-    text = drawn(status.render_status(empty, "default", NOW))
+    text = render_text(status.render_status(empty, "default", NOW))
     assert "Executing  nothing" in text
     assert "Free Nodes  none" in text
 
@@ -136,7 +136,7 @@ def test_an_empty_cluster_still_has_the_main_tables() -> None:
 def test_a_task_with_its_attempts() -> None:
     lost = attempt(1, "n1", m.AttemptOutcome.LOST, "n1 was lost")
     running = task(17, m.TaskState.RUNNING, lost, attempt(2, "n2", m.AttemptOutcome.RUNNING))
-    text = drawn(tasks.render_task(running, NOW))
+    text = render_text(tasks.render_task(running, NOW))
     assert "1  n1       0  1.57   lost     1.5s  n1 was lost" in text
     assert "2  n2       0  1.58   running   59s" in text
     assert tasks.render_row(running, NOW, 60).plain.startswith("t17     running   n2      2       59s")
@@ -145,7 +145,9 @@ def test_a_task_with_its_attempts() -> None:
 
 def test_a_task_that_has_succeeded_shows_all_killed_processes() -> None:
     killed = ", ".join(f"gzip (pid {pid})" for pid in range(1001, 1021))
-    assert "1020" in drawn(tasks.render_task(task(17, m.TaskState.SUCCEEDED, attempt(reason=killed)), NOW))
+    assert "1020" in render_text(
+        tasks.render_task(task(17, m.TaskState.SUCCEEDED, attempt(reason=killed)), NOW)
+    )
 
 
 def test_a_change_is_one_line() -> None:
@@ -160,7 +162,7 @@ def test_a_change_is_one_line() -> None:
 
 def test_the_table_of_raft_status() -> None:
     seen = view()
-    text = drawn(raft.render_status(seen.infos, ["n5"], "default"))
+    text = render_text(raft.render_status(seen.infos, ["n5"], "default"))
     assert "n3    leader       4  n3        1204     1204  1-1204         -" in text
     assert "n5    silent" in text
     assert "Replication  according to n3" in text
@@ -175,7 +177,7 @@ def test_raft_status_of_a_cluster_with_problems_fits_into_80_columns() -> None:
         "n3": node_info("n3", "leader", **late, membership="leaving", peers=peers, transfer_target="n1"),
         "n4": node_info("n4", membership="learner", first_index=1, last_index=0, leader=None),
     }
-    text = drawn(raft.render_status(infos, (), "default"))
+    text = render_text(raft.render_status(infos, (), "default"))
     assert text.splitlines()[0] == "default  leader n3  term 4  transferring to n1"
     assert "n1    pre_candidate       4  n3      1204877  1204877  1190001-1204878   1195000" in text
     assert "n3    leader, leaving     4  n3" in text
@@ -183,7 +185,7 @@ def test_raft_status_of_a_cluster_with_problems_fits_into_80_columns() -> None:
     assert "empty" in text
     assert "disk full: n1" in text
     assert "n4 learner      0     1  snapshot to 1195000          0  yes" in text
-    assert "63 MiB" in drawn(raft.render_status(infos, (), "default", wide=True), 140)
+    assert "63 MiB" in render_text(raft.render_status(infos, (), "default", wide=True), 140)
 
 
 def test_a_full_disk_stops_submissions_only_if_a_majority_or_the_leader_is_affected() -> None:
@@ -193,7 +195,7 @@ def test_a_full_disk_stops_submissions_only_if_a_majority_or_the_leader_is_affec
             name: replace(node_info(name, role), membership="voter", disk_full=name in full)
             for name, role in roles.items()
         }
-        return drawn(raft.render_status(infos, (), "default"))
+        return render_text(raft.render_status(infos, (), "default"))
 
     assert "disk full: n3; the other nodes continue, and submissions are accepted" in said("n3")
     assert "disk full: n1; submissions are refused until there is free disk space" in said("n1")
@@ -215,14 +217,16 @@ def test_the_table_of_members() -> None:
         answered_by="n1",
         leads=True,
     )
-    text = drawn(raft.render_members(found, "default"))
+    text = render_text(raft.render_members(found, "default"))
     assert "default  leader n1  a change is in progress: old and new voters must agree" in text
     assert "Members  1 voter, 3 learning" in text
     assert "n2    leaving  127.0.0.1:40001  00000000000000a1  leaves with this change" in text
     assert "n4    learner  127.0.0.1:40001  00000000000000a1  votes when caught up" in text
     assert "n5    learner  127.0.0.1:40001  00000000000000a1  replaces n1 when caught up" in text
     assert "removed stores: 00000000000000b1" in text
-    stale = drawn(raft.render_members(replace(found, leads=False, joint=False, removed_stores=()), "default"))
+    stale = render_text(
+        raft.render_members(replace(found, leads=False, joint=False, removed_stores=()), "default")
+    )
     assert "leader none" in stale
     assert "STALE: according to n1" in stale
 
@@ -247,7 +251,7 @@ def test_unknown_times_are_dashes() -> None:
         "render-tile",
         "42",
     ]
-    assert "none yet" in drawn(tasks.render_task(waiting, NOW))
+    assert "none yet" in render_text(tasks.render_task(waiting, NOW))
 
 
 def test_only_an_unusual_silence_of_a_node_is_shown() -> None:

@@ -18,15 +18,15 @@ from raftd.backup.archive import (
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.errors import StorageError, UnknownFormat
 from tests.support.read_errors import fail_stat
-from tests.support.sample_archive import ABOUT, BLOB, WHOLE, build_archive
+from tests.support.sample_archive import BLOB, MANIFEST, VALID_ARCHIVE, build_archive
 
 
 def test_it_is_an_archive_that_other_programs_can_list(tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
-    path.write_bytes(WHOLE)
+    path.write_bytes(VALID_ARCHIVE)
     found = check_backup(path)
-    assert found.about == ABOUT
-    assert (found.size_bytes, found.blob_count, found.missing_count) == (len(WHOLE), 1, 2)
+    assert found.about == MANIFEST
+    assert (found.size_bytes, found.blob_count, found.missing_count) == (len(VALID_ARCHIVE), 1, 2)
     with tarfile.open(path) as archive:
         assert archive.getnames() == [
             "about.json", "state/00000000", BLOB, "missing", "sha256"
@@ -35,21 +35,21 @@ def test_it_is_an_archive_that_other_programs_can_list(tmp_path: Path) -> None:
 
 def test_a_file_that_was_cut_off_anywhere_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
-    for length in (*range(0, len(WHOLE), 100), len(WHOLE) - 1):
-        path.write_bytes(WHOLE[:length])
+    for length in (*range(0, len(VALID_ARCHIVE), 100), len(VALID_ARCHIVE) - 1):
+        path.write_bytes(VALID_ARCHIVE[:length])
         with pytest.raises(StorageError, match="is not a complete backup"):
             check_backup(path)
 
 
 def test_a_changed_byte_is_found_anywhere(tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
-    for place in (*range(0, len(WHOLE), 37), len(WHOLE) - 1):
-        damaged = bytearray(WHOLE)
+    for place in (*range(0, len(VALID_ARCHIVE), 37), len(VALID_ARCHIVE) - 1):
+        damaged = bytearray(VALID_ARCHIVE)
         damaged[place] ^= 1
         path.write_bytes(damaged)
         with pytest.raises((StorageError, UnknownFormat)):
             check_backup(path)
-    path.write_bytes(WHOLE + b"more")
+    path.write_bytes(VALID_ARCHIVE + b"more")
     with pytest.raises(StorageError, match="its checksum is wrong"):
         check_backup(path)
 
@@ -75,4 +75,4 @@ def test_a_read_error_does_not_make_a_file_replaceable(
     (tmp_path / "thesis").write_text("not a backup")
     fail_stat(monkeypatch, "thesis")
     with pytest.raises(OSError, match="Input/output error"):
-        check_replaceable(tmp_path / "thesis", ABOUT.cluster_id, "")
+        check_replaceable(tmp_path / "thesis", MANIFEST.cluster_id, "")

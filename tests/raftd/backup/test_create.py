@@ -18,7 +18,7 @@ from raftd.scheduler.state.model import ArraySpec, Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
 from tests.raftd.blobs.fakes import store_replica
 from tests.raftd.scheduler.world import job_resubmission, resubmission, submission
-from tests.support.backups import Source
+from tests.support.backups import BackupSource
 
 SMALL, LARGE = b"small", b"large" * SMALL_BLOB_BYTES
 
@@ -33,7 +33,7 @@ def read_blobs(path: Path) -> dict[str, bytes]:
 
 
 async def test_it_contains_what_was_committed_before_and_no_tokens(tmp_path: Path) -> None:
-    source, path = Source(tmp_path), tmp_path / "a.backup"
+    source, path = BackupSource(tmp_path), tmp_path / "a.backup"
     task_id = source.world.submit()
     source.world.state.invitations = (Invitation("anna", "operator", b"a secret digest"),)
     late = compute_ref(b"late")
@@ -47,7 +47,7 @@ async def test_it_contains_what_was_committed_before_and_no_tokens(tmp_path: Pat
 
 
 async def test_blobs_come_from_the_nodes_that_had_them_when_it_began(tmp_path: Path) -> None:
-    source, path = Source(tmp_path), tmp_path / "a.backup"
+    source, path = BackupSource(tmp_path), tmp_path / "a.backup"
     digests = [await source.store(data, ("n2", "n3")) for data in (SMALL, LARGE)]
     pieces = source.backups.create()
     # The state in the backup is older than this change.
@@ -62,7 +62,7 @@ async def test_blobs_come_from_the_nodes_that_had_them_when_it_began(tmp_path: P
 async def test_it_fails_if_no_node_can_send_a_blob_unless_that_is_allowed(
     tmp_path: Path, data: bytes
 ) -> None:
-    source, path = Source(tmp_path), tmp_path / "a.backup"
+    source, path = BackupSource(tmp_path), tmp_path / "a.backup"
     await source.store(data, ("n2",))
     source.network.cut.add("n2")
     with pytest.raises(BlobNotFound, match="no node can send 1 "):
@@ -73,7 +73,7 @@ async def test_it_fails_if_no_node_can_send_a_blob_unless_that_is_allowed(
 
 
 async def test_it_does_not_fail_if_the_cluster_deletes_a_blob_meanwhile(tmp_path: Path) -> None:
-    source, path = Source(tmp_path), tmp_path / "a.backup"
+    source, path = BackupSource(tmp_path), tmp_path / "a.backup"
     digests = [await source.store(data, ("n2",)) for data in (LARGE, LARGE + b"!")]
     pieces = source.backups.create()
     written = await anext(pieces)  # this is the state, and the beginning of one of the blobs
@@ -86,7 +86,7 @@ async def test_it_does_not_fail_if_the_cluster_deletes_a_blob_meanwhile(tmp_path
 
 
 async def test_it_fails_if_the_disk_of_its_node_is_full(tmp_path: Path) -> None:
-    source = Source(tmp_path)
+    source = BackupSource(tmp_path)
     await source.store(LARGE, ("n2",))
     source.network.full.add("n1")
     with pytest.raises(DiskFull):
@@ -94,7 +94,7 @@ async def test_it_fails_if_the_disk_of_its_node_is_full(tmp_path: Path) -> None:
 
 
 async def test_without_results_it_still_has_what_other_tasks_and_names_need(tmp_path: Path) -> None:
-    source, path = Source(tmp_path), tmp_path / "a.backup"
+    source, path = BackupSource(tmp_path), tmp_path / "a.backup"
     world = source.world
 
     async def returning(task_id: int, data: bytes) -> str:
@@ -128,7 +128,7 @@ async def test_without_results_it_still_has_what_other_tasks_and_names_need(tmp_
 async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
     tmp_path: Path, form: str
 ) -> None:
-    source, path = Source(tmp_path), tmp_path / "a.backup"
+    source, path = BackupSource(tmp_path), tmp_path / "a.backup"
     world = source.world
 
     async def spec_with(secret: str) -> TaskSpec:

@@ -13,7 +13,7 @@ from raftd.base.formats import BASE_FORMAT, TOO_OLD_HINT
 from raftd.errors import UnknownFormat
 from raftd.storage.directory import LOCK_FILE, DataDirectory, WorkerDirectory
 from raftd.storage.identity import Identity, write_identity
-from tests.support.old_versions import tree_of
+from tests.support.old_versions import fingerprint_tree
 
 
 @pytest.mark.parametrize(
@@ -32,8 +32,8 @@ def test_an_old_directory_is_refused(use: Callable[[Path], object], tmp_path: Pa
         patch.setattr("raftd.storage.identity.__version__", "0.3.0")
         write_identity(RealFileSystem(), str(tmp_path), Identity(1, 1, "n1"))
     (tmp_path / LOCK_FILE).write_text("1")
-    before = tree_of(tmp_path)
+    before = fingerprint_tree(tmp_path)
     with pytest.raises(UnknownFormat, match=r"raftd 0\.3\.0") as refused:
         use(tmp_path)
     assert refused.value.try_ == TOO_OLD_HINT
-    assert tree_of(tmp_path) == before
+    assert fingerprint_tree(tmp_path) == before

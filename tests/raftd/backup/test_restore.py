@@ -17,8 +17,8 @@ from raftd.scheduler.state.model import TaskState
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory
 from raftd.storage.errors import NotInitialised
 from tests.raftd.blobs.fakes import local_blobs
-from tests.support.backups import Source
-from tests.support.crash_points import in_new_process, kill_before_each_change
+from tests.support.backups import BackupSource
+from tests.support.crash_points import kill_before_each_change, run_in_new_process
 
 SEGMENT_BYTES = 256 * 1024
 MEMBERS = ("n1=b1@127.0.0.1:7001", "n2=b2@127.0.0.1:7002")
@@ -31,7 +31,7 @@ def backup(tmp_path: Path) -> Path:
     """A backup with a running task and two blobs."""
 
     async def make() -> None:
-        source = Source(tmp_path)
+        source = BackupSource(tmp_path)
         source.world.occupy(source.world.submit())
         for data in BLOBS:
             await source.store(data, ("n1", "n2"))
@@ -121,4 +121,4 @@ def restore_with_crashes(backup: Path) -> None:
 
 @pytest.mark.ci
 def test_a_killed_member_never_starts_without_the_backup_and_can_try_again(backup: Path) -> None:
-    in_new_process(restore_with_crashes, backup)
+    run_in_new_process(restore_with_crashes, backup)

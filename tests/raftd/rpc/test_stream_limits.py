@@ -18,7 +18,7 @@ from raftd.rpc import stream_limits
 from raftd.security.tls import cluster_name
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
-from tests.support.certificates import signer_of
+from tests.support.certificates import get_signer
 from tests.support.waiting import eventually
 
 LARGE = 200_000
@@ -76,7 +76,7 @@ async def stream_opener(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Ca
     """Yield a function that takes a token and opens a stream containing a large message."""
     digest = cluster.put_blob(bytes(LARGE))
     options = [("grpc.ssl_target_name_override", cluster_name(CLUSTER_ID)), ("grpc.http2.bdp_probe", 0)]
-    credentials = grpc.ssl_channel_credentials(signer_of(CLUSTER_ID).certificate)
+    credentials = grpc.ssl_channel_credentials(get_signer(CLUSTER_ID).certificate)
     async with grpc.aio.secure_channel(cluster.nodes["n1"].address, credentials, options) as channel:
         calls: dict[str, tuple[Any, Any]] = {
             "events": (SchedulerStub(channel).Watch, pb.WatchRequest(from_index=1)),

@@ -36,7 +36,7 @@ from raftd.storage.start_history import StartHistory
 from raftd.transport.channels import LocalNode, RemoteNode, open_channel
 from raftd.transport.peer_client import PeerClient
 from tests.raftd.transport.partitions import LocalFaultTable
-from tests.support.certificates import TOKEN, member_node, signer_of
+from tests.support.certificates import TOKEN, get_signer, member_node
 from tests.support.ports import free_port
 from tests.verification.sim.disk import SimulatedDisk
 
@@ -297,7 +297,7 @@ def channel_to(
     Args:
         name: the certificate name to expect when connecting to a worker.
     """
-    credentials = grpc.ssl_channel_credentials(signer_of(cluster_id).certificate)
+    credentials = grpc.ssl_channel_credentials(get_signer(cluster_id).certificate)
     options = [
         ("grpc.ssl_target_name_override", name or cluster_name(cluster_id)),
         ("grpc.use_local_subchannel_pool", 1),

@@ -12,7 +12,7 @@ from raftd.rpc.server import server_options
 from raftd.transport.channels import open_channel
 from tests.raftd.services.servers import CLUSTER
 from tests.raftd.transport.streams import Receiver, Sender, TcpProxy, connected, vote
-from tests.support.certificates import client_encryption, member_node
+from tests.support.certificates import client_tls_config, member_node
 from tests.support.waiting import eventually
 
 FRAME = bytes(256 * 1024)
@@ -54,7 +54,7 @@ async def test_a_slow_connection_is_not_replaced() -> None:
     """Megabytes of data are sent before the answer to a ping, which therefore takes longer than the timeout of 5 s."""
 
     async def receive(address: str, bulk: bool) -> None:
-        async with open_channel(address, client_encryption(CLUSTER), bulk=bulk) as channel:
+        async with open_channel(address, client_tls_config(CLUSTER), bulk=bulk) as channel:
             ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream("/test/Endless")
             async for _ in ask(b""):
                 pass

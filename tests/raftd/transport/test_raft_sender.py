@@ -34,7 +34,7 @@ from tests.raftd.transport.streams import (
     open_stream,
     vote,
 )
-from tests.support.certificates import certified, signer_of
+from tests.support.certificates import get_signer, issue_tls_config
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
@@ -525,11 +525,11 @@ async def test_a_wrong_message_ends_the_stream(tmp_path: Path, message: pb.RaftM
 
 async def test_the_next_stream_has_the_renewed_certificate(tmp_path: Path) -> None:
     long_ago = datetime.now(UTC) - timedelta(days=3_000)
-    encryption = certified(CertificateSubject(1, CLUSTER), signer_of(CLUSTER), long_ago)
+    encryption = issue_tls_config(CertificateSubject(1, CLUSTER), get_signer(CLUSTER), long_ago)
     sender, receiver = Sender(tmp_path, encryption=encryption), Receiver(tmp_path)
     async with connected(sender, receiver):
         await eventually(lambda: sender.unreachable, 10, "the expired certificate is refused")
-        encryption.renew(certified(CertificateSubject(1, CLUSTER), signer_of(CLUSTER)).identity)
+        encryption.renew(issue_tls_config(CertificateSubject(1, CLUSTER), get_signer(CLUSTER)).identity)
 
         def arrives() -> bool:
             sender.network.send([vote(1)])

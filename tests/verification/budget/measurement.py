@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from tests.support.old_versions import packages_of, source_of
+from tests.support.old_versions import export_packages, export_source
 
 ROOT = Path(__file__).parents[3]
 BUDGET_FILE = Path(__file__).with_name("budget.toml")
@@ -68,11 +68,11 @@ def count_hashes() -> dict[str, float]:
 def _run_harness(counts: list[str], code: str) -> list[bytes]:
     with TemporaryDirectory(prefix="budget-") as home:
         try:
-            packages = packages_of(code, Path(home, "code"))
+            packages = export_packages(code, Path(home, "code"))
             harness = (
                 Path(code).absolute()
                 if Path(code, "raftd").is_dir()
-                else source_of(code, Path(home, "harness"), "tests")
+                else export_source(code, Path(home, "harness"), "tests")
             )
         except (OSError, subprocess.CalledProcessError):
             raise MeasurementError(

@@ -24,7 +24,7 @@ from raftd.app.member_server import MemberServer
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.executor import executor
 from raftd.storage.directory import DataDirectory
-from tests.support.certificates import TOKEN, signer_of, write_join_file
+from tests.support.certificates import TOKEN, get_signer, write_join_file
 from tests.verification.budget import memory_grpc, single_thread
 from tests.verification.budget.counter import ROLE, count_bytecodes
 from tests.verification.budget.slots import FakeSupervisor
@@ -80,7 +80,7 @@ class Workloads:
         # Otherwise the SDK would ship the tests as user modules.
         single_thread.replace(modules, own_modules=lambda _: {}, own_path=list)
         self._servers = self._loop.run_until_complete(_start_cluster())
-        endpoints = Endpoints(tuple(ADDRESSES.items()), TOKEN, signer_of(CLUSTER_ID).certificate.decode())
+        endpoints = Endpoints(tuple(ADDRESSES.items()), TOKEN, get_signer(CLUSTER_ID).certificate.decode())
         self._client, self._executor = Client(endpoints), RaftExecutor(cluster=endpoints)
 
     def call(self, count: int) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from tests.support.process_cluster import ProcessCluster, show_logs, take_down
+from tests.support.process_cluster import ProcessCluster, show_logs, tear_down
 from tests.verification.workload.job import JobPlan, JobReport, run_job
 from tests.verification.workload.mixed import CONFIG, MixedReport, MixedRun
 from tests.verification.workload.run import PLUGIN, Plan, Report, audit_saved_run, run
@@ -102,7 +102,7 @@ def _run_on_new_cluster(workload: Callable[[ProcessCluster], R], *options: str, 
         finally:
             if not passed:
                 show_logs(home)
-            take_down(home)
+            tear_down(home)
 
 
 if __name__ == "__main__":

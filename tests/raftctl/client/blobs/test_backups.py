@@ -19,16 +19,16 @@ from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.backups import backup_with_duplicate_task
-from tests.support.crash_points import in_new_process, kill_before_each_change
-from tests.support.sample_archive import ABOUT, WHOLE, build_archive
+from tests.support.crash_points import kill_before_each_change, run_in_new_process
+from tests.support.sample_archive import MANIFEST, VALID_ARCHIVE, build_archive
 
 
-def is_whole(path: Path) -> bool:
+def is_valid_backup(path: Path) -> bool:
     """Return whether a file is a complete backup of the cluster."""
     return check_backup(path).about.cluster_id == f"{CLUSTER_ID:016x}"
 
 
-async def make(cluster: ThreadedCluster, path: Path, *, force: bool = False) -> None:
+async def take_backup(cluster: ThreadedCluster, path: Path, *, force: bool = False) -> None:
     async with make_client(cluster) as client:
         await client.admin.backup(path, force=force)
 
@@ -37,8 +37,8 @@ async def make(cluster: ThreadedCluster, path: Path, *, force: bool = False) -> 
 async def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(
     cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
-    await make(cluster, tmp_path / "a.backup")
-    assert is_whole(tmp_path / "a.backup")
+    await take_backup(cluster, tmp_path / "a.backup")
+    assert is_valid_backup(tmp_path / "a.backup")
     assert (tmp_path / "a.backup").stat().st_mode & 0o777 == 0o600
     assert [node.name for node in cluster.nodes.values() if node.calls["Backup"]] in (["n2"], ["n3"])
 
@@ -46,8 +46,8 @@ async def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(
 @pytest.mark.cluster(2)
 async def test_another_node_is_asked_if_one_breaks_off(cluster: ThreadedCluster, tmp_path: Path) -> None:
     cluster.nodes["n2"].always["Backup"] = Failure("unavailable", after_messages=1)
-    await make(cluster, tmp_path / "a.backup")
-    assert is_whole(tmp_path / "a.backup")
+    await take_backup(cluster, tmp_path / "a.backup")
+    assert is_valid_backup(tmp_path / "a.backup")
     assert [node.calls["Backup"] for node in cluster.nodes.values()] == [1, 1]
 
 
@@ -56,12 +56,12 @@ async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
     cluster: ThreadedCluster, tmp_path: Path, damaged: bool
 ) -> None:
     if damaged:
-        cluster.nodes["n1"].lie("Backup", data=WHOLE[:-1])
+        cluster.nodes["n1"].override_response("Backup", data=VALID_ARCHIVE[:-1])
     else:
-        cluster.refuse("Backup", Failure("unavailable", after_messages=1))
+        cluster.fail_rpcs("Backup", Failure("unavailable", after_messages=1))
     (tmp_path / "a.backup").write_bytes(b"earlier")
     with pytest.raises(StorageError if damaged else errors.Unavailable):
-        await make(cluster, tmp_path / "a.backup", force=True)
+        await take_backup(cluster, tmp_path / "a.backup", force=True)
     assert [path.name for path in tmp_path.iterdir()] == ["a.backup"]
     assert (tmp_path / "a.backup").read_bytes() == b"earlier"
 
@@ -71,7 +71,7 @@ async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
     [
         b"",
         b"my thesis\n" * 100,
-        build_archive(encode_manifest(replace(ABOUT, cluster_id="00000000000000c2"))),
+        build_archive(encode_manifest(replace(MANIFEST, cluster_id="00000000000000c2"))),
     ],
     ids=["empty", "text", "another cluster"],
 )
@@ -81,26 +81,26 @@ async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
     path = tmp_path / "thesis.tex"
     path.write_bytes(before)
     with pytest.raises(errors.Rejected, match="exists already"):
-        await make(cluster, path)
+        await take_backup(cluster, path)
     assert path.read_bytes() == before
-    await make(cluster, path, force=True)
-    assert is_whole(path)
-    path.write_bytes(build_archive(encode_manifest(ABOUT)))
-    await make(cluster, path)
-    assert is_whole(path)
+    await take_backup(cluster, path, force=True)
+    assert is_valid_backup(path)
+    path.write_bytes(build_archive(encode_manifest(MANIFEST)))
+    await take_backup(cluster, path)
+    assert is_valid_backup(path)
 
 
 async def test_a_pipe_is_never_replaced(cluster: ThreadedCluster, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     for force in (False, True):
         with pytest.raises((errors.Rejected, OSError)):
-            await make(cluster, tmp_path / "pipe", force=force)
+            await take_backup(cluster, tmp_path / "pipe", force=force)
     assert (tmp_path / "pipe").is_fifo()
 
 
 def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
     with Client(endpoints) as client:
-        digest = client.blob_put(WHOLE).digest
+        digest = client.blob_put(VALID_ARCHIVE).digest
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # writes fail as on a full disk
         for write in (client.admin.backup, partial(client.blob_get_file, digest)):
@@ -112,7 +112,7 @@ def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
 
 @pytest.mark.ci
 def test_a_failed_write_names_the_file(cluster: ThreadedCluster, tmp_path: Path) -> None:
-    in_new_process(
+    run_in_new_process(
         write_to_full_disk, cluster.endpoints, tmp_path / "file"
     )  # the limit would also hit the node
 
@@ -120,15 +120,15 @@ def test_a_failed_write_names_the_file(cluster: ThreadedCluster, tmp_path: Path)
 def write_with_crashes(path: Path) -> None:
     def write() -> None:
         with create_backup(path) as file:
-            for at in range(0, len(WHOLE), 500):
-                file.write(WHOLE[at : at + 500])
+            for at in range(0, len(VALID_ARCHIVE), 500):
+                file.write(VALID_ARCHIVE[at : at + 500])
                 file.flush()
             finish_backup(file)
 
     def is_complete() -> bool:
         found = path.read_bytes()
-        assert found in (b"earlier", WHOLE)
-        return found == WHOLE
+        assert found in (b"earlier", VALID_ARCHIVE)
+        return found == VALID_ARCHIVE
 
     kill_before_each_change(write, is_complete)
 
@@ -136,14 +136,14 @@ def write_with_crashes(path: Path) -> None:
 @pytest.mark.ci
 def test_a_killed_command_leaves_the_earlier_backup_or_the_whole_new_one(tmp_path: Path) -> None:
     (tmp_path / "a.backup").write_bytes(b"earlier")
-    in_new_process(write_with_crashes, tmp_path / "a.backup")
+    run_in_new_process(write_with_crashes, tmp_path / "a.backup")
 
 
 async def test_corrupt_backup_from_an_old_node_does_not_replace_the_previous_one(
     cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
-    cluster.nodes["n1"].lie("Backup", data=backup_with_duplicate_task())
+    cluster.nodes["n1"].override_response("Backup", data=backup_with_duplicate_task())
     (tmp_path / "a.backup").write_bytes(b"earlier")
     with pytest.raises(StorageError):
-        await make(cluster, tmp_path / "a.backup", force=True)
+        await take_backup(cluster, tmp_path / "a.backup", force=True)
     assert (tmp_path / "a.backup").read_bytes() == b"earlier"

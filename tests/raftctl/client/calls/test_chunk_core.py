@@ -18,16 +18,18 @@ QUICK_S = 0.00001
 TASK_S = 0.002  # what a task costs in addition to its calls
 
 
-def core_with(count: int, max_in_flight: int = 10_000) -> ChunkCore[int]:
+def make_core(count: int, max_in_flight: int = 10_000) -> ChunkCore[int]:
     core = ChunkCore[int](max_in_flight)
     core.pending.extend(range(count))
     core.is_flushed = True
     return core
 
 
-def play(calls_s: Sequence[float], slots: int, max_in_flight: int = 10_000) -> tuple[float, list[list[int]]]:
+def simulate(
+    calls_s: Sequence[float], slots: int, max_in_flight: int = 10_000
+) -> tuple[float, list[list[int]]]:
     """Simulate calls with these durations. Return the makespan and the calls that each task ran."""
-    core = core_with(len(calls_s), max_in_flight=max_in_flight)
+    core = make_core(len(calls_s), max_in_flight=max_in_flight)
     queue: deque[list[int]] = deque()
     running: list[tuple[float, float, list[int], list[int]]] = []
     tasks: list[list[int]] = []
@@ -51,24 +53,24 @@ def play(calls_s: Sequence[float], slots: int, max_in_flight: int = 10_000) -> t
 
 
 def test_quick_calls_share_tasks() -> None:
-    assert len(play([QUICK_S] * 20_000, 3)[1]) <= 2 * STRIPE_WIDTH + 20_000 / MAX_CHUNK_SIZE
+    assert len(simulate([QUICK_S] * 20_000, 3)[1]) <= 2 * STRIPE_WIDTH + 20_000 / MAX_CHUNK_SIZE
 
 
 @pytest.mark.parametrize("call_s", [0.001, 0.003, 0.01])
 def test_calls_of_some_milliseconds_need_few_tasks(call_s: float) -> None:
-    _, tasks = play([call_s] * round(10 / call_s), 3)
+    _, tasks = simulate([call_s] * round(10 / call_s), 3)
     assert len(tasks) < 200, "each costs up to 10 ms, and the calls take 10 s"
 
 
 def test_slow_calls_stay_single() -> None:
-    assert len(play([0.021] * 1000, 3)[1]) == 1000
+    assert len(simulate([0.021] * 1000, 3)[1]) == 1000
 
 
 @pytest.mark.parametrize("slots", [3, 18])
 @pytest.mark.parametrize("before", [50, 200, 2000])
 @pytest.mark.parametrize("after", [0, 100])
 def test_slow_calls_among_quick_ones_spread_over_all_slots(slots: int, before: int, after: int) -> None:
-    took_s, _ = play([QUICK_S] * before + [0.3] * 18 + [QUICK_S] * after, slots)
+    took_s, _ = simulate([QUICK_S] * before + [0.3] * 18 + [QUICK_S] * after, slots)
     assert took_s <= 1.2 * 18 * 0.3 / slots
 
 
@@ -79,12 +81,12 @@ def test_slow_calls_among_quick_ones_spread_over_all_slots(slots: int, before: i
 )
 def test_each_call_runs_once(stretches: list[tuple[float, int]], max_in_flight: int) -> None:
     calls_s = [call_s for call_s, count in stretches for _ in range(count)]
-    ran = [call for task in play(calls_s, 3, max_in_flight)[1] for call in task]
+    ran = [call for task in simulate(calls_s, 3, max_in_flight)[1] for call in task]
     assert (ran if max_in_flight == 1 else sorted(ran)) == list(range(len(calls_s)))
 
 
 def test_if_the_first_calls_do_not_end_the_rest_goes_out_singly() -> None:
-    core = core_with(1000)
+    core = make_core(1000)
     sent = core.take_chunks(0.0, is_reachable=True)
     assert len(sent) == STRIPE_WIDTH
     assert not core.take_chunks(0.99 * WINDOW_DOUBLING_S, is_reachable=True)
@@ -95,7 +97,7 @@ def test_if_the_first_calls_do_not_end_the_rest_goes_out_singly() -> None:
 
 
 def test_the_first_chunks_find_all_slots_free_and_have_the_last_calls() -> None:
-    core = core_with(218)
+    core = make_core(218)
     for _ in core.take_chunks(0.0, is_reachable=True):
         assert not core.take_chunks(0.0, is_reachable=True)
         core.on_finished(1, QUICK_S)
@@ -103,7 +105,7 @@ def test_the_first_chunks_find_all_slots_free_and_have_the_last_calls() -> None:
 
 
 def test_quick_calls_stay_in_chunks_while_the_cluster_is_silent() -> None:
-    core = core_with(100_000)
+    core = make_core(100_000)
     core.take_chunks(0.0, is_reachable=True)
     core.on_finished(1, QUICK_S)
     core.on_finished(1, 1.0)  # the machine was busy
@@ -122,7 +124,7 @@ def test_calls_do_not_wait_long_for_an_input_that_comes_slowly() -> None:
 
 
 def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly() -> None:
-    core = core_with(1000)
+    core = make_core(1000)
     sent = core.take_chunks(0.0, is_reachable=True)
     core.on_finished(1, QUICK_S)
     chunk = (sent + core.take_chunks(WINDOW_DOUBLING_S, is_reachable=True))[-1]
@@ -133,7 +135,7 @@ def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly() -> None:
 
 def test_calls_with_large_results_are_not_sent_again_and_again() -> None:
     """A chunk stops when its results are large: here after it has run 4 of the calls below 5,000."""
-    core = core_with(20_000)
+    core = make_core(20_000)
     sent: list[list[int]] = []
     while chunks := core.take_chunks(0.0, is_reachable=True):
         for chunk in chunks:

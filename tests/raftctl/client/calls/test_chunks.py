@@ -24,7 +24,7 @@ from raftctl.client.sync_client import Client
 from raftd.tasks import chunks
 from raftd.tasks.context import current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
@@ -33,16 +33,16 @@ ran: list[int] = []
 
 
 @pytest.fixture
-def executor(cluster: ThreadedCluster, slots: Functions) -> Iterator[RaftExecutor]:
+def executor(cluster: ThreadedCluster, slots: FunctionRunner) -> Iterator[RaftExecutor]:
     gate.clear()
     ran.clear()
-    with RaftExecutor(cluster=cluster.endpoints) as made:
-        yield made
+    with RaftExecutor(cluster=cluster.endpoints) as executor:
+        yield executor
         gate.set()
 
 
 @pytest.fixture
-def _in_threes(monkeypatch: pytest.MonkeyPatch) -> None:
+def _fixed_chunk_size(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fix the automatic chunk size at three calls, regardless of their duration."""
 
     def take(core: ChunkCore[Any], now_s: float, *, is_reachable: bool) -> list[list[Any]]:
@@ -55,7 +55,7 @@ def _in_threes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "SLOW_CALL_S", DEADLINE_S)
 
 
-def note(x: int) -> int:
+def record_call(x: int) -> int:
     assert gate.wait(DEADLINE_S)
     ran.append(x)
     return x
@@ -72,7 +72,7 @@ def misbehave(how: Any) -> Any:
     return {"unreadable": Unreadable(), "lock": threading.Lock(), "fine": 1}[how]
 
 
-def test_quick_calls_share_tasks_by_default(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_quick_calls_share_tasks_by_default(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     with RaftExecutor(2, cluster=cluster.endpoints) as executor:
         assert list(executor.map(abs, range(0, -1000, -1))) == list(range(1000))
     assert len(cluster.tasks) < 500
@@ -86,7 +86,7 @@ def test_quick_calls_share_tasks_by_default(cluster: ThreadedCluster, slots: Fun
      {"limits": {"db": 1}}, {"cwd": "private"}],
     ids=str,
 )  # fmt: skip
-@pytest.mark.usefixtures("_in_threes")
+@pytest.mark.usefixtures("_fixed_chunk_size")
 def test_options_that_are_meant_for_each_call_prevent_chunks(cluster: ThreadedCluster, options: Any) -> None:
     cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints, **options)
@@ -97,7 +97,7 @@ def test_options_that_are_meant_for_each_call_prevent_chunks(cluster: ThreadedCl
         executor.shutdown(cancel_futures=True)
 
 
-@pytest.mark.usefixtures("_in_threes")
+@pytest.mark.usefixtures("_fixed_chunk_size")
 def test_each_call_of_a_chunk_has_its_own_result_or_exception(executor: RaftExecutor) -> None:
     cases: list[tuple[Any, type[BaseException], str]] = [
         ("missing", KeyError, "in misbehave"),
@@ -126,18 +126,18 @@ def test_a_chunk_of_a_chosen_size_is_one_call(cluster: ThreadedCluster) -> None:
             next(executor.map(abs, [executor.submit(int)], chunksize=2))
 
 
-def test_a_chunk_that_has_crashed_before_runs_no_call(slots: Functions) -> None:
+def test_a_chunk_that_has_crashed_before_runs_no_call(slots: FunctionRunner) -> None:
     current_context().crashes = 1
     assert chunks.run_chunk(lambda: (int, (), {}), dump_arguments((), by_name=False))[0] == []
 
 
-@pytest.mark.usefixtures("_in_threes")
+@pytest.mark.usefixtures("_fixed_chunk_size")
 def test_futures_and_large_values_can_be_arguments(executor: RaftExecutor) -> None:
     values: list[Any] = [b"a", executor.submit(bytes, 2), bytes(300_000), b"abcd"]
     assert list(executor.map(len, values)) == [1, 2, 300_000, 4]
 
 
-@pytest.mark.usefixtures("_in_threes")
+@pytest.mark.usefixtures("_fixed_chunk_size")
 def test_large_results_are_not_collected_in_one_task(
     cluster: ThreadedCluster, executor: RaftExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -206,11 +206,11 @@ def test_a_child_that_a_call_has_forked_does_not_go_on_with_the_chunk(
         run(KeyError())
 
 
-@pytest.mark.usefixtures("_in_threes")
+@pytest.mark.usefixtures("_fixed_chunk_size")
 def test_a_chunk_that_is_cancelled_while_it_runs_is_not_sent_again(
     cluster: ThreadedCluster, executor: RaftExecutor
 ) -> None:
-    results = executor.map(note, range(3))
+    results = executor.map(record_call, range(3))
     wait_until(lambda: " 3 running" in repr(executor), DEADLINE_S, "the chunk runs")
     with Client(cluster.endpoints) as client:
         client.cancel("t1")
@@ -222,14 +222,14 @@ def test_a_chunk_that_is_cancelled_while_it_runs_is_not_sent_again(
 
 @pytest.mark.parametrize("size", [None, 3])
 @pytest.mark.parametrize("how", ["timeout", "shutdown"])
-@pytest.mark.usefixtures("_in_threes")
+@pytest.mark.usefixtures("_fixed_chunk_size")
 def test_chunks_that_have_not_started_are_cancelled(
-    cluster: ThreadedCluster, slots: Functions, how: str, size: int | None
+    cluster: ThreadedCluster, slots: FunctionRunner, how: str, size: int | None
 ) -> None:
     gate.clear()
     ran.clear()
     with RaftExecutor(1, cluster=cluster.endpoints) as executor:
-        results = executor.map(note, range(9), chunksize=size, timeout=0 if how == "timeout" else None)
+        results = executor.map(record_call, range(9), chunksize=size, timeout=0 if how == "timeout" else None)
         wait_until(
             lambda: f" {1 if size else 3} running" in repr(executor), DEADLINE_S, "the first chunk runs"
         )
@@ -256,14 +256,14 @@ def test_calls_that_do_not_end_all_reach_the_cluster(
 
 
 def test_calls_run_although_their_results_are_never_read(executor: RaftExecutor) -> None:
-    executor.map(note, range(40))
+    executor.map(record_call, range(40))
     executor.shutdown(wait=False)
     gate.set()
     executor.shutdown()
     assert sorted(ran) == list(range(40))
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 def test_all_calls_fail_when_the_cluster_is_lost(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
 

@@ -39,15 +39,15 @@ MAX_IN_FLIGHT = 5
 BUSY = {"queue_full": "full", "overloaded": "busy"}
 
 
-def refused(request_id: str, code: str) -> pb.SubmitReply:
+def rejected_reply(request_id: str, code: str) -> pb.SubmitReply:
     return pb.SubmitReply(request_id=request_id, refusal=pb.Refusal(code=code, message=code))
 
 
-def accepted(request_id: str) -> pb.SubmitReply:
+def accepted_reply(request_id: str) -> pb.SubmitReply:
     return pb.SubmitReply(request_id=request_id, accepted=pb.Accepted(task_id=f"t-{request_id}"))
 
 
-def ended(request_id: str, *, is_blob: bool = False) -> pb.TaskEnd:
+def task_end(request_id: str, *, is_blob: bool = False) -> pb.TaskEnd:
     end = pb.TaskEnd(request_id=request_id, task_id=f"t-{request_id}", state=pb.TASK_STATE_SUCCEEDED)
     if is_blob:
         end.blob.digest = "ab" * 32
@@ -118,7 +118,7 @@ def test_calls_are_sent_in_order_while_there_is_room() -> None:
     first, second = (call.request_id for call in calls[:2])
     assert world.take_sent() == [[first, second]]
     assert calls[2].request_id == "", "its age counts from when it is sent"
-    world.receive(pb.RunResponse(ended=[ended(first), ended(first)]))
+    world.receive(pb.RunResponse(ended=[task_end(first), task_end(first)]))
     assert [type(action) for action in world.take_done()] == [FinishCall], "each end is reported once"
     assert world.take_sent() == [[calls[2].request_id]]
 
@@ -128,7 +128,7 @@ def test_a_lost_connection_sends_again_only_what_was_not_answered() -> None:
     calls = [world.call() for _ in range(4)]
     world.connect()
     one, two, three, four = (call.request_id for call in calls)
-    world.receive(pb.RunResponse(replies=[accepted(one)], ended=[ended(two)]))
+    world.receive(pb.RunResponse(replies=[accepted_reply(one)], ended=[task_end(two)]))
     world.take_sent()
     world.core.on_disconnected()
     world.connect()
@@ -160,13 +160,13 @@ def test_a_full_queue_gets_only_as_many_calls_as_it_had_room_for() -> None:
     world = CallWorld(max_in_flight=100)
     calls = [world.call() for _ in range(50)]
     world.connect()
-    replies = [accepted(call.request_id) for call in calls[:10]]
-    replies += [refused(call.request_id, "queue_full") for call in calls[10:]]
+    replies = [accepted_reply(call.request_id) for call in calls[:10]]
+    replies += [rejected_reply(call.request_id, "queue_full") for call in calls[10:]]
     world.take_sent()
     world.receive(pb.RunResponse(replies=replies))
     assert world.take_sent() == []
     world.now_s += INITIAL_BACKOFF_S
-    world.receive(pb.RunResponse(ended=[ended(calls[0].request_id)]))
+    world.receive(pb.RunResponse(ended=[task_end(calls[0].request_id)]))
     assert world.take_sent() == [[calls[10].request_id, calls[11].request_id]]
 
 
@@ -178,7 +178,7 @@ def test_a_refused_call_keeps_its_request_id() -> None:
     [[first]] = world.take_sent()
     world.core.on_disconnected()
     world.connect()
-    world.receive(pb.RunResponse(replies=[refused(first, "overloaded")]))
+    world.receive(pb.RunResponse(replies=[rejected_reply(first, "overloaded")]))
     world.now_s += INITIAL_BACKOFF_S
     world.send()
     assert world.take_sent() == [[first], [first]]
@@ -188,14 +188,14 @@ def test_a_cancelled_call_is_not_sent_or_its_task_is_cancelled() -> None:
     world = CallWorld(max_in_flight=2)
     calls = [world.call() for _ in range(3)]
     world.connect()
-    world.receive(pb.RunResponse(replies=[accepted(calls[0].request_id)]))
+    world.receive(pb.RunResponse(replies=[accepted_reply(calls[0].request_id)]))
     world.take_done()
     for call in calls:
         call.future.cancel()
         world.take(world.core.cancel(call.future))
     assert world.take_done() == [CancelTask(f"t-{calls[0].request_id}")]
     assert world.core.calls == [calls[1]], "its answer is awaited"
-    world.receive(pb.RunResponse(replies=[accepted(calls[1].request_id)]))
+    world.receive(pb.RunResponse(replies=[accepted_reply(calls[1].request_id)]))
     assert world.take_done() == [CancelTask(f"t-{calls[1].request_id}")]
     assert world.core.is_idle
 
@@ -204,7 +204,7 @@ def test_a_call_whose_record_was_deleted_fails() -> None:
     world = CallWorld()
     call = world.call()
     world.connect()
-    world.receive(pb.RunResponse(replies=[accepted(call.request_id)]))
+    world.receive(pb.RunResponse(replies=[accepted_reply(call.request_id)]))
     world.take_done()
     world.receive(pb.RunResponse(missing=[f"t-{call.request_id}"]))
     [answer] = world.take_done()
@@ -260,7 +260,7 @@ def test_a_call_does_not_wait_after_a_pause_or_when_the_others_have_ended() -> N
     call = world.call()
     world.send()
     assert world.take_sent() == [[call.request_id]]
-    ends = [ended(one.request_id) for one in world.core.calls]
+    ends = [task_end(one.request_id) for one in world.core.calls]
     call = world.call()
     world.send()
     world.receive(pb.RunResponse(ended=ends))
@@ -280,7 +280,7 @@ def test_requests_are_collected_until_the_last_message_is_answered() -> None:
     world.core.remove(forgotten)
     world.send()
     assert world.take_sent() == [["request-1"]]
-    answer = pb.SubmitResponse(number=1, replies=[refused("request-1", "queue_full")])
+    answer = pb.SubmitResponse(number=1, replies=[rejected_reply("request-1", "queue_full")])
     world.receive(pb.RunResponse(answers=[answer]))
     [done] = world.take_done()
     assert isinstance(done, Resolve)
@@ -298,7 +298,7 @@ def test_an_overloaded_leader_gets_nothing_for_a_while() -> None:
     world.request()
     world.send()
     world.take_sent()
-    answer = pb.SubmitResponse(number=1, replies=[refused("request-1", "overloaded")])
+    answer = pb.SubmitResponse(number=1, replies=[rejected_reply("request-1", "overloaded")])
     world.receive(pb.RunResponse(answers=[answer]))
     assert isinstance(world.core.last_error, errors.Overloaded)
     assert world.take_sent() == []
@@ -328,7 +328,7 @@ class RandomWorld(CallWorld):
         self.cancelled: set[str] = set()
         self.outcomes: Counter[object] = Counter()
 
-    def happen(self) -> None:
+    def random_step(self) -> None:
         """Apply one random event."""
         self.random.choice(
             [
@@ -434,11 +434,11 @@ class RandomWorld(CallWorld):
             answer = "accepted" if one.request_id in self.tasks else self.random.choice(answers)
             if answer == "accepted":
                 self.tasks.setdefault(one.request_id, False)
-                replies.append(accepted(one.request_id))
+                replies.append(accepted_reply(one.request_id))
                 if not message.number:
                     self._await(one.request_id, response)
             else:
-                replies.append(refused(one.request_id, answer))
+                replies.append(rejected_reply(one.request_id, answer))
         if message.number:
             response.answers.add(number=message.number, replies=replies)
         else:
@@ -447,7 +447,7 @@ class RandomWorld(CallWorld):
 
     def _await(self, request_id: str, response: pb.RunResponse) -> None:
         if self.tasks[request_id]:
-            response.ended.append(ended(request_id, is_blob=self.random.random() < 0.3))
+            response.ended.append(task_end(request_id, is_blob=self.random.random() < 0.3))
         else:
             self.awaited.add(request_id)
 
@@ -457,7 +457,7 @@ class RandomWorld(CallWorld):
             request_id = self.random.choice(running)
             self.tasks[request_id] = True
             if request_id in self.awaited:
-                end = ended(request_id, is_blob=self.random.random() < 0.3)
+                end = task_end(request_id, is_blob=self.random.random() < 0.3)
                 self.responses.append(pb.RunResponse(ended=[end] * self.random.choice([1, 2])))
 
     def _deliver(self) -> None:
@@ -473,7 +473,7 @@ class RandomWorld(CallWorld):
 def test_everything_that_is_submitted_ends_once(seed: int, length: int) -> None:
     world = RandomWorld(Random(seed))
     for _ in range(length):
-        world.happen()
+        world.random_step()
     world.settle()
     for one in world.submitted:
         if isinstance(one, Call) and one.future.cancelled():

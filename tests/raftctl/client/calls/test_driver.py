@@ -35,7 +35,7 @@ from raftd.services.scheduler import run_stream
 from tests.raftctl.harness.clients import make_client, shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import eventually, wait_until
 
 DEADLINE_S = 20
@@ -68,9 +68,9 @@ class Unpicklable:
 
 
 @pytest.fixture
-def client(cluster: ThreadedCluster, slots: Functions) -> Iterator[Client]:
-    with Client(cluster.endpoints) as made:
-        yield made
+def client(cluster: ThreadedCluster, slots: FunctionRunner) -> Iterator[Client]:
+    with Client(cluster.endpoints) as client:
+        yield client
 
 
 def test_a_call_returns_what_the_function_returns(client: Client) -> None:
@@ -281,11 +281,13 @@ def test_many_calls_share_few_submissions_and_one_watch(cluster: ThreadedCluster
     futures = client.map(add, range(100), range(100))
     assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(100)]
     assert len(cluster.batches) < 50, "calls that wait for the connection share a request"
-    assert cluster.connected() == 1
-    assert cluster.asked("Get") == 0, "nothing is polled"
+    assert cluster.run_stream_count() == 1
+    assert cluster.rpc_count("Get") == 0, "nothing is polled"
 
 
-def test_max_in_flight_limits_the_calls_in_the_cluster(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_max_in_flight_limits_the_calls_in_the_cluster(
+    cluster: ThreadedCluster, slots: FunctionRunner
+) -> None:
     cluster.hold()
     with Client(cluster.endpoints, max_in_flight=3) as client:
         futures = client.map(add, range(8), range(8))
@@ -294,7 +296,9 @@ def test_max_in_flight_limits_the_calls_in_the_cluster(cluster: ThreadedCluster,
         assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(8)]
 
 
-def test_the_age_of_a_call_counts_from_when_it_is_sent(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_the_age_of_a_call_counts_from_when_it_is_sent(
+    cluster: ThreadedCluster, slots: FunctionRunner
+) -> None:
     """The cluster refuses request ids that are too old, and a call may wait in the client for hours."""
     cluster.hold()
     with Client(cluster.endpoints, max_in_flight=1) as client:
@@ -351,7 +355,7 @@ def test_a_call_that_raises_system_exit_does_not_stop_the_client(
 
 
 async def test_a_call_that_raises_stop_iteration_can_be_awaited(
-    cluster: ThreadedCluster, slots: Functions
+    cluster: ThreadedCluster, slots: FunctionRunner
 ) -> None:
     async with make_client(cluster) as client:
         async with asyncio.timeout(DEADLINE_S):
@@ -359,7 +363,7 @@ async def test_a_call_that_raises_stop_iteration_can_be_awaited(
                 await client.call(next, iter(()))
 
 
-async def test_cancelling_the_await_cancels_the_call(cluster: ThreadedCluster, slots: Functions) -> None:
+async def test_cancelling_the_await_cancels_the_call(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     cluster.hold()
     async with make_client(cluster) as client:
         future = client.call(add, 1, 2)
@@ -371,7 +375,7 @@ async def test_cancelling_the_await_cancels_the_call(cluster: ThreadedCluster, s
             await future
 
 
-async def test_a_future_can_be_awaited(cluster: ThreadedCluster, slots: Functions) -> None:
+async def test_a_future_can_be_awaited(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     async with make_client(cluster) as client:
         assert await client.call(add, 1, 2) == 3
         futures = client.map(add, range(5), range(5))
@@ -383,7 +387,7 @@ async def test_a_future_can_be_awaited(cluster: ThreadedCluster, slots: Function
 
 
 async def test_waiting_on_the_loop_that_receives_the_result_is_refused(
-    cluster: ThreadedCluster, slots: Functions
+    cluster: ThreadedCluster, slots: FunctionRunner
 ) -> None:
     async with make_client(cluster) as client:
         future = client.call(add, 1, 2)
@@ -445,11 +449,11 @@ def test_a_call_that_is_being_sent_is_cancelled_when_it_is_accepted(
     cluster: ThreadedCluster, client: Client
 ) -> None:
     cluster.hold()
-    cluster.refuse("Submit", Failure("no_leader"))
+    cluster.fail_rpcs("Submit", Failure("no_leader"))
     future = client.call(add, 1, 2)
-    wait_until(lambda: cluster.asked("Submit"), DEADLINE_S, "it is being sent")
+    wait_until(lambda: cluster.rpc_count("Submit"), DEADLINE_S, "it is being sent")
     assert future.cancel()
-    cluster.refuse("Submit", None)
+    cluster.fail_rpcs("Submit", None)
     wait_until(
         lambda: [task.state for task in cluster.tasks.values()] == [pb.TASK_STATE_CANCELLED],
         DEADLINE_S,
@@ -458,21 +462,21 @@ def test_a_call_that_is_being_sent_is_cancelled_when_it_is_accepted(
 
 
 def test_closing_waits_for_what_was_cancelled_while_it_was_being_sent(
-    cluster: ThreadedCluster, slots: Functions
+    cluster: ThreadedCluster, slots: FunctionRunner
 ) -> None:
     cluster.hold()
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
-    cluster.refuse("Submit", lost)
+    cluster.fail_rpcs("Submit", lost)
     with Client(cluster.endpoints) as client:
         future = client.call(add, 1, 2)
         wait_until(lambda: cluster.tasks, DEADLINE_S, "it is accepted, but the client does not know that yet")
         assert future.cancel()
-        cluster.refuse("Submit", None)
+        cluster.fail_rpcs("Submit", None)
     assert cluster.tasks["t1"].state == pb.TASK_STATE_CANCELLED
 
 
 def test_a_call_that_is_cancelled_before_its_turn_is_never_sent(
-    cluster: ThreadedCluster, slots: Functions
+    cluster: ThreadedCluster, slots: FunctionRunner
 ) -> None:
     cluster.hold()
     with Client(cluster.endpoints, max_in_flight=1) as client:
@@ -509,7 +513,7 @@ def test_a_pending_call_that_is_cancelled_elsewhere_ends(cluster: ThreadedCluste
 
 def test_cancelling_takes_ids_and_futures_side_by_side(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
-    cluster.refuse("Run", Failure("no_leader"))  # so that the next call stays unsent until it is cancelled
+    cluster.fail_rpcs("Run", Failure("no_leader"))  # so that the next call stays unsent until it is cancelled
     unsent = client.call(add, 1, 2)
     one, two = client.cancel(unsent, "t9")
     assert (one.id, str(one.state), one.count) == ("", "cancelled", 1)
@@ -520,19 +524,21 @@ def test_cancelling_takes_ids_and_futures_side_by_side(cluster: ThreadedCluster,
 # --- failures of nodes -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_calls_outlive_the_node_that_is_watched(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     futures = client.map(add, range(10), range(10))
-    wait_until(lambda: len(cluster.tasks) == 10 and cluster.connected() == 1, DEADLINE_S, "all are sent")
+    wait_until(
+        lambda: len(cluster.tasks) == 10 and cluster.run_stream_count() == 1, DEADLINE_S, "all are sent"
+    )
     cluster.lead("n2")
     cluster.stop("n1")
     cluster.hold(held=False)
     assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(10)]
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_results_that_one_node_did_not_send_come_from_the_next(
     cluster: ThreadedCluster, client: Client
@@ -551,7 +557,7 @@ def test_results_that_one_node_did_not_send_come_from_the_next(
     assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(5)]
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_a_call_whose_acceptance_was_lost_is_found_by_its_request_id(
     cluster: ThreadedCluster, client: Client
@@ -598,31 +604,33 @@ def test_a_full_queue_is_waited_for(
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
 
 
-@pytest.mark.usefixtures("_impatient")
-def test_calls_outlive_an_outage_that_is_not_too_long(cluster: ThreadedCluster, slots: Functions) -> None:
+@pytest.mark.usefixtures("_short_timeouts")
+def test_calls_outlive_an_outage_that_is_not_too_long(
+    cluster: ThreadedCluster, slots: FunctionRunner
+) -> None:
     with Client(cluster.endpoints) as client:
         assert client.call(add, 1, 1).result(DEADLINE_S) == 2
         shorten_timeouts(client, unreachable_timeout_s=60)
-        cluster.refuse("Submit", Failure("no_leader"))
+        cluster.fail_rpcs("Submit", Failure("no_leader"))
         future = client.call(add, 1, 2)
         wait_until(
-            lambda: cluster.asked("Submit") > 5,
+            lambda: cluster.rpc_count("Submit") > 5,
             DEADLINE_S,
             "it was tried for longer than one call may last",
         )
-        cluster.refuse("Submit", None)
+        cluster.fail_rpcs("Submit", None)
         assert future.result(DEADLINE_S) == 3
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.parametrize("sent", [True, False])
 def test_futures_fail_if_no_node_answers_for_a_long_time(
-    cluster: ThreadedCluster, slots: Functions, *, sent: bool
+    cluster: ThreadedCluster, slots: FunctionRunner, *, sent: bool
 ) -> None:
     with Client(cluster.endpoints) as client:
         cluster.hold()
         future = client.call(add, 1, 2)
-        wait_until(lambda: future.task_id and cluster.connected(), DEADLINE_S, "it is accepted")
+        wait_until(lambda: future.task_id and cluster.run_stream_count(), DEADLINE_S, "it is accepted")
         shorten_timeouts(client, unreachable_timeout_s=0.5)
         cluster.stop(*cluster.nodes)
         if not sent:
@@ -633,25 +641,25 @@ def test_futures_fail_if_no_node_answers_for_a_long_time(
             client.call(add, 1, 2).result(DEADLINE_S)
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-def test_futures_fail_if_the_nodes_die_one_by_one(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_futures_fail_if_the_nodes_die_one_by_one(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     """The client watches a task on a node that dies. It finds another node, which dies before the client connects."""
     with Client(cluster.endpoints) as client:
         cluster.hold()
         future = client.call(add, 1, 2)
-        wait_until(lambda: future.task_id and cluster.connected(), DEADLINE_S, "it is accepted")
-        cluster.refuse("Run", Failure("unavailable"))
-        before = cluster.asked("Run")
+        wait_until(lambda: future.task_id and cluster.run_stream_count(), DEADLINE_S, "it is accepted")
+        cluster.fail_rpcs("Run", Failure("unavailable"))
+        before = cluster.rpc_count("Run")
         cluster.stop("n1")
-        wait_until(lambda: cluster.asked("Run") > before, DEADLINE_S, "a node has answered")
+        wait_until(lambda: cluster.rpc_count("Run") > before, DEADLINE_S, "a node has answered")
         shorten_timeouts(client, unreachable_timeout_s=0.5)
         cluster.stop("n2", "n3")
         with pytest.raises(errors.ClusterLost):
             future.result(DEADLINE_S)
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_a_client_returns_to_a_leader_that_has_failed_once(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
@@ -666,7 +674,7 @@ def test_a_client_returns_to_a_leader_that_has_failed_once(
         wait_until(lambda: cluster.tasks and leader.open["Run"], DEADLINE_S, "it uses the leader")
 
 
-def test_received_bytes_count_as_an_answer(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_received_bytes_count_as_an_answer(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     """The transfer of a large result breaks off, and takes longer than `unreachable_timeout_s`.
 
     The call must not fail, because the node does answer.
@@ -696,34 +704,34 @@ async def test_each_submission_keeps_its_own_timeout(cluster: ThreadedCluster) -
 
 def test_a_large_call_fails_when_the_disks_are_full(cluster: ThreadedCluster) -> None:
     """The call must fail soon, and say why."""
-    cluster.refuse("BlobPut", Failure("disk_full", "the disk of n1 is full"))
+    cluster.fail_rpcs("BlobPut", Failure("disk_full", "the disk of n1 is full"))
     with Client(cluster.endpoints, timeout_s=10) as client:
         error = client.call(len, bytes(INLINE_BYTES + 1)).exception(DEADLINE_S)
     assert isinstance(error, errors.DiskFull)
 
 
-def test_few_blobs_are_sent_at_a_time(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_few_blobs_are_sent_at_a_time(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     with Client(cluster.endpoints) as client:
         # The first call also stores a blob with the environment of this program. Do not count it below.
         client.call(len, b"").result(DEADLINE_S)
-        count = cluster.asked("BlobPut") + blob_store.MAX_CONCURRENT_TRANSFERS
+        count = cluster.rpc_count("BlobPut") + blob_store.MAX_CONCURRENT_TRANSFERS
         cluster.nodes["n1"].hangs.add("BlobPut")
         client.map(len, [bytes([n]) * (INLINE_BYTES + 1) for n in range(20)])
-        wait_until(lambda: cluster.asked("BlobPut") >= count, DEADLINE_S, "the first are being sent")
+        wait_until(lambda: cluster.rpc_count("BlobPut") >= count, DEADLINE_S, "the first are being sent")
         assert client.status().leader == "n1", "enough time for other transfers to start"
-        assert cluster.asked("BlobPut") == count
+        assert cluster.rpc_count("BlobPut") == count
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.parametrize("method", ["Run", "Submit"])
 def test_calls_that_failed_are_not_sent_later(
-    cluster: ThreadedCluster, slots: Functions, method: str
+    cluster: ThreadedCluster, slots: FunctionRunner, method: str
 ) -> None:
     with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=0.5) as client:
-        cluster.refuse(method, Failure("no_leader"))
+        cluster.fail_rpcs(method, Failure("no_leader"))
         with pytest.raises(errors.ClusterLost):
             client.gather(client.map(add, range(3), range(3)), timeout_s=DEADLINE_S)
-        cluster.refuse(method, None)
+        cluster.fail_rpcs(method, None)
         client._connection.driver._sender.timeout_s = client._connection.driver._unreachable_timeout_s = (
             DEADLINE_S
         )
@@ -735,7 +743,7 @@ def test_calls_that_failed_are_not_sent_later(
 
 
 def test_calls_fail_if_the_stream_is_refused(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.refuse("Run", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
+    cluster.fail_rpcs("Run", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
     with pytest.raises(errors.Unauthenticated):
         client.call(add, 1, 2).result(DEADLINE_S)
 
@@ -751,7 +759,7 @@ def test_a_failed_call_is_not_sent_with_the_next_one(cluster: ThreadedCluster, c
     assert len(cluster.tasks) == 1
 
 
-def test_closing_fails_calls_that_have_not_ended(cluster: ThreadedCluster, slots: Functions) -> None:
+def test_closing_fails_calls_that_have_not_ended(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     cluster.hold()
     with Client(cluster.endpoints) as client:
         future = client.call(add, 1, 2)
@@ -762,12 +770,12 @@ def test_closing_fails_calls_that_have_not_ended(cluster: ThreadedCluster, slots
 
 
 def test_closing_during_an_upload_reports_that_the_call_may_not_run(
-    cluster: ThreadedCluster, slots: Functions
+    cluster: ThreadedCluster, slots: FunctionRunner
 ) -> None:
     cluster.nodes["n1"].hangs.add("BlobPut")
     with Client(cluster.endpoints) as client:
         future = client.call(len, bytes(2 * FRAME_BYTES))
-        wait_until(lambda: cluster.asked("BlobPut"), DEADLINE_S, "its argument is being uploaded")
+        wait_until(lambda: cluster.rpc_count("BlobPut"), DEADLINE_S, "its argument is being uploaded")
     assert not cluster.tasks
     assert not future.task_id
     with pytest.raises(errors.ClientClosed, match="may not run"):
@@ -775,23 +783,23 @@ def test_closing_during_an_upload_reports_that_the_call_may_not_run(
 
 
 def test_closing_fails_calls_whose_results_are_being_downloaded(
-    cluster: ThreadedCluster, slots: Functions
+    cluster: ThreadedCluster, slots: FunctionRunner
 ) -> None:
     cluster.nodes["n1"].hangs.add("BlobGet")
     with Client(cluster.endpoints) as client:
         future = client.call(bytes, 2 * FRAME_BYTES)
-        wait_until(lambda: cluster.asked("BlobGet"), DEADLINE_S, "its result is being fetched")
+        wait_until(lambda: cluster.rpc_count("BlobGet"), DEADLINE_S, "its result is being fetched")
     with pytest.raises(errors.ClientClosed):
         future.result(DEADLINE_S)
 
 
 async def test_an_idle_stream_is_closed(
-    cluster: ThreadedCluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, slots: FunctionRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "IDLE_TIMEOUT_S", 0.05)
     async with make_client(cluster) as client:
         assert await client.call(add, 1, 2) == 3
-        await eventually(lambda: cluster.connected() == 0, DEADLINE_S, "it is closed")
+        await eventually(lambda: cluster.run_stream_count() == 0, DEADLINE_S, "it is closed")
         assert await client.call(add, 1, 2) == 3
 
 

@@ -17,7 +17,7 @@ from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
@@ -25,8 +25,8 @@ DEADLINE_S = 20
 
 @pytest.fixture
 def client(cluster: ThreadedCluster) -> Iterator[Client]:
-    with Client(cluster.endpoints, unreachable_timeout_s=0) as made:
-        yield made
+    with Client(cluster.endpoints, unreachable_timeout_s=0) as client:
+        yield client
 
 
 def results(client: Client) -> list[object]:
@@ -41,7 +41,7 @@ def test_the_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -
         futures = first.with_options(name="vec").map(bytes, [1, -1, 300_000])
     assert [future.task_id for future in futures] == ["t2", "t3", "t4"]
     assert isinstance(futures[0].exception(), errors.ClientClosed)
-    with Functions(cluster):
+    with FunctionRunner(cluster):
         assert results(client) == [bytes(1), ValueError, bytes(300_000)]
     client.purge("t2", "t4")
     assert results(client) == [errors.TaskNotFound, ValueError, errors.TaskNotFound]
@@ -76,7 +76,7 @@ def test_the_newest_retry_of_each_call_counts(
     client.retry("t2")
     client.retry("j1", failed_only=True)
     futures = client.futures("vec")
-    with Functions(cluster):
+    with FunctionRunner(cluster):
         assert client.gather(futures, timeout_s=DEADLINE_S) == ["first", 1, 2, 3, 4, 5]
 
 
@@ -119,14 +119,14 @@ def test_the_input_has_few_blobs_and_a_shared_argument_once(
 def test_futures_wait_through_a_lost_connection_but_not_through_a_refusal(
     cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cluster.refuse("Watch", Failure("unavailable"))
+    cluster.fail_rpcs("Watch", Failure("unavailable"))
     [future] = client.with_options(name="vec").map(abs, [1])
     wait_until(lambda: "its job j1 goes on" in caplog.text, DEADLINE_S, "the warning")
     cluster.end("t1", inline=pickle.dumps(1))
-    cluster.forget_changes()
-    cluster.refuse("Watch", None)
+    cluster.reset_change_feeds()
+    cluster.fail_rpcs("Watch", None)
     assert future.result(DEADLINE_S) == 1
-    cluster.refuse("Watch", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
+    cluster.fail_rpcs("Watch", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
     [future] = client.with_options(name="vec").map(abs, [1])
     assert isinstance(future.exception(DEADLINE_S), errors.Unauthenticated)
 

@@ -35,7 +35,7 @@ TOO_MUCH = pytest.mark.parametrize(
 )
 
 
-def check(batches: Sequence[Sequence[pb.Submission]], count: int) -> None:
+def check_batches(batches: Sequence[Sequence[pb.Submission]], count: int) -> None:
     assert sum(map(len, batches)) == count
     for batch in batches:
         assert sum(one.array.last_index + 1 for one in batch) <= 20_000
@@ -45,7 +45,7 @@ def check(batches: Sequence[Sequence[pb.Submission]], count: int) -> None:
 @TOO_MUCH
 def test_a_long_list_is_split_into_batches(submission: Submission, count: int) -> None:
     found = [*split_batches([submission] * count)]
-    check([[wire.encode_submission(one) for one in batch] for batch in found], count)
+    check_batches([[wire.encode_submission(one) for one in batch] for batch in found], count)
 
 
 def test_invalid_submissions_keep_their_position_in_a_batch() -> None:

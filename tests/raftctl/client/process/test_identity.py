@@ -12,7 +12,7 @@ from raftctl.client.process.identity import current_program_id
 from raftctl.client.sync_client import Client
 from raftd.tasks import surroundings
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.functions import FunctionRunner
 
 DEADLINE_S = 20
 
@@ -31,11 +31,11 @@ def test_every_submission_names_the_program(
         assert len(programs) == 6
         return set(programs)
 
-    with Functions(cluster), Client(cluster.endpoints) as client:
+    with FunctionRunner(cluster), Client(cluster.endpoints) as client:
         assert submit() == {current_program_id()}
     # In a slot, functions belong to the program that has submitted the function which calls them.
     monkeypatch.setattr(surroundings._program, "name", "program.7")
-    with Functions(cluster), Client(cluster.endpoints) as client:
+    with FunctionRunner(cluster), Client(cluster.endpoints) as client:
         assert submit() == {"program.7"}
 
 

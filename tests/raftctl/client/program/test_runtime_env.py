@@ -25,13 +25,15 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings, own_places
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.functions import FunctionRunner
 from tests.raftd.tasks.runtime_env import decode_runtime_env
 
 DEADLINE_S = 20
 
 
-def add_to(surroundings: RuntimeEnv, message: pb.Submission, submission: Submission) -> Mapping[str, bytes]:
+def attach_env(
+    surroundings: RuntimeEnv, message: pb.Submission, submission: Submission
+) -> Mapping[str, bytes]:
     """Attach a task's runtime environment to its message. Return the blobs to upload, or raise."""
     blobs, failed = surroundings.add_to_all({0: message}, [submission])
     for error in failed.values():
@@ -39,10 +41,10 @@ def add_to(surroundings: RuntimeEnv, message: pb.Submission, submission: Submiss
     return blobs
 
 
-def sent(kind: str = "shell", **fields: Any) -> Surroundings | None:
+def capture_env(kind: str = "shell", **fields: Any) -> Surroundings | None:
     """Return the runtime environment that a remote task would receive, or None if it is empty."""
     message = pb.Submission()
-    blobs = add_to(RuntimeEnv(None, ""), message, Submission(kind, **fields))
+    blobs = attach_env(RuntimeEnv(None, ""), message, Submission(kind, **fields))
     if not blobs:
         return None
     blob = blobs[message.files[SURROUNDINGS]]
@@ -54,14 +56,14 @@ def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
 ) -> None:
     for name in list(os.environ):
         monkeypatch.delenv(name)
-    assert sent() is None, "there is nothing to send"
+    assert capture_env() is None, "there is nothing to send"
     for name in ("PATH", "LC_TIME", "OMP_NUM_THREADS", "AWS_KEY", "AWS_ID", "SECRET", "RAFTCTL_TOKEN"):
         monkeypatch.setenv(name, "value")
-    found = sent()
+    found = capture_env()
     assert found is not None
     assert found.with_node_env
     assert found.env.keys() == {b"LC_TIME", b"OMP_NUM_THREADS"}
-    found = sent(inherit_env=["AWS_*", "SECRET"], env={"SECRET": "other", "NEW": ""})
+    found = capture_env(inherit_env=["AWS_*", "SECRET"], env={"SECRET": "other", "NEW": ""})
     assert found is not None
     assert found.env == {
         **dict.fromkeys((b"LC_TIME", b"OMP_NUM_THREADS", b"AWS_KEY", b"AWS_ID"), b"value"),
@@ -70,7 +72,7 @@ def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
     }
     for name in ("SECRETS", "RAFTCTL_TOKEN"):
         with pytest.raises(InvalidRequest, match=f"no environment variable has the name {name}"):
-            sent(inherit_env=[name])
+            capture_env(inherit_env=[name])
 
 
 def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
@@ -104,15 +106,15 @@ def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
     surroundings = RuntimeEnv(tmp_path if is_local else None, "c")
     message = pb.Submission()
     for kind in ("noop", "own"):
-        assert not add_to(surroundings, message, Submission(kind))
+        assert not attach_env(surroundings, message, Submission(kind))
         assert [field.name for field, _ in message.ListFields()] == ["program"]
-    blobs = add_to(surroundings, message, Submission("own", env={"SECRET": "tiger"}))
+    blobs = attach_env(surroundings, message, Submission("own", env={"SECRET": "tiger"}))
     assert message.env["SECRET"] == "", "the record of the task contains only the name"
     found = decode_runtime_env(message.env[SURROUNDINGS_VARIABLE], blobs[message.files[SURROUNDINGS]])
     assert found == Surroundings(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
     for option in ({"cwd": "/"}, {"inherit_env": ("HOME",)}):
         with pytest.raises(InvalidRequest, match="own tasks do not get the directory or the environment"):
-            add_to(surroundings, message, Submission("own", **option))
+            attach_env(surroundings, message, Submission("own", **option))
 
 
 @pytest.mark.parametrize(
@@ -120,27 +122,27 @@ def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
 )
 def test_impossible_variables_are_refused_without_showing_their_value(env: dict[Any, Any]) -> None:
     with pytest.raises((InvalidRequest, TypeError), match=r"env (cannot be sent|must be)") as raised:
-        sent(env=env)
+        capture_env(env=env)
     assert "tiger" not in str(raised.value)
 
 
 def test_a_directory_is_sent_if_the_user_names_it_or_if_it_is_on_a_network_file_system(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    found = sent(cwd=str(tmp_path))
+    found = capture_env(cwd=str(tmp_path))
     assert found is not None
     assert (found.cwd, found.cwd_inode, found.cwd_required) == (str(tmp_path), 0, True)
     with pytest.raises(InvalidRequest, match="nowhere"):
-        sent(cwd=str(tmp_path / "nowhere"))
+        capture_env(cwd=str(tmp_path / "nowhere"))
     with pytest.raises(InvalidRequest, match=r"runs in its own directory, not in /"):
-        sent(cwd="/", files={"data": "0" * 64})
+        capture_env(cwd="/", files={"data": "0" * 64})
     status = tmp_path.stat()
     own = file_system_type(Path("/proc/self/mountinfo").read_text().splitlines(), status.st_dev)
     monkeypatch.chdir(tmp_path)
     for shared, directory in (((), ""), ((own,), str(tmp_path))):
         monkeypatch.setattr(surroundings_module, "_NETWORK_FILE_SYSTEMS", shared)
         monkeypatch.setenv("TZ", "UTC")
-        found = sent()
+        found = capture_env()
         assert found is not None
         assert (found.cwd, found.cwd_inode, found.cwd_required) == (
             directory,
@@ -244,19 +246,19 @@ def test_calls_share_the_blobs_with_their_surroundings(
     cluster: ThreadedCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TZ", "UTC")
-    with Functions(cluster), Client(cluster.endpoints) as client:
+    with FunctionRunner(cluster), Client(cluster.endpoints) as client:
         client.gather(client.map(abs, range(20)), timeout_s=DEADLINE_S)
         [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
         assert {digest for _, digest in files} == cluster.blobs.keys()
         assert len(files) == 2
-        assert cluster.asked("BlobPut") == 2
+        assert cluster.rpc_count("BlobPut") == 2
 
         monkeypatch.setenv("TZ", "CET")
         future = client.with_options(files={PROJECT: cluster.put_blob(b"a project")}).call(abs, 1)
         assert future.result(DEADLINE_S) == 1
         task = cluster.tasks[future.task_id or ""]
         assert task.files.keys() == {SURROUNDINGS, PROJECT}, "the functions import the modules of the project"
-        found = cluster.surroundings(task.task_id)
+        found = cluster.runtime_env(task.task_id)
         assert (found.env[b"TZ"], found.modules) == (b"CET", "")
 
 
@@ -276,10 +278,10 @@ def test_submissions_with_equal_surroundings_share_one_blob(
         monkeypatch.setenv("TZ", "UTC")
         client.submit(program)
     assert len(cluster.blobs) == 3
-    assert [cluster.surroundings(f"t{n}").env[b"TZ"] for n in (1, 3, 4, 6, 7)] == [
+    assert [cluster.runtime_env(f"t{n}").env[b"TZ"] for n in (1, 3, 4, 6, 7)] == [
         b"UTC", b"UTC", b"UTC", b"CET", b"UTC",
     ]  # fmt: skip
-    assert cluster.surroundings("t5").env == {b"B": b"lion"}
+    assert cluster.runtime_env("t5").env == {b"B": b"lion"}
     for blob in cluster.blobs.values():
         assert not {b"tiger", b"lion"} & {blob[i : i + 5] for i in range(len(blob))}
 
@@ -293,7 +295,7 @@ def test_tasks_that_are_submitted_together_share_one_blob_for_all_their_variable
         replies = client.submit_many(submissions)
     assert [type(reply) for reply in replies] == [Accepted] * 4 + [InvalidRequest] + [Accepted] * 2
     assert len(cluster.blobs) == 1
-    seeds = [cluster.surroundings(f"t{number}").env.get(b"SEED") for number in range(1, 6)]
+    seeds = [cluster.runtime_env(f"t{number}").env.get(b"SEED") for number in range(1, 6)]
     assert seeds == [b"1", b"2", b"3", b"2", None]
     assert [list(cluster.tasks[task_id].env_names) for task_id in ("t1", "t5", "t6")] == [["SEED"], [], []]
     assert not cluster.spec("t6").env

@@ -14,13 +14,13 @@ from raftd.scheduler.state.replicated import State
 from tests.verification.budget.workloads import Workloads
 
 
-async def change(client: AsyncClient, state: State, random: Random) -> None:
+async def apply_random_change(client: AsyncClient, state: State, random: Random) -> None:
     """Submit, cancel or retry something."""
     name = random.choice("ab")
     task = f"t{max(1, state.next_task_id - random.randint(1, 6))}"
     job = f"j{max(1, state.next_job_id - random.randint(1, 2))}"
 
-    def work(array: ArrayRange | None = None) -> Submission:
+    def make_submission(array: ArrayRange | None = None) -> Submission:
         fails = random.random() < 0.3  # no node has the label, so the queue timeout expires
         return Submission(
             "noop",
@@ -35,11 +35,13 @@ async def change(client: AsyncClient, state: State, random: Random) -> None:
     with suppress(InvalidRequest, NotFound, Rejected):
         match random.randrange(10):
             case 0 | 1:
-                await client.submit(work())
+                await client.submit(make_submission())
             case 2 | 3:
-                await client.submit(work(ArrayRange(1, 3)))
+                await client.submit(make_submission(ArrayRange(1, 3)))
             case 4:
-                await client.submit_graph(Graph((GraphTask(work()), GraphTask(work())), name))
+                await client.submit_graph(
+                    Graph((GraphTask(make_submission()), GraphTask(make_submission())), name)
+                )
             case 5:
                 await client.submit(Submission("noop", name="a", cron="* * * * * *", replace=True))
             case 6:
@@ -65,16 +67,16 @@ async def wait(client: AsyncClient, state: State, name: str) -> int:
     return len(before)
 
 
-async def check(client: AsyncClient, state: State, random: Random, rounds: int) -> None:
+async def check_waits(client: AsyncClient, state: State, random: Random, rounds: int) -> None:
     """Wait for names while tasks are concurrently submitted, cancelled and retried."""
     count = 0
     for _ in range(rounds):
         for _ in range(6):
-            await change(client, state, random)
+            await apply_random_change(client, state, random)
         waiting = asyncio.create_task(wait(client, state, random.choice("ab")))
         for _ in range(3):
             await asyncio.wait([waiting], timeout=random.choice((0, 0.002, 0.05)))
-            await change(client, state, random)
+            await apply_random_change(client, state, random)
         count += await waiting
     assert count > rounds, "the waits had too little to wait for"
 
@@ -83,6 +85,6 @@ if __name__ == "__main__":
     pagination.PAGE_SIZE = 3  # the state can change between two pages
     workloads, (seed, total) = Workloads(), map(int, sys.argv[1:])
     workloads._loop.run_until_complete(
-        check(workloads._client._async, workloads._servers[0].member.state, Random(seed), total)
+        check_waits(workloads._client._async, workloads._servers[0].member.state, Random(seed), total)
     )
     os._exit(0)  # the fake components cannot shut down

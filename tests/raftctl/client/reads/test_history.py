@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster(2)
 
 
 @pytest.fixture
-def ran(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
+def used_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
     """Return a cluster with three attempts, whose task ids are far enough apart to need several messages."""
     monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
     cluster.start_worker("w1")
@@ -30,8 +30,8 @@ def ran(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCl
     return cluster
 
 
-async def test_the_history_is_read_from_a_follower(ran: ThreadedCluster) -> None:
-    async with make_client(ran) as client:
+async def test_the_history_is_read_from_a_follower(used_cluster: ThreadedCluster) -> None:
+    async with make_client(used_cluster) as client:
         found = await client.attempts()
         lost, again, single = (found.row(number) for number in range(len(found)))
         first, running = (await client.task("t1")).attempts[0], AttemptOutcome.RUNNING
@@ -41,14 +41,14 @@ async def test_the_history_is_read_from_a_follower(ran: ThreadedCluster) -> None
         assert single == AttemptRow(
             "t1025", 1, "n2", 1, single.started_at_ms, None, running, None, None, "noop"
         )
-        assert found.next_index == ran.index + 1
-    assert ran.nodes["n1"].calls["ListAttempts"] == 0, "n1 leads"
+        assert found.next_index == used_cluster.index + 1
+    assert used_cluster.nodes["n1"].calls["ListAttempts"] == 0, "n1 leads"
 
 
-async def test_another_node_sends_the_history_if_one_does_not_answer(ran: ThreadedCluster) -> None:
-    ran.stop("n2")
-    async with make_client(ran) as client:
+async def test_another_node_sends_the_history_if_one_does_not_answer(used_cluster: ThreadedCluster) -> None:
+    used_cluster.stop("n2")
+    async with make_client(used_cluster) as client:
         assert len(await client.attempts()) == 3
-        ran.stop("n1")
+        used_cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable):
             await client.attempts(timeout_s=0.1)

@@ -37,8 +37,8 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedClust
     first = pb.RaftEvent(number=1, time_us=now_us - 60_000_000, message="first")
     second = pb.RaftEvent(number=1, time_us=ahead_us - 30_000_000, message="second")
     third = pb.RaftEvent(number=2, time_us=now_us, message="third")
-    cluster.nodes["n1"].lie("WatchRaft", events=[first, third])
-    cluster.nodes["n2"].lie("WatchRaft", events=[second], now_us=ahead_us, since_us=ahead_us)
+    cluster.nodes["n1"].override_response("WatchRaft", events=[first, third])
+    cluster.nodes["n2"].override_response("WatchRaft", events=[second], now_us=ahead_us, since_us=ahead_us)
     cluster.stop("n3")
     async with make_client(cluster) as client:
         async with aclosing(client.admin.watch_raft(follow=False)) as updates:

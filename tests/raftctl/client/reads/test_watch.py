@@ -32,7 +32,7 @@ def titles(batches: list[WatchBatch]) -> list[str]:
     ]
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 async def test_a_watch_continues_on_another_node(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
@@ -49,7 +49,7 @@ async def test_a_watch_continues_on_another_node(
                     take(batch)
 
         following = asyncio.create_task(follow())
-        await eventually(lambda: cluster.all_watched() == 1, 30, "a watch is open")
+        await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
         await client.submit(NOOP)
         await eventually(lambda: titles(seen) == ["submitted t1"], 30, "the first change")
         cluster.lead("n2")
@@ -62,7 +62,7 @@ async def test_a_watch_continues_on_another_node(
         assert len([batch for batch in seen if batch.interruption is not None]) == 1
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(2)
 async def test_a_watch_leaves_a_silent_node(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("Watch")
@@ -81,14 +81,14 @@ async def test_a_watch_leaves_a_silent_node(cluster: ThreadedCluster) -> None:
 async def test_a_gap_is_reported(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit(NOOP)
-        cluster.forget_changes()
+        cluster.reset_change_feeds()
         await client.submit(NOOP)
         async with aclosing(client.watch(from_index=2)) as batches:
             gap = await anext(batch async for batch in batches if batch.gap)
             assert titles([gap]) == ["submitted t2"]
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 async def test_a_wait_continues_after_the_leader_dies(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
@@ -98,7 +98,7 @@ async def test_a_wait_continues_after_the_leader_dies(cluster: ThreadedCluster) 
         waiting = asyncio.create_task(
             client.wait(["t1", "t2", "t3"], on_ended=lambda task: ended.append(task.task_id))
         )
-        await eventually(lambda: cluster.all_watched() == 1, 30, "a watch is open")
+        await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
         cluster.end("t1")
         await eventually(lambda: ended == ["t2", "t1"], 30, "two have ended")
         cluster.lead("n3")
@@ -116,12 +116,12 @@ async def test_a_wait_reads_again_after_a_gap(cluster: ThreadedCluster) -> None:
     """The change that ended t1 is missing: only reading the task again shows its end."""
     async with make_client(cluster) as client:
         await client.submit(NOOP)
-        cluster.refuse("Watch", Failure("unavailable"))
+        cluster.fail_rpcs("Watch", Failure("unavailable"))
         waiting = asyncio.create_task(client.wait(["t1"]))
         await eventually(lambda: cluster.nodes["n1"].calls["Watch"] > 0, 30, "the first stream was refused")
         cluster.end("t1")
-        cluster.forget_changes()
-        cluster.refuse("Watch", None)
+        cluster.reset_change_feeds()
+        cluster.fail_rpcs("Watch", None)
         [task] = await waiting
         assert task.state == "succeeded"
 
@@ -142,7 +142,7 @@ async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
         accepted = await client.submit(Submission("sleep", args=("{}",), array=ArrayRange(0, 3)))
         assert accepted.task_ids == ("t1", "t2", "t3", "t4")
         waiting = asyncio.create_task(client.wait_job(accepted.job_id))
-        await eventually(lambda: cluster.all_watched() == 1, 30, "a watch is open")
+        await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
         for task_id in accepted.task_ids:
             cluster.end(task_id)
         job = await waiting
@@ -156,7 +156,7 @@ async def test_an_id_may_be_a_bare_number(cluster: ThreadedCluster) -> None:
         tasks = asyncio.create_task(client.wait(["1", "t02"], timeout_s=30))
         task = asyncio.create_task(client.wait(["2"], timeout_s=30))
         job = asyncio.create_task(client.wait_job("1", timeout_s=30))
-        await eventually(lambda: cluster.all_watched() == 3, 30, "all are watched")
+        await eventually(lambda: cluster.watch_stream_count() == 3, 30, "all are watched")
         for task_id in ("t1", "t2"):
             cluster.end(task_id)
         assert [one.task_id for one in [*await tasks, *await task]] == ["t1", "t2", "t2"]
@@ -172,7 +172,7 @@ async def test_results_are_inline_or_checked_blobs(cluster: ThreadedCluster) -> 
         cluster.end("t2", blob=picture)
         cluster.end("t3", pb.TASK_STATE_FAILED, reason="boom")
         assert await client.result("t1") == b"hello"
-        cluster.nodes["n1"].lie("BlobGet", data=picture[:-1] + b"?")
+        cluster.nodes["n1"].override_response("BlobGet", data=picture[:-1] + b"?")
         assert await client.result("t2") == picture, "n1 sends wrong bytes, n2 does not"
         assert cluster.nodes["n1"].calls["BlobGet"] == 1
         with pytest.raises(errors.TaskFailed, match="boom"):
@@ -200,7 +200,7 @@ async def test_logs_continue_after_a_reconnect_without_repetition(cluster: Threa
         [gap] = [chunk for chunk in chunks if chunk.left_out_bytes]
         kept = long[: gap.offset] + long[gap.offset + gap.left_out_bytes :]
         assert text == {OutputStream.STDOUT: kept, OutputStream.STDERR: b"oops\n"}
-    assert cluster.asked("Logs") == 2
+    assert cluster.rpc_count("Logs") == 2
 
 
 async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
@@ -213,7 +213,7 @@ async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
         cluster.write("t1", b"one\n", b"oops\n")
         chunks = client.logs("t1", attempt=1, follow=True, consume=True)
         data = [(await anext(chunks)).data]
-        assert not cluster.asked("ConfirmOutput"), "the program may still need the first piece"
+        assert not cluster.rpc_count("ConfirmOutput"), "the program may still need the first piece"
         await client.signal("t1", "INT")
         assert cluster.nodes["n1"].slots.signals == [(1, signal.SIGINT)]
         cluster.write("t1", b"ab")
@@ -229,7 +229,7 @@ async def test_complete_output_is_read_although_the_last_confirmation_fails(clus
     cluster.submit()
     cluster.write("t1", b"one\n")
     cluster.end("t1")
-    cluster.refuse("ConfirmOutput", Failure("unavailable"))
+    cluster.fail_rpcs("ConfirmOutput", Failure("unavailable"))
     async with make_client(cluster) as client:
         async with asyncio.timeout(20):
             assert [chunk.data async for chunk in client.logs("t1", follow=True, consume=True)] == [b"one\n"]
@@ -246,7 +246,7 @@ def test_the_blocking_client_has_the_same_methods(cluster: ThreadedCluster) -> N
         watching.close()  # type: ignore[attr-defined]  # it is a generator
         with pytest.raises(errors.TaskNotFound):
             client.task("t9")
-    wait_until(lambda: cluster.all_watched() == 0, 30, "its streams are closed")
+    wait_until(lambda: cluster.watch_stream_count() == 0, 30, "its streams are closed")
     client.close()
 
 
@@ -262,7 +262,7 @@ async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
             await client.cancel("j1")
         waiting = asyncio.create_task(client.wait(accepted.task_ids, job_id="j1", timeout_s=20))
         if not ends_first:
-            await eventually(lambda: cluster.all_watched() == 1, 30, "a watch is open")
+            await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
             await client.cancel("j1")
         assert [task.task_id for task in await waiting] == ["t1", "t2"]
 

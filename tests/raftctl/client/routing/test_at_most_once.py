@@ -82,10 +82,10 @@ async def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: Threade
     async with make_client(cluster) as client:
         for name, send in SENT_ONCE.items():
             method = f"Blob{name}" if name in ("Name", "Remove") else name
-            cluster.refuse(method, Failure("", "connection reset"))
+            cluster.fail_rpcs(method, Failure("", "connection reset"))
             with pytest.raises(errors.Unavailable):
                 await send(client)
-            assert cluster.asked(method) == 1, method
+            assert cluster.rpc_count(method) == 1, method
 
 
 @pytest.mark.cluster(3)
@@ -100,4 +100,4 @@ async def test_a_change_goes_to_another_node_if_the_first_one_refuses_the_connec
         channel = client._sender.router.stubs(cluster.nodes["n1"].address)._control
         await eventually(lambda: channel.get_state() is not ChannelConnectivity.READY, 30, "it is closed")
         await client.admin.set_settings({"max_queue": 7})
-        assert cluster.asked("SetSettings") == 1
+        assert cluster.rpc_count("SetSettings") == 1

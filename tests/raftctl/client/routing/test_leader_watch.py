@@ -52,7 +52,7 @@ async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
         await call(client)  # so that a stream for further calls is open
         cluster.pause("n1")
         answer = asyncio.ensure_future(use(client))
-        await eventually(lambda: cluster.asked("WatchMembers"), 30, "another node is asked")
+        await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "another node is asked")
         cluster.lead("n2")
         await asyncio.wait_for(answer, 30)
 
@@ -66,11 +66,11 @@ async def test_a_slow_leader_gets_each_request_only_once(
     cluster.nodes["n1"].hangs.add("Get")
     async with make_client(cluster, timeout_s=60.0) as client:
         reading = asyncio.ensure_future(read(client))
-        await eventually(lambda: cluster.asked("WatchMembers"), 30, "another node is asked")
+        await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "another node is asked")
         new = cluster.start_node("n3")
         await client.admin.add_member("n3", new.store_id, new.address, learner=True)
         await eventually(lambda: len(client._router.nodes.addresses) == 3, 30, "its answer has arrived")
-        assert (cluster.asked("Get"), cluster.asked("WatchMembers")) == (1, 1)
+        assert (cluster.rpc_count("Get"), cluster.rpc_count("WatchMembers")) == (1, 1)
         reading.cancel()
 
 
@@ -96,7 +96,7 @@ async def test_clients_that_wait_send_nothing(
             asyncio.ensure_future(wait)
             for wait in (client.wait(["t1"]), client.wait(["t1", "t2"]), client.wait_job(job.job_id))
         ]
-        await eventually(lambda: cluster.all_watched() == 3, 30, "the watches are open")
+        await eventually(lambda: cluster.watch_stream_count() == 3, 30, "the watches are open")
         follower = cluster.nodes["n2"]
         await eventually(
             lambda: follower.open["WatchMembers"] == 4, 30, "each stream has asked for the leader"

@@ -42,7 +42,7 @@ def not_leader(cluster: ThreadedCluster) -> Failure:
     return Failure("not_leader", leader=f"{cluster.leader}={cluster.nodes[cluster.leader].address}")
 
 
-def asked(cluster: ThreadedCluster, method: str) -> dict[str, int]:
+def rpc_counts(cluster: ThreadedCluster, method: str) -> dict[str, int]:
     return {name: node.calls[method] for name, node in cluster.nodes.items()}
 
 
@@ -53,9 +53,9 @@ async def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: ThreadedClu
         cluster.nodes[name].always["Cancel"] = not_leader(cluster)
     async with make_client(cluster) as client:
         await request(client)
-        assert asked(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 1}
+        assert rpc_counts(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 1}
         await request(client)
-        assert asked(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 2}
+        assert rpc_counts(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 2}
 
 
 async def test_a_slow_connection_succeeds_at_the_first_try(cluster: ThreadedCluster) -> None:
@@ -93,7 +93,7 @@ async def test_an_unknown_leader_is_asked_for_the_members(cluster: ThreadedClust
     async with AsyncClient(first) as client:
         await request(client)
         assert len(client._router.nodes.addresses) == 3
-        assert cluster.asked("Members") == 1
+        assert cluster.rpc_count("Members") == 1
 
 
 @pytest.mark.cluster(3)
@@ -104,14 +104,14 @@ async def test_a_long_lived_client_learns_new_members(
     first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
     async with AsyncClient(first) as client:
         await request(client)
-        assert sum(asked(cluster, "Members").values()) == 0, (
+        assert sum(rpc_counts(cluster, "Members").values()) == 0, (
             "a client with one request does not ask for the members"
         )
         monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
         await request(client)
         monkeypatch.undo()
         await request(client)
-        assert sum(asked(cluster, "Members").values()) == 1
+        assert sum(rpc_counts(cluster, "Members").values()) == 1
         cluster.stop("n1")
         cluster.lead("n3")
         await request(client)
@@ -200,7 +200,7 @@ async def test_a_node_that_hangs_uses_only_part_of_the_timeout(
 
 
 @pytest.mark.ci
-@pytest.mark.usefixtures("_hanging")
+@pytest.mark.usefixtures("_default_timeouts")
 @pytest.mark.parametrize("was_heard", [False, True])
 @pytest.mark.cluster(3)
 async def test_a_paused_node_is_not_waited_for(cluster: ThreadedCluster, was_heard: bool) -> None:
@@ -218,11 +218,11 @@ async def test_a_paused_node_is_not_waited_for(cluster: ThreadedCluster, was_hea
         assert not (await client.cluster_view()).stale
         assert (await client.submit(NOOP)).task_id == "t1"
         assert (await client.admin.transfer_leadership("n3")).leader == "n3"
-        assert asked(cluster, "Submit")["n1"] == 0
-        assert asked(cluster, "TransferLeadership")["n1"] == 0
+        assert rpc_counts(cluster, "Submit")["n1"] == 0
+        assert rpc_counts(cluster, "TransferLeadership")["n1"] == 0
 
 
-@pytest.mark.usefixtures("_hanging")
+@pytest.mark.usefixtures("_default_timeouts")
 @pytest.mark.cluster(2)
 async def test_blobs_are_transferred_while_a_node_is_paused(cluster: ThreadedCluster) -> None:
     cluster.lead("n2")
@@ -310,8 +310,8 @@ async def test_a_final_error_is_raised_at_once(cluster: ThreadedCluster) -> None
         assert raised.value.exit_code is ExitCode.USAGE
         with pytest.raises(errors.TaskNotFound):
             await client.task("t99")
-    assert sum(asked(cluster, "Submit").values()) == 1
-    assert sum(asked(cluster, "Get").values()) == 1
+    assert sum(rpc_counts(cluster, "Submit").values()) == 1
+    assert sum(rpc_counts(cluster, "Get").values()) == 1
 
 
 @pytest.mark.cluster(2)
@@ -347,7 +347,7 @@ async def test_if_disks_are_full_the_error_names_the_nodes(
 ) -> None:
     cluster.no_leader()
     for name in full:
-        cluster.nodes[name].lie("NodeInfo", disk_full=True)
+        cluster.nodes[name].override_response("NodeInfo", disk_full=True)
     async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.Unavailable) as raised:
             await client.submit(NOOP)
@@ -357,7 +357,7 @@ async def test_if_disks_are_full_the_error_names_the_nodes(
 
 async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: ThreadedCluster) -> None:
     cluster.no_leader()
-    cluster.nodes["n1"].lie("NodeInfo", cuts=[Cut(from_node="n1", to_node="n2")])
+    cluster.nodes["n1"].override_response("NodeInfo", cuts=[Cut(from_node="n1", to_node="n2")])
     async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoLeader) as raised:
             await client.submit(NOOP)
@@ -424,7 +424,7 @@ async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: py
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 25)
         assert [task.task_id async for task in client.tasks()] == [f"t{n}" for n in range(1, 26)]
-        assert sum(asked(cluster, "List").values()) == 3
+        assert sum(rpc_counts(cluster, "List").values()) == 3
         assert [task.task_id async for task in client.tasks(limit=12)] == [f"t{n}" for n in range(1, 13)]
 
 
@@ -440,7 +440,7 @@ async def test_tasks_are_listed_by_their_ids_in_one_call(
         await client.submit_many([NOOP] * 9)
         assert await listed("t7", "t2", "t7", "t99") == ["t2", "t7"]
         assert await listed() == []
-        assert sum(asked(cluster, "List").values()) == 1
+        assert sum(rpc_counts(cluster, "List").values()) == 1
         assert await listed("t9", "t1", "t5") == ["t1", "t5", "t9"]
 
 

@@ -12,21 +12,23 @@ from raftctl.commands.bench.measurements import Baseline, BenchResult, Measureme
 from raftd.errors import ExitCode
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.functions import FunctionRunner
 from tests.raftctl.harness.shell import Shell
 
 
 @pytest.fixture
-def slots(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Functions]:
+def slots(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[FunctionRunner]:
     """Run the benchmark's tasks, with a reduced task count."""
     monkeypatch.setattr(measurements, "ROUND_S", 0.0)
     monkeypatch.setattr(measurements, "BURST_SIZE", 5)
     monkeypatch.setattr(measurements, "CONCURRENCY", 3)
-    with Functions(cluster) as made:
+    with FunctionRunner(cluster) as made:
         yield made
 
 
-def test_everything_is_measured_and_deleted(shell: Shell, cluster: ThreadedCluster, slots: Functions) -> None:
+def test_everything_is_measured_and_deleted(
+    shell: Shell, cluster: ThreadedCluster, slots: FunctionRunner
+) -> None:
     value = shell("bench", "--duration", "0s", "-o", "json").value
     rows = {one["name"]: one for one in value["measurements"]}
     assert tuple(rows) == tuple(measurements.MEASUREMENTS)
@@ -39,7 +41,7 @@ def test_everything_is_measured_and_deleted(shell: Shell, cluster: ThreadedClust
 
 
 def test_the_results_fit_into_a_terminal(
-    shell: Shell, slots: Functions, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, slots: FunctionRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     ran = shell("bench", "--duration", "0s")
@@ -50,7 +52,9 @@ def test_the_results_fit_into_a_terminal(
 
 
 @pytest.mark.cluster(allow=())
-def test_calls_need_a_node_that_allows_them(shell: Shell, cluster: ThreadedCluster, slots: Functions) -> None:
+def test_calls_need_a_node_that_allows_them(
+    shell: Shell, cluster: ThreadedCluster, slots: FunctionRunner
+) -> None:
     value = shell("bench", "--duration", "0s", "-o", "json").value
     assert list(value["skipped"]) == ["call", "calls"]
     ran = shell("bench", "calls")
@@ -62,7 +66,7 @@ def test_calls_need_a_node_that_allows_them(shell: Shell, cluster: ThreadedClust
 
 
 def test_other_work_goes_on_and_is_mentioned(
-    shell: Shell, cluster: ThreadedCluster, slots: Functions
+    shell: Shell, cluster: ThreadedCluster, slots: FunctionRunner
 ) -> None:
     cluster.hold()
     shell("submit", "noop")
@@ -73,7 +77,7 @@ def test_other_work_goes_on_and_is_mentioned(
     assert list(cluster.tasks) == ["t1"]
 
 
-async def test_an_interrupted_run_leaves_nothing(cluster: ThreadedCluster, slots: Functions) -> None:
+async def test_an_interrupted_run_leaves_nothing(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     """The interrupted benchmark also deletes the tasks that it was submitting, although it does not know their ids."""
     async with make_client(cluster) as client:
         unfinished = asyncio.Event()
@@ -89,7 +93,7 @@ async def test_an_interrupted_run_leaves_nothing(cluster: ThreadedCluster, slots
         await unfinished.wait()
         with pytest.raises(asyncio.CancelledError):
             await measuring
-    assert cluster.asked("Submit")
+    assert cluster.rpc_count("Submit")
     assert cluster.tasks == {}
 
 

@@ -26,7 +26,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def _fast_revalidation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
 
 

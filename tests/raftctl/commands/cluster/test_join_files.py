@@ -14,7 +14,7 @@ from raftd.errors import ExitCode
 from raftd.security import join_file
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.support.sample_archive import ABOUT, STATE, WHOLE, build_archive
+from tests.support.sample_archive import MANIFEST, STATE, VALID_ARCHIVE, build_archive
 
 HOSTS = ("m1:7411", "m2:7411")
 
@@ -24,7 +24,7 @@ def _in_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def write_file_of(cluster: ThreadedCluster) -> join_file.JoinFile:
+def write_member_file(cluster: ThreadedCluster) -> join_file.JoinFile:
     """Write the join file of the member n1, and return its contents."""
     return join_file.read(Path(cluster.write_join_file(Path("n1.join"))))
 
@@ -49,12 +49,12 @@ def test_prepare_limits_the_kinds_of_tasks(words: list[str], allow: tuple[str, .
 
 def test_prepare_writes_which_backup_the_members_need(capsys: pytest.CaptureFixture[str]) -> None:
     Path("old").mkdir()
-    Path("old/monday.backup").write_bytes(WHOLE[:-1])
+    Path("old/monday.backup").write_bytes(VALID_ARCHIVE[:-1])
     words = ["cluster", "prepare", "farm", *HOSTS, "--from", "old/monday.backup"]
     assert run(words) == ExitCode.ERROR
     assert "is not a complete backup" in capsys.readouterr().err
     assert not list(Path().glob("*.join"))
-    Path("old/monday.backup").write_bytes(WHOLE)
+    Path("old/monday.backup").write_bytes(VALID_ARCHIVE)
     assert run(words) == ExitCode.OK
     assert "old/monday.backup into the same directory" in capsys.readouterr().err
     first, second = (join_file.read(Path(f"{name}.join")).backup for name in ("m1", "m2"))
@@ -70,7 +70,7 @@ def test_prepare_warns_about_tasks_that_need_the_machine_of_a_local_cluster(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     Path("local.backup").write_bytes(
-        build_archive(encode_manifest(ABOUT), STATE, encode_member("one-machine", b""))
+        build_archive(encode_manifest(MANIFEST), STATE, encode_member("one-machine", b""))
     )
     assert run(["cluster", "prepare", "farm", *HOSTS, "--from", "local.backup"]) == ExitCode.OK
     assert "warning: tasks of a local cluster need" in capsys.readouterr().err
@@ -89,7 +89,7 @@ def test_prepare_replaces_files_only_with_force(capsys: pytest.CaptureFixture[st
 def test_a_join_file_contains_the_addresses_and_the_token(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], way: str
 ) -> None:
-    write_file_of(cluster)
+    write_member_file(cluster)
     monkeypatch.setenv("RAFTCTL_TOKEN", "of another cluster")
     if way == "--join-file":
         monkeypatch.setenv("RAFTCTL_ADDRESS", "127.0.0.1:1")
@@ -115,7 +115,7 @@ def test_an_address_needs_the_name_of_its_cluster_or_a_join_file(
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
-    write_file_of(cluster)
+    write_member_file(cluster)
     cluster.register("lab")
     only = ["--address", cluster.nodes["n2"].address]
     assert run([*only, "task", "list"]) == ExitCode.USAGE
@@ -167,7 +167,7 @@ def test_an_invitation_is_written_to_a_file_and_can_be_withdrawn(
 def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
     cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    used = write_file_of(cluster)
+    used = write_member_file(cluster)
     add = ["--join-file", "n1.join", "node", "add", "n4", "--at", "n4:7421", "--timeout", "1s"]
     assert run(add) == ExitCode.WAIT_TIMED_OUT
     assert (
@@ -193,7 +193,7 @@ def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
 def test_an_invitation_contains_the_certificates_and_no_key(
     cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    used = write_file_of(cluster)
+    used = write_member_file(cluster)
     assert run(["--join-file", "n1.join", "cluster", "invite", "anna", "--role", "viewer"]) == ExitCode.OK
     invited = join_file.read(Path("anna.join"))
     assert (invited.cluster, invited.signing_certificates) == ("farm", used.signing_certificates)
@@ -215,4 +215,4 @@ def test_wrong_invitations_are_not_sent(
     ran = shell("cluster", "invite", "anna", *words)
     assert (ran.code, message in ran.err) == (ExitCode.USAGE, True), ran
     assert not Path("anna.join").exists()
-    assert not cluster.asked("Invite")
+    assert not cluster.rpc_count("Invite")

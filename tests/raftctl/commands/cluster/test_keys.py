@@ -37,13 +37,13 @@ from raftd.transport.peer_client import PeerClient, RpcFailed
 from raftd.transport.raft_sender import RaftSender
 from raftd.wire.stream import Stream
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
-from tests.raftctl.harness.shell import Ran
-from tests.support.certificates import TOKEN, certified, signer_of
+from tests.raftctl.harness.shell import CommandResult
+from tests.support.certificates import TOKEN, get_signer, issue_tls_config
 from tests.support.waiting import eventually, wait_until
 
-OLD = signer_of(CLUSTER_ID)
+OLD = get_signer(CLUSTER_ID)
 
-Raftctl = Callable[..., Ran]
+Raftctl = Callable[..., CommandResult]
 
 
 @pytest.fixture
@@ -53,20 +53,20 @@ def raftctl(
     """Run commands in the join file directory. The first argument names the join file to use."""
     monkeypatch.chdir(cluster.path)
 
-    def command(name: str, *words: str) -> Ran:
-        return Ran(run(["--join-file", f"{name}.join", *words]), *capsys.readouterr())
+    def command(name: str, *words: str) -> CommandResult:
+        return CommandResult(run(["--join-file", f"{name}.join", *words]), *capsys.readouterr())
 
     return command
 
 
-def file_of(name: str) -> join_file.JoinFile:
+def read_join_file(name: str) -> join_file.JoinFile:
     return join_file.read(Path(f"{name}.join"))
 
 
 def step(name: str = "n1") -> KeyRenewal:
     """Advance the current key rotation by one step."""
     with Client(address=f"@{name}.join") as client:
-        return client.admin.renew_key(file_of(name).signing_certificates)
+        return client.admin.renew_key(read_join_file(name).signing_certificates)
 
 
 def begin() -> KeyRenewal:
@@ -74,7 +74,7 @@ def begin() -> KeyRenewal:
         return client.admin.renew_key()
 
 
-def renew(raftctl: Raftctl, name: str = "n1") -> Ran:
+def renew(raftctl: Raftctl, name: str = "n1") -> CommandResult:
     ran = raftctl(name, "cluster", "renew-key")
     assert ran.code == ExitCode.OK, ran
     return ran
@@ -82,8 +82,8 @@ def renew(raftctl: Raftctl, name: str = "n1") -> Ran:
 
 def impostor(owner: CertificateSubject) -> PeerClient:
     """Return a peer client whose certificate is signed by the old key. It trusts all cluster certificates."""
-    own = certified(owner, OLD).identity
-    encryption = TlsConfig(OLD.certificate + file_of("n1").signer.certificate, own)
+    own = issue_tls_config(owner, OLD).identity
+    encryption = TlsConfig(OLD.certificate + read_join_file("n1").signer.certificate, own)
     return PeerClient(LocalNode(CLUSTER_ID, owner.store_id, "evil", encryption), FaultTable("evil", None))
 
 
@@ -102,10 +102,10 @@ def test_all_secrets_are_replaced_while_tasks_run(cluster: ThreadedCluster, raft
     assert "member n3 at" in ran.out
     assert "invitation for-w1 (worker)" in ran.out
     assert "cluster update-file" in ran.err
-    (secrets,) = {(one.token, one.signer) for one in map(file_of, ("n1", "n2", "n3"))}
+    (secrets,) = {(one.token, one.signer) for one in map(read_join_file, ("n1", "n2", "n3"))}
     assert secrets[0] != TOKEN
     assert secrets[1].keys.keys().isdisjoint(OLD.keys)
-    assert file_of("anna").signing_certificates.encode() == secrets[1].certificate
+    assert read_join_file("anna").signing_certificates.encode() == secrets[1].certificate
     assert cluster.nodes["w1"].serving.local.tls.trusted == secrets[1].certificate
     logs = b"".join(path.read_bytes() for path in Path("n1").rglob("*") if path.is_file())
     assert secrets[0].encode() not in logs
@@ -203,7 +203,7 @@ def test_the_old_token_is_refused_even_if_it_stays_in_a_members_file(
 ) -> None:
     renew(raftctl)
     cluster.stop("n1")
-    join_file.write(Path("n1.join"), replace(file_of("n1"), token=TOKEN), replace=True)
+    join_file.write(Path("n1.join"), replace(read_join_file("n1"), token=TOKEN), replace=True)
     cluster.start_node("n1")
     cluster.lead("n1")
     assert "a wrong token" in raftctl("n1", "status").err
@@ -246,7 +246,7 @@ def test_a_node_that_the_old_key_has_registered_cannot_become_a_worker(
     cluster.propose(register, NodeLost("evil", 1))
     token = cluster.invite("hidden", "worker", duration_ms=1).token
     assert "hidden" not in renew(raftctl).out
-    encryption = TlsConfig(file_of("n1").signer.certificate)
+    encryption = TlsConfig(read_join_file("n1").signer.certificate)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
         cluster.run(join_cluster(cluster.nodes["n1"].address, encryption, token, public))
 
@@ -272,7 +272,7 @@ def test_a_worker_whose_invitation_has_ended_gets_the_new_key(
     state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
     cluster.invite("later", "viewer")  # this deletes the invitations that have ended and have no workers
     renew(raftctl)
-    assert cluster.nodes["w1"].serving.local.tls.trusted == file_of("n1").signer.certificate
+    assert cluster.nodes["w1"].serving.local.tls.trusted == read_join_file("n1").signer.certificate
 
 
 def test_a_renewal_includes_a_worker_that_leaves_but_not_one_that_is_locked_out(
@@ -287,7 +287,7 @@ def test_a_renewal_includes_a_worker_that_leaves_but_not_one_that_is_locked_out(
     assert begin().missing.keys() == {"w2"}
     raftctl("n1", "node", "remove", "w2", "--force")
     renew(raftctl)
-    assert leaving.tls.trusted == file_of("n1").signer.certificate
+    assert leaving.tls.trusted == read_join_file("n1").signer.certificate
     cluster.end("t1")
 
 
@@ -295,7 +295,7 @@ def test_a_worker_gets_the_new_key_although_its_file_has_another_invitation_now(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     cluster.start_worker("w1")
-    later = replace(file_of("w1"), token=cluster.invite("later", "worker").token)
+    later = replace(read_join_file("w1"), token=cluster.invite("later", "worker").token)
     join_file.write(Path("w1.join"), later, replace=True)
     begin()
     assert not step().missing
@@ -309,7 +309,7 @@ def test_a_worker_that_has_the_keys_from_its_file_still_gets_a_new_certificate(
     cluster.stop("w1")
     assert step().missing.keys() == {"w1"}
     raftctl("n1", "cluster", "update-file", "w1.join")
-    cluster.run(accept_invitation(str(worker.config.data_dir), file_of("w1")))
+    cluster.run(accept_invitation(str(worker.config.data_dir), read_join_file("w1")))
     cluster.start_node("w1")
     assert not step().missing
 
@@ -330,7 +330,7 @@ def test_a_renewal_waits_for_a_leader_that_has_stopped(
     assert "n2.join node remove n1" in ran.err
     cluster.start_node("n1")
     renew(raftctl, "n2")
-    (keys,) = {file_of(name).signer for name in cluster.nodes}
+    (keys,) = {read_join_file(name).signer for name in cluster.nodes}
     assert len(keys.keys) == 1
     assert keys != OLD
 
@@ -342,15 +342,15 @@ def test_a_new_key_is_replaced_if_the_next_leader_lacks_it_or_a_member_is_remove
 ) -> None:
     cluster.stop("n2")
     assert begin().missing.keys() == {"n2"}
-    first = file_of("n1").signer
+    first = read_join_file("n1").signer
     cluster.start_node("n2")
     cluster.lead("n2")
     assert not step("n2").missing
-    second = file_of("n3").signer
+    second = read_join_file("n3").signer
     assert second != first
     cluster.remove("n3")
     renew(raftctl)
-    assert file_of("n1").signer.keys.keys().isdisjoint({*first.keys, *second.keys})
+    assert read_join_file("n1").signer.keys.keys().isdisjoint({*first.keys, *second.keys})
 
 
 def test_a_copy_of_a_members_file_is_not_cut_off_by_its_own_command(
@@ -362,18 +362,20 @@ def test_a_copy_of_a_members_file_is_not_cut_off_by_its_own_command(
     assert "is a copy of a member's file" in ran.err
     assert "its renewal has not ended" in raftctl("copy", "doctor").out
     assert raftctl("copy", "cluster", "invite", "me", "--role", "operator").code == ExitCode.OK
-    assert file_of("me").signing_certificates == file_of("n1").signing_certificates != CERTIFICATES
+    assert (
+        read_join_file("me").signing_certificates == read_join_file("n1").signing_certificates != CERTIFICATES
+    )
     renew(raftctl, "me")
     assert raftctl("me", "status").code == ExitCode.OK
 
 
 @pytest.mark.cluster(2)
 def test_a_member_that_cannot_store_the_key_is_named(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
-    own = file_of("n2")
-    join_file.write(Path("n2.join"), file_of("n1"), replace=True)
+    own = read_join_file("n2")
+    join_file.write(Path("n2.join"), read_join_file("n1"), replace=True)
     assert "it now belongs to member n1" in begin().missing["n2"]
     assert step().missing
-    assert file_of("n2").signer == OLD
+    assert read_join_file("n2").signer == OLD
     join_file.write(Path("n2.join"), own, replace=True)
     renew(raftctl)
 
@@ -409,10 +411,12 @@ def test_a_member_that_is_added_later_keeps_its_key_while_it_applies_old_entries
     new = cluster.start_node("n2")
     cluster.stop("n2")
     join_file.write(
-        Path("n2.join"), file_of("n1").for_new_member("n2", new.address, file_of("n1").members), replace=True
+        Path("n2.join"),
+        read_join_file("n1").for_new_member("n2", new.address, read_join_file("n1").members),
+        replace=True,
     )
     cluster.start_node("n2")
     ran = raftctl("n1", "node", "add", "n2", "--at", new.address)
     assert ran.code == ExitCode.OK, ran
-    assert file_of("n2").signer == file_of("n1").signer
+    assert read_join_file("n2").signer == read_join_file("n1").signer
     renew(raftctl, "n2")

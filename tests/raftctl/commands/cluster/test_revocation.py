@@ -26,18 +26,18 @@ from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.support.certificates import client_encryption, signer_of
+from tests.support.certificates import client_tls_config, get_signer
 from tests.support.waiting import wait_until
 
-TRUSTED = signer_of(CLUSTER_ID).certificate
+TRUSTED = get_signer(CLUSTER_ID).certificate
 
 
 @pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def _fast_revalidation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
 
 
-def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
+def call_as_worker(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
     """Send an RPC as a worker (``Join`` if it has a key to renew). Return the error, or "" on success."""
     caller, node = PeerClient(worker, FaultTable(worker.name, None)), cluster.nodes[at]
     request = admin_pb2.JoinRequest(public_key=public_key(renewed)).SerializeToString() if renewed else b""
@@ -52,10 +52,10 @@ def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at
     return ""
 
 
-def joined_only(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
+def unregistered_worker(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
     """Return a worker that obtained a certificate but never registered."""
     got = cluster.run(
-        join_cluster(cluster.nodes["n1"].address, client_encryption(CLUSTER_ID), token, public_key(key))
+        join_cluster(cluster.nodes["n1"].address, client_tls_config(CLUSTER_ID), token, public_key(key))
     )
     return LocalNode(
         CLUSTER_ID, derive_store_id(public_key(key)), "spare", TlsConfig(TRUSTED, key + got.certificate)
@@ -69,25 +69,28 @@ def expire(cluster: ThreadedCluster) -> None:
 
 def test_a_worker_gets_no_certificate_for_another_store(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1").serving.local
-    assert answer(cluster, worker, worker.tls.identity) == ""
-    assert "only the certificate of its own store" in answer(cluster, worker, create_key())
+    assert call_as_worker(cluster, worker, worker.tls.identity) == ""
+    assert "only the certificate of its own store" in call_as_worker(cluster, worker, create_key())
 
 
 def test_an_expired_invitation_keeps_only_its_registered_workers(
     cluster: ThreadedCluster, shell: Shell
 ) -> None:
     token = cluster.invite("farm", "worker").token
-    worker, spare = cluster.start_worker("w1", token).serving.local, joined_only(cluster, token, create_key())
-    assert answer(cluster, spare) == ""
+    worker, spare = (
+        cluster.start_worker("w1", token).serving.local,
+        unregistered_worker(cluster, token, create_key()),
+    )
+    assert call_as_worker(cluster, spare) == ""
     expire(cluster)
-    assert "its invitation has ended" in answer(cluster, spare)
+    assert "its invitation has ended" in call_as_worker(cluster, spare)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
-        joined_only(cluster, token, create_key())
-    joined_only(cluster, token, private_key(worker.tls.identity))
-    assert answer(cluster, worker, worker.tls.identity) == ""
+        unregistered_worker(cluster, token, create_key())
+    unregistered_worker(cluster, token, private_key(worker.tls.identity))
+    assert call_as_worker(cluster, worker, worker.tls.identity) == ""
     assert shell("cluster", "invitations").out.split()[-4:] == ["farm", "worker", "expired", "w1"]
     assert "locked out: w1" in shell("cluster", "uninvite", "farm", "--now").out
-    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
+    assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
 
 
 def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, shell: Shell) -> None:
@@ -97,15 +100,15 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     assert "end after their running tasks: w1 (1 running)" in shell("cluster", "uninvite", "for-w1").out
     assert "was withdrawn" in shell("node", "uncordon", "w1").err
     assert shell("node", "uncordon", "--all").code == 0
-    assert answer(cluster, worker, worker.tls.identity) == ""
+    assert call_as_worker(cluster, worker, worker.tls.identity) == ""
     cluster.write("t1", b"last words")
     cluster.end("t1")
     member = cluster.nodes["n1"].member
     wait_until(lambda: cluster.call(lambda: member.output_replicas._replicas), 30, "the copy of the output")
     cluster.invite("for-w1", "worker")
     cluster.propose(NodeLost("w1", 1))
-    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
-    assert "was withdrawn" in answer(cluster, worker)
+    assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
+    assert "was withdrawn" in call_as_worker(cluster, worker)
     assert shell("task", "logs", "t1").out.strip() == "last words"
 
 
@@ -122,11 +125,11 @@ def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
     ran = shell(*words.split())
     assert ran.code == 0
     assert "--force" not in words or "cluster uninvite for-w1" in ran.err
-    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
+    assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
     cluster.lead("n2")
     for name in ("n1", "n2", "n3"):
-        assert answer(cluster, worker, at=name)
-        assert answer(cluster, worker, worker.tls.identity, at=name)
+        assert call_as_worker(cluster, worker, at=name)
+        assert call_as_worker(cluster, worker, worker.tls.identity, at=name)
     with (
         Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client,
         pytest.raises(Unauthenticated),
@@ -142,8 +145,8 @@ def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
 def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: ThreadedCluster) -> None:
     key = create_key()
     owner = CertificateSubject(derive_store_id(public_key(key)), None, "a" * 32, cluster.index + 100)
-    own = key + issue(signer_of(CLUSTER_ID), public_key(key), owner, datetime.now(UTC))
-    assert "does not know" in answer(
+    own = key + issue(get_signer(CLUSTER_ID), public_key(key), owner, datetime.now(UTC))
+    assert "does not know" in call_as_worker(
         cluster, LocalNode(CLUSTER_ID, owner.store_id, "w1", TlsConfig(TRUSTED, own))
     )
 
@@ -151,9 +154,11 @@ def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: ThreadedClu
 def test_a_certificate_without_an_invitation_is_refused(cluster: ThreadedCluster) -> None:
     node = cluster.start_worker("w1")
     key, store_id = private_key(read_certificate(str(node.config.data_dir))), int(node.store_id, 16)
-    own = key + issue(signer_of(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC))
+    own = key + issue(
+        get_signer(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC)
+    )
     worker = LocalNode(CLUSTER_ID, store_id, "w1", TlsConfig(TRUSTED, own))
-    assert "names no invitation" in answer(cluster, worker, key)
+    assert "names no invitation" in call_as_worker(cluster, worker, key)
 
 
 def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster: ThreadedCluster) -> None:
@@ -200,4 +205,4 @@ def test_the_schedules_from_a_locked_out_worker_are_listed(
     assert "by t2 on w1" in shell("events", "--task", "t4").out
     ran = shell(*words.split())
     assert (ran.code, "raftctl cancel t4\n" in ran.err, "t3" in ran.err) == (0, True, False)
-    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
+    assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)

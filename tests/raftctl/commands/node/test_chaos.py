@@ -19,12 +19,12 @@ from raftctl.discovery.cluster_record import ClusterOptions
 from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Ran
+from tests.raftctl.harness.shell import CommandResult
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster(3)
 
-Raftctl = Callable[..., Ran]
+Raftctl = Callable[..., CommandResult]
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def directory(
 @pytest.fixture
 def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> Raftctl:
     """Return a function that runs a command line."""
-    return lambda *words: Ran(run(words), *capsys.readouterr())
+    return lambda *words: CommandResult(run(words), *capsys.readouterr())
 
 
 def test_nodes_are_paused_resumed_and_killed(raftctl: Raftctl) -> None:
@@ -56,7 +56,7 @@ def test_nodes_are_paused_resumed_and_killed(raftctl: Raftctl) -> None:
     assert raftctl("node", "resume", "n2", "n3").out == "resumed n2, n3\n"
     assert raftctl("node", "resume", "n2").out == "n2: not paused\n"
     assert raftctl("kill", "leader").out == "killed n1\n"
-    assert raftctl("node", "kill", "n1", "n2") == Ran(0, "killed n2\n", "n1: already down\n")
+    assert raftctl("node", "kill", "n1", "n2") == CommandResult(0, "killed n2\n", "n1: already down\n")
     assert [row["process"] for row in raftctl("node", "list", "-o", "json").value] == [
         "down",
         "down",
@@ -74,7 +74,7 @@ def test_a_leader_that_was_replaced_and_does_not_know_it_is_not_meant(
     raftctl: Raftctl, cluster: ThreadedCluster
 ) -> None:
     cluster.lead("n2")
-    cluster.nodes["n1"].lie("NodeInfo", role="leader", term=1)
+    cluster.nodes["n1"].override_response("NodeInfo", role="leader", term=1)
     assert raftctl("kill", "leader").out == "killed n2\n"
 
 
@@ -94,7 +94,7 @@ def test_undoing_a_fault_of_the_former_leader_needs_its_name(
 
 
 def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
-    assert raftctl("partition", "n1", "n2,n3") == Ran(0, "partitioned: n1 | n2 n3\n", "")
+    assert raftctl("partition", "n1", "n2,n3") == CommandResult(0, "partitioned: n1 | n2 n3\n", "")
     ran = raftctl("isolate", "n2", "-o", "json")
     assert (ran.value["groups"], len(ran.value["cuts"])) == ([["n1"], ["n2"], ["n3"]], 6)
     assert ran.err.startswith("note: no group has a majority of the 3 members")

@@ -12,11 +12,11 @@ from raftctl.client import errors
 from raftctl.client.administration import Administration
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import Ran
+from tests.raftctl.harness.shell import CommandResult
 
 pytestmark = pytest.mark.e2e
 
-Raftctl = Callable[[str], Ran]
+Raftctl = Callable[[str], CommandResult]
 
 
 @pytest.fixture
@@ -27,8 +27,8 @@ def raftctl(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_CLUSTER", "c")
 
-    def run_line(line: str) -> Ran:
-        return Ran(run(line.split()), *capsys.readouterr())
+    def run_line(line: str) -> CommandResult:
+        return CommandResult(run(line.split()), *capsys.readouterr())
 
     assert run_line("cluster up -n 1").code == ExitCode.OK
     yield run_line
@@ -36,7 +36,7 @@ def raftctl(
 
 
 @contextmanager
-def failing(method: str, error: BaseException, *, has_effect: bool) -> Iterator[None]:
+def inject_admin_error(method: str, error: BaseException, *, has_effect: bool) -> Iterator[None]:
     """Make a ``client.admin`` method raise, before or after the request takes effect."""
     real = getattr(Administration, method)
 
@@ -60,16 +60,16 @@ def nodes() -> list[str]:
 
 @pytest.mark.ci
 def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(raftctl: Raftctl) -> None:
-    with failing("add_member", errors.InvalidChange("no"), has_effect=False):
+    with inject_admin_error("add_member", errors.InvalidChange("no"), has_effect=False):
         assert raftctl("node add").code == ExitCode.REJECTED
     assert nodes() == ["n1"]
-    with failing("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=False):
+    with inject_admin_error("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=False):
         assert raftctl("node add --learner").err.endswith("try: raftctl node add --learner\n")
     assert nodes() == ["n1", "n2"]
-    with failing("add_member", errors.NoLeader("no node leads"), has_effect=False):
+    with inject_admin_error("add_member", errors.NoLeader("no node leads"), has_effect=False):
         assert raftctl("node add n2").code == ExitCode.UNAVAILABLE
     assert nodes() == ["n1", "n2"], "the request of the earlier command may still arrive"
-    with failing("ask_all_nodes", errors.Refused("no"), has_effect=False):
+    with inject_admin_error("ask_all_nodes", errors.Refused("no"), has_effect=False):
         assert raftctl("node add n3 --learner").code != ExitCode.OK
     assert nodes() == ["n1", "n2", "n3"], "it is a member"
     assert raftctl("node remove n2").out == "removed n2; voter: n1\n"
@@ -78,12 +78,12 @@ def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(ra
 
 @pytest.mark.ci
 def test_a_replacement_and_a_removal_continue_after_their_answers_were_lost(raftctl: Raftctl) -> None:
-    with failing("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=True):
+    with inject_admin_error("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=True):
         assert raftctl("node replace leader").err.endswith("try: raftctl node replace n1\n")
     assert raftctl("node replace leader").out.startswith("added n2 in place of n1 as a voter in ")
     assert nodes() == ["n2"]
     assert raftctl("node add n3 --learner").code == ExitCode.OK
-    with failing("remove_member", KeyboardInterrupt(), has_effect=True):
+    with inject_admin_error("remove_member", KeyboardInterrupt(), has_effect=True):
         ran = raftctl("node remove n3 --keep-data")
     assert ran.code == ExitCode.INTERRUPTED
     assert ran.err.endswith("to go on: raftctl node remove n3 --keep-data\n")

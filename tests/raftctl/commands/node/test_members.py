@@ -27,7 +27,7 @@ def test_the_command_says_how_to_start_the_node_and_changes_nothing_before(
     assert ran.code == ExitCode.WAIT_TIMED_OUT
     assert "  raftd run --join-file n4.join\nerror: timed out: n4 has not started: " in ran.err
     assert f"try: raftctl node add n4 --at {at}" in ran.err
-    assert cluster.asked("AddMember") == 0
+    assert cluster.rpc_count("AddMember") == 0
     ran = shell("node", "add", "w1", "--worker", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
     assert "\n  raftd run --join-file workers.join --name w1\n" in ran.err
@@ -41,7 +41,7 @@ def test_a_node_is_added_once_although_the_answer_is_lost(shell: Shell, cluster:
     assert f"try: raftctl node add n2 --at {node.address}\n" in ran.err
     again = shell("node", "add", "n2", "--at", node.address, "-o", "json").value
     assert (again["store_id"], again["index"], again["voters"]) == (node.store_id, None, ["n1", "n2"])
-    assert cluster.asked("AddMember") == 1
+    assert cluster.rpc_count("AddMember") == 1
 
 
 def test_a_learner_stays_one_until_it_is_promoted(shell: Shell, cluster: ThreadedCluster) -> None:
@@ -86,7 +86,7 @@ def test_a_removal_that_may_have_happened_is_continued_by_name(
 
 @pytest.mark.cluster(3)
 def test_a_removal_waits_until_a_majority_has_applied_it(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n2"].lie("NodeInfo", last_applied=1)
+    cluster.nodes["n2"].override_response("NodeInfo", last_applied=1)
     ran = shell("node", "remove", "n3", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
     assert "error: timed out: " in ran.err

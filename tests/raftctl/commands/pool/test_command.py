@@ -16,7 +16,7 @@ from raftctl.commands.pool import engines
 from raftctl.commands.pool.core import Plan, Pool
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.raftctl.harness.shell import Ran, Shell
+from tests.raftctl.harness.shell import CommandResult, Shell
 
 WAITS, RUNS = True, False
 
@@ -26,7 +26,7 @@ def worker(ticket: str = "", *, free: int = 0, pool: str = "cpu") -> NodeRow:
     return NodeRow("w", "1", "worker", "", "up", "ready", "", None, 1, 4, free, ("shell",), 0, True, labels)
 
 
-def pool_with(*nodes: NodeRow, most: int = 10) -> Pool:
+def make_pool(*nodes: NodeRow, most: int = 10) -> Pool:
     pool = Pool("cpu", most, poll_interval_s=10)
     pool.observe_nodes(nodes, 0)
     return pool
@@ -54,11 +54,11 @@ def pool_with(*nodes: NodeRow, most: int = 10) -> Pool:
 def test_a_new_pool_asks_only_for_what_is_missing(
     listed: dict[str, bool], nodes: list[NodeRow], missing: int, plan: Plan
 ) -> None:
-    assert pool_with(*nodes).plan(listed, missing) == plan
+    assert make_pool(*nodes).plan(listed, missing) == plan
 
 
 def test_a_pool_gives_up_after_three_allocations_in_a_row_without_a_worker() -> None:
-    pool = pool_with()
+    pool = make_pool()
     for allocation in "12345":
         pool.record_submitted(allocation, f"ticket-{allocation}")
         if allocation == "3":
@@ -76,7 +76,7 @@ def test_a_pool_gives_up_after_three_allocations_in_a_row_without_a_worker() -> 
 def test_a_pool_gives_up_if_its_workers_stay_idle_while_their_task_waits(
     free: int, waiting_later: set[str], should_abort: bool
 ) -> None:
-    pool = pool_with()
+    pool = make_pool()
     for allocation in "123":
         assert pool.plan({}, 1, {"t1"}) == Plan(1)
         pool.record_submitted(allocation, allocation)
@@ -88,7 +88,7 @@ def test_a_pool_gives_up_if_its_workers_stay_idle_while_their_task_waits(
 
 
 def test_allocations_that_were_cancelled_or_not_watched_have_not_failed() -> None:
-    pool = pool_with()
+    pool = make_pool()
     pool.record_submitted("1", "a")
     pool.record_cancelled("1")
     pool.plan({}, 0)
@@ -123,17 +123,19 @@ class Engine:
         self._shell, self._cluster = shell, cluster
         Path("queue").touch()
 
-    def run(self, *words: str, rounds: int = 3, submit: str = SUBMIT, list_: str = "cat queue") -> Ran:
+    def run(
+        self, *words: str, rounds: int = 3, submit: str = SUBMIT, list_: str = "cat queue"
+    ) -> CommandResult:
         """Run the pool for this many rounds, then stop it by rejecting its requests."""
-        node, last = self._cluster.nodes["n1"], self._cluster.asked("GetDemand") + rounds
+        node, last = self._cluster.nodes["n1"], self._cluster.rpc_count("GetDemand") + rounds
 
         def count(_: object) -> None:
-            if self._cluster.asked("GetDemand") == last:
+            if self._cluster.rpc_count("GetDemand") == last:
                 node.failures["GetDemand"].append(
                     Failure("refused", "enough", grpc.StatusCode.PERMISSION_DENIED)
                 )
 
-        node.lies["GetDemand"] = count
+        node.response_hooks["GetDemand"] = count
         commands = ("--submit", submit, "--list", list_, "--cancel", "echo >>cancelled {id}; : >queue")
         return self._shell("pool", "slurm", "cpu", "--max", "9", "--interval", "1ms", *commands, *words)
 
@@ -327,5 +329,5 @@ def test_bad_input_is_refused(shell: Shell, line: str) -> None:
 
 def test_a_pool_learns_its_python_if_all_its_workers_have_the_same() -> None:
     old, new = [replace(worker(), labels={"pool": "cpu", "python": one}) for one in ("3.11", "3.12")]
-    assert pool_with(new, new).labels == {"python": "3.12"}
-    assert pool_with(old, new).labels == {}
+    assert make_pool(new, new).labels == {"python": "3.12"}
+    assert make_pool(old, new).labels == {}

@@ -25,14 +25,14 @@ SCENE = """<scene version="3.0.0"><default name="material" value="diffuse"/>
 </scene>"""
 
 
-def written(directory: Path, old: str = "", new: str = "") -> Path:
+def write_scene(directory: Path, old: str = "", new: str = "") -> Path:
     scene = directory / "my scene.xml"
     scene.write_text(SCENE.replace(old, new))
     return scene
 
 
 def test_nothing_is_said_about_a_scene_that_is_rendered_as_it_is(tmp_path: Path) -> None:
-    assert find_differences(read_bundle(make_bundle(written(tmp_path)))) == []
+    assert find_differences(read_bundle(make_bundle(write_scene(tmp_path)))) == []
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_nothing_is_said_about_a_scene_that_is_rendered_as_it_is(tmp_path: Path)
     ],
 )
 def test_each_change_of_a_scene_is_named(tmp_path: Path, old: str, new: str, named: str) -> None:
-    [line] = find_differences(read_bundle(make_bundle(written(tmp_path, old, new))))
+    [line] = find_differences(read_bundle(make_bundle(write_scene(tmp_path, old, new))))
     assert named in line
 
 
@@ -61,14 +61,14 @@ def test_an_included_file_names_files_relative_to_the_scene_as_in_mitsuba(tmp_pa
     (tmp_path / "parts/light.xml").write_text('<scene><spectrum filename="a.spd"/></scene>')
     (tmp_path / "parts/a.spd").write_text("beside the included file")
     (tmp_path / "a.spd").write_text("beside the scene")
-    scene = written(tmp_path, "</scene>", '<include filename="parts/light.xml"/></scene>')
+    scene = write_scene(tmp_path, "</scene>", '<include filename="parts/light.xml"/></scene>')
     assert b"beside the scene" in make_bundle(scene)
 
 
 def test_the_command_prints_the_changes_and_the_other_way(
     shell: Shell, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
-    scene = written(tmp_path, '<integer name="height" value="8"/>', "")
+    scene = write_scene(tmp_path, '<integer name="height" value="8"/>', "")
     words = (
         "render",
         str(scene),
@@ -80,7 +80,7 @@ def test_the_command_prints_the_changes_and_the_other_way(
         str(tmp_path / "a.png"),
     )
     rendering = BackgroundCommand(shell, *words)
-    wait_until(cluster.all_watched, 10, "the watch is open")
+    wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="not implemented")
     notes, _, error = rendering.result().err.partition("error:")
     other_way = f"raftctl run mitsuba -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
@@ -105,7 +105,7 @@ def test_a_refused_scene_is_not_submitted_and_the_other_way_is_named(
 ) -> None:
     with (tmp_path / "big.ply").open("wb") as sparse:
         sparse.truncate(MAX_UNPACKED_BYTES + 1)
-    ran = shell("render", str(written(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
+    ran = shell("render", str(write_scene(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
     assert ran.code == ExitCode.USAGE
     assert named in ran.err
     assert "raftctl run mitsuba" in ran.err

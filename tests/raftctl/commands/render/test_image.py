@@ -29,7 +29,7 @@ from raftd.tasks.render.frame import FrameSpec
 from tests.raftctl.commands.render.tiles import pixel, tile_bytes
 
 
-def tiles_of(frame: FrameSpec) -> list[Tile]:
+def make_tiles(frame: FrameSpec) -> list[Tile]:
     return [read_tile(tile_bytes(frame, number)) for number in range(frame.tile_count)]
 
 
@@ -38,7 +38,7 @@ def test_every_pixel_is_in_its_place(width: int, height: int, data: st.DataObjec
     frame = FrameSpec(
         width, height, data.draw(st.integers(1, min(width, 9))), data.draw(st.integers(1, min(height, 9)))
     )
-    tiles = data.draw(st.permutations(tiles_of(frame)))
+    tiles = data.draw(st.permutations(make_tiles(frame)))
     expected = b"".join(pixel(x, y) for y in range(height) for x in range(width))
     assert assemble(tiles) == Image(width, height, expected)
 
@@ -47,7 +47,7 @@ FRAME = FrameSpec(11, 7, 3, 2)
 
 
 def test_a_file_of_tiles_can_be_read() -> None:
-    assert list(read_tiles(b"".join(tile_bytes(FRAME, number) for number in range(6)))) == tiles_of(FRAME)
+    assert list(read_tiles(b"".join(tile_bytes(FRAME, number) for number in range(6)))) == make_tiles(FRAME)
     assert list(read_tiles(b"")) == []
 
 
@@ -74,7 +74,7 @@ def test_damaged_tiles_are_refused() -> None:
 
 
 def test_tiles_that_do_not_form_a_frame_are_refused() -> None:
-    tiles = tiles_of(FRAME)
+    tiles = make_tiles(FRAME)
     other = read_tile(tile_bytes(FrameSpec(11, 7, 3, 2, seed=2), 1))
     moved = replace(tiles[1], number=0, x=0)
     for given_tiles, message in (
@@ -88,7 +88,7 @@ def test_tiles_that_do_not_form_a_frame_are_refused() -> None:
             assemble(given_tiles)
 
 
-def sample_picture() -> Image:
+def sample_image() -> Image:
     draw = random.Random(3).random
     return Image(9, 5, struct.pack("<135f", *(1.5 * draw() for _ in range(135))))
 
@@ -99,7 +99,7 @@ def srgb(value: float) -> int:
     return round(255 * curve)
 
 
-def decoded_png(data: bytes) -> tuple[int, int, bytes]:
+def decode_png(data: bytes) -> tuple[int, int, bytes]:
     """Decode an 8-bit RGB PNG, independently of the code that wrote it."""
     width, height, depth, colour = struct.unpack(">IIBB", data[16:26])
     assert (depth, colour) == (8, 2)
@@ -114,11 +114,11 @@ def decoded_png(data: bytes) -> tuple[int, int, bytes]:
     rows: list[bytearray] = [bytearray(stride)]
     for row in range(height):
         line = raw[row * (stride + 1) : (row + 1) * (stride + 1)]
-        rows.append(_unfiltered(line[0], line[1:], rows[-1]))
+        rows.append(_unfilter(line[0], line[1:], rows[-1]))
     return width, height, b"".join(rows[1:])
 
 
-def _unfiltered(kind: int, line: bytes, above: bytearray) -> bytearray:
+def _unfilter(kind: int, line: bytes, above: bytearray) -> bytearray:
     row = bytearray()
     for index, value in enumerate(line):
         left, up = (row[index - 3] if index >= 3 else 0), above[index]
@@ -130,18 +130,18 @@ def _unfiltered(kind: int, line: bytes, above: bytearray) -> bytearray:
 
 
 def test_a_png_contains_the_picture_in_srgb() -> None:
-    picture = sample_picture()
-    width, height, pixels = decoded_png(encode_png(picture))
+    picture = sample_image()
+    width, height, pixels = decode_png(encode_png(picture))
     assert (width, height) == (9, 5)
     wanted = [srgb(value) for value in struct.unpack("<135f", picture.pixels)]
     assert all(abs(got - want) <= 1 for got, want in zip(pixels, wanted, strict=True))
 
 
 def test_files_are_equal_only_if_all_pixels_are_equal() -> None:
-    picture = sample_picture()
+    picture = sample_image()
     other = Image(9, 5, struct.pack("<f", 0.0) + picture.pixels[4:])
     for encode_file in (encode_png, encode_exr):
-        assert encode_file(picture) == encode_file(sample_picture())
+        assert encode_file(picture) == encode_file(sample_image())
         assert encode_file(picture) != encode_file(other)
     assert encode_exr(picture)[:4] == b"\x76\x2f\x31\x01"
 
@@ -163,9 +163,9 @@ def test_a_file_is_written_atomically(tmp_path: Path) -> None:
     with pytest.raises(TileError, match="cannot have 3 bytes"):
         write_image(Image(9, 5, b"abc"), path)
     assert path.read_bytes() == b"older"
-    write_image(sample_picture(), path)
-    assert path.read_bytes() == encode_png(sample_picture())
-    write_image(sample_picture(), tmp_path / "OUT.EXR")
+    write_image(sample_image(), path)
+    assert path.read_bytes() == encode_png(sample_image())
+    write_image(sample_image(), tmp_path / "OUT.EXR")
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["OUT.EXR", "out.png"]
 
 
@@ -173,7 +173,7 @@ def test_a_file_of_tiles_becomes_a_picture(tmp_path: Path) -> None:
     tiles = tmp_path / "reference.tiles"
     tiles.write_bytes(b"".join(tile_bytes(FRAME, number) for number in (5, 0, 3, 1, 2, 4)))
     assemble_file(tiles, tmp_path / "out.png")
-    assert (tmp_path / "out.png").read_bytes() == encode_png(assemble(tiles_of(FRAME)))
+    assert (tmp_path / "out.png").read_bytes() == encode_png(assemble(make_tiles(FRAME)))
 
 
 @pytest.mark.parametrize(

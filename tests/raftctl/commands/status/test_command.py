@@ -57,7 +57,7 @@ def test_a_removed_node_does_not_degrade_the_cluster(
 def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
-    cluster.nodes["n1"].lie("NodeInfo", peers=[PeerProgress(name="n3", progress="lost")])
+    cluster.nodes["n1"].override_response("NodeInfo", peers=[PeerProgress(name="n3", progress="lost")])
     advice = "n3 has lost log entries that it had acknowledged; try: raftctl node replace n3"
     ran = shell("status", "--check")
     assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
@@ -68,7 +68,7 @@ def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(
 def test_nodes_with_different_states_are_named_with_what_to_do(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
-    cluster.nodes["n1"].lie("NodeInfo", other_states=["n3"])
+    cluster.nodes["n1"].override_response("NodeInfo", other_states=["n3"])
     advice = "the states of n3 and the leader differ, and no majority agrees; try: compare what they show"
     ran = shell("status", "--check")
     assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
@@ -98,7 +98,7 @@ def test_output_to_a_pipe_is_not_cut(
     assert max(map(len, shell("status").out.splitlines())) <= 80
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_without_a_quorum_status_is_stale_and_says_so(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
@@ -113,22 +113,22 @@ def test_without_a_quorum_status_is_stale_and_says_so(shell: Shell, cluster: Thr
         assert "STALE" in shell("status", *words).out
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: ThreadedCluster) -> None:
     """n3 is isolated: it has the highest term and the longest log, but the answer of the others counts."""
     cluster.no_leader()
     for name, applied_index in (("n1", 600), ("n2", 700)):
         read = ReadInfo(stale=True, answered_by=name, applied_index=applied_index, term=3)
-        cluster.nodes[name].lie("Status", read=read)
+        cluster.nodes[name].override_response("Status", read=read)
     read = ReadInfo(stale=True, answered_by="n3", applied_index=10_000, term=9, leader="n3")
-    cluster.nodes["n3"].lie("Status", read=read, leader="n3", term=9)
-    cluster.nodes["n3"].lie("NodeInfo", leader="n3", term=9)
+    cluster.nodes["n3"].override_response("Status", read=read, leader="n3", term=9)
+    cluster.nodes["n3"].override_response("NodeInfo", leader="n3", term=9)
     value = shell("status", "--stale", "-o", "json").value
     assert (value["answered_by"], value["applied_index"], value["term"]) == ("n2", 700, 3)
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(2)
 def test_a_stopped_leader_is_not_shown(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n1")
@@ -187,8 +187,8 @@ async def test_a_leader_that_resumes_is_asked(cluster: ThreadedCluster) -> None:
 @pytest.mark.cluster(3)
 def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: ThreadedCluster) -> None:
     cuts = [Cut(from_node=a, to_node=b) for a, b in permutations(cluster.nodes, 2) if "n2" in (a, b)]
-    cluster.nodes["n1"].lie("NodeInfo", cuts=cuts[:1])
-    cluster.nodes["n2"].lie("NodeInfo", cuts=cuts)
+    cluster.nodes["n1"].override_response("NodeInfo", cuts=cuts[:1])
+    cluster.nodes["n2"].override_response("NodeInfo", cuts=cuts)
     ran = shell("status")
     assert ran.out.splitlines()[2] == "cut: n1 n3 | n2"
     shown = shell("status", "-o", "json").value["cuts"]
@@ -196,7 +196,7 @@ def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: 
     assert {"from": "n2", "to": "n3"} in shown
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_raft_status_asks_each_node(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n3")
@@ -236,7 +236,7 @@ def test_a_stale_answer_without_tasks_says_so(shell: Shell) -> None:
     )
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     cluster.no_leader()
@@ -244,7 +244,7 @@ def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: ThreadedCluste
     assert (value["stale"], value["next_pending"][0]["stale"]) == (True, True)
 
 
-@pytest.mark.usefixtures("_impatient")
+@pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_the_nodes_without_a_leader_are_labelled_stale_and_the_silent_ones_are_not_up(
     shell: Shell, cluster: ThreadedCluster

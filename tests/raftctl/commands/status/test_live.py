@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("joined")
 def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: ThreadedCluster) -> None:
     with spawn_command(cluster, "status", "--watch") as watching:
         watching.line("leader n1")
-        wait_until(cluster.all_watched, 60, "the watch is open")
+        wait_until(cluster.watch_stream_count, 60, "the watch is open")
         cluster.submit()
         assert "t1     submitted" in watching.line("t1 ")
         cluster.lead("n2")
@@ -84,7 +84,7 @@ def test_as_json_every_line_is_a_status_with_its_changes(cluster: ThreadedCluste
         first: dict[str, Any] = json.loads(watching.line("{"))
         assert first["leader"] == "n1"
         assert not any(change["task_id"] for change in first["changes"])
-        wait_until(cluster.all_watched, 60, "the watch is open")
+        wait_until(cluster.watch_stream_count, 60, "the watch is open")
         cluster.submit()
         second = json.loads(watching.line("submitted"))
         assert second["pending"] == 1
@@ -100,7 +100,7 @@ def test_after_ctrl_c_the_task_continues_and_can_be_cancelled(
     if words[0] == "task":
         cluster.submit()
     with spawn_command(cluster, *words) as waiting:
-        wait_until(cluster.all_watched, 60, "it waits")
+        wait_until(cluster.watch_stream_count, 60, "it waits")
         assert waiting.interrupt() == ExitCode.INTERRUPTED
         assert waiting.out == (["submitted t1\n"] if words[0] == "submit" else [])
         assert waiting.err == ["t1 continues in the cluster; to cancel: raftctl cancel t1\n"]
@@ -109,7 +109,7 @@ def test_after_ctrl_c_the_task_continues_and_can_be_cancelled(
 
 def test_ctrl_c_cancels_the_tasks_of_run(cluster: ThreadedCluster) -> None:
     with spawn_command(cluster, "run", "--array", "1-2", "ls") as running:
-        wait_until(cluster.all_watched, 60, "it waits")
+        wait_until(cluster.watch_stream_count, 60, "it waits")
         assert running.interrupt() == ExitCode.INTERRUPTED
         assert running.err[-1] == "j1: 2 tasks cancelled; to run them again: raftctl retry j1 --failed\n"
     assert {task.state for task in cluster.tasks.values()} == {scheduler_pb2.TASK_STATE_CANCELLED}

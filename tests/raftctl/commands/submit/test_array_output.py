@@ -27,15 +27,15 @@ def _programs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def started(shell: Shell, cluster: ThreadedCluster, *words: str) -> BackgroundCommand:
+def start_command(shell: Shell, cluster: ThreadedCluster, *words: str) -> BackgroundCommand:
     running = BackgroundCommand(shell, *words)
-    wait_until(cluster.all_watched, 30, "the watch is open")
+    wait_until(cluster.watch_stream_count, 30, "the watch is open")
     return running
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
 def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: ThreadedCluster) -> None:
-    running = started(shell, cluster, "run", "-q", "--array", "1-2", "cat", "{}")
+    running = start_command(shell, cluster, "run", "-q", "--array", "1-2", "cat", "{}")
     cluster.write("t1", b"one\n", b"x" * 5_000)
     cluster.write("t2", b"begin\n" + b"x" * 5_000 + b"end\n")
     cluster.end("t1")
@@ -51,8 +51,8 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
 ) -> None:
     """The result of a program is the end of its stdout. If it has the full size, there may have been more."""
     monkeypatch.setattr(task_output, "BACKOFF_RANGE_S", (0.0, 0.0))
-    cluster.refuse("Logs", Failure("peer_unreachable"))
-    running = started(shell, cluster, "run", "--array", "1-1", "cat", "{}")
+    cluster.fail_rpcs("Logs", Failure("peer_unreachable"))
+    running = start_command(shell, cluster, "run", "--array", "1-1", "cat", "{}")
     cluster.write("t1", b"x" * size)
     cluster.end("t1", inline=b"x" * size)
     ran = running.result()
@@ -60,7 +60,7 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
 
 
 def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: ThreadedCluster) -> None:
-    running = started(shell, cluster, "run", "--array", "1-50", "false", "{}")
+    running = start_command(shell, cluster, "run", "--array", "1-50", "false", "{}")
     cluster.propose(Cancel(None, 1))
     lines = running.result().err.splitlines()
     assert lines[1:] == ["t1 cancelled: cancelled", "j1 ended: 50 cancelled"]
@@ -71,7 +71,7 @@ def test_a_terminal_shows_no_headings_if_the_output_goes_to_a_file(
 ) -> None:
     monkeypatch.setenv("TERM", "dumb")  # no line of progress
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    running = started(shell, cluster, "run", "--array", "1-2", "cat", "{}")
+    running = start_command(shell, cluster, "run", "--array", "1-2", "cat", "{}")
     cluster.write("t1", b"out\n")
     cluster.write("t2", b"out\n")
     cluster.end("t1")
@@ -81,7 +81,7 @@ def test_a_terminal_shows_no_headings_if_the_output_goes_to_a_file(
 
 def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
-    waiting = started(shell, cluster, "submit", "--file", "tasks.json", "--wait")
+    waiting = start_command(shell, cluster, "submit", "--file", "tasks.json", "--wait")
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
     ran = waiting.result()
@@ -108,7 +108,7 @@ def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluste
 def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: ThreadedCluster) -> None:
     """Otherwise, the user would not know their ids, and might submit them again."""
     Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
-    cluster.refuse("Watch", Failure("refused"))
+    cluster.fail_rpcs("Watch", Failure("refused"))
     ran = shell("submit", "--file", "tasks.json", "--wait", "-o", "json")
     assert ran.code != 0
     assert "t1 t2 continue in the cluster" in ran.err

@@ -12,28 +12,40 @@ from tests.raftctl.views.samples import attempt, task
 SUCCEEDED, FAILED, CANCELLED = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 
 
-def ended(state: TaskState, status: int | None, outcome: AttemptOutcome = AttemptOutcome.FAILED) -> Task:
+def finished_task(
+    state: TaskState, status: int | None, outcome: AttemptOutcome = AttemptOutcome.FAILED
+) -> Task:
     return task(1, state, replace(attempt(outcome=outcome), exit_status=status))
 
 
 @pytest.mark.parametrize(
     ("found", "interrupts", "status", "is_printed"),
     [
-        (ended(SUCCEEDED, 0, AttemptOutcome.SUCCEEDED), 0, 0, False),
-        (ended(SUCCEEDED, 0, AttemptOutcome.SUCCEEDED), 1, 0, False),  # it has handled the signal
-        (ended(FAILED, 3), 0, 3, False),
-        (ended(FAILED, 3), 1, 3, False),
-        (ended(FAILED, 127), 0, 127, True),
-        (ended(FAILED, 130), 1, 130, False),
-        (ended(FAILED, 130), 0, 130, True),  # another user has interrupted it
-        (ended(FAILED, 137), 0, 137, True),
-        (ended(FAILED, 0, AttemptOutcome.TIMED_OUT), 0, 125, True),  # it has ended itself after SIGTERM
-        (ended(FAILED, 143, AttemptOutcome.TIMED_OUT), 0, 143, True),
-        (ended(FAILED, None), 0, 125, True),
-        (ended(FAILED, 0), 0, 125, True),  # a process that it had left has exceeded a limit
-        (ended(FAILED, 0), 1, 130, False),  # Ctrl-C has ended the wait for such a process
-        (ended(CANCELLED, 143, AttemptOutcome.CANCELLED), 2, 130, False),
-        (ended(CANCELLED, 143, AttemptOutcome.CANCELLED), 0, 143, True),  # another user has cancelled it
+        (finished_task(SUCCEEDED, 0, AttemptOutcome.SUCCEEDED), 0, 0, False),
+        (finished_task(SUCCEEDED, 0, AttemptOutcome.SUCCEEDED), 1, 0, False),  # it has handled the signal
+        (finished_task(FAILED, 3), 0, 3, False),
+        (finished_task(FAILED, 3), 1, 3, False),
+        (finished_task(FAILED, 127), 0, 127, True),
+        (finished_task(FAILED, 130), 1, 130, False),
+        (finished_task(FAILED, 130), 0, 130, True),  # another user has interrupted it
+        (finished_task(FAILED, 137), 0, 137, True),
+        (
+            finished_task(FAILED, 0, AttemptOutcome.TIMED_OUT),
+            0,
+            125,
+            True,
+        ),  # it has ended itself after SIGTERM
+        (finished_task(FAILED, 143, AttemptOutcome.TIMED_OUT), 0, 143, True),
+        (finished_task(FAILED, None), 0, 125, True),
+        (finished_task(FAILED, 0), 0, 125, True),  # a process that it had left has exceeded a limit
+        (finished_task(FAILED, 0), 1, 130, False),  # Ctrl-C has ended the wait for such a process
+        (finished_task(CANCELLED, 143, AttemptOutcome.CANCELLED), 2, 130, False),
+        (
+            finished_task(CANCELLED, 143, AttemptOutcome.CANCELLED),
+            0,
+            143,
+            True,
+        ),  # another user has cancelled it
         (task(1, CANCELLED), 1, 130, False),  # it was still in the queue
         (task(1, CANCELLED), 0, 125, True),
     ],

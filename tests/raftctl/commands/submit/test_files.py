@@ -31,7 +31,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return directory
 
 
-def sent(cluster: ThreadedCluster, task_id: str) -> dict[str, bytes]:
+def read_inputs(cluster: ThreadedCluster, task_id: str) -> dict[str, bytes]:
     """Return the contents of a task's input files."""
     files = cluster.tasks[task_id].files
     return {name: cluster.blob_path(digest).read_bytes() for name, digest in files.items()}
@@ -60,7 +60,7 @@ def test_input_files_are_sent_under_the_names_that_were_typed(
         str(here / "b.csv"),
     )
     assert shell("submit", *wanted, "--out", "*.png", "noop").out == "submitted t1\n"
-    files = sent(cluster, "t1")
+    files = read_inputs(cluster, "t1")
     archive = files.pop("data/")
     assert files == {"train.py": b"train.py", "a 1.csv": b"a 1.csv", "b.csv": b"b.csv", "other": b"other"}
     (tmp_path / "archive").write_bytes(archive)
@@ -80,7 +80,7 @@ def test_files_of_earlier_tasks_are_named_by_their_ids(
     ran = shell("submit", *[word for name in wanted for word in ("--in", name)], "noop")
     assert ran.out == "submitted t4\n", ran.err
     assert list(cluster.tasks["t4"].inputs) == ["t1:b-*.csv", "j1", "t3:c", "t1:d", "t2:d"]
-    assert sent(cluster, "t4") == {"t1:local": b"local", "b.csv": b"b.csv"}
+    assert read_inputs(cluster, "t4") == {"t1:local": b"local", "b.csv": b"b.csv"}
 
 
 def test_no_note_names_a_file_that_an_earlier_task_returns(shell: Shell, cluster: ThreadedCluster) -> None:
@@ -97,7 +97,7 @@ def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: Threaded
     ran = shell("submit", "--in", "b.csv", "--in", "part {}", "--array", "4,8", "noop")
     assert ran.code == 0, ran.err
     for task_id, index in (("t1", 4), ("t2", 8)):
-        assert sent(cluster, task_id) == {"b.csv": b"b.csv", f"part {index}": f"{index}".encode()}
+        assert read_inputs(cluster, task_id) == {"b.csv": b"b.csv", f"part {index}": f"{index}".encode()}
     ran = shell("submit", "--in", "part {}", "--array", "4,5", "noop")
     assert ran.err.startswith("error: part 5: No such file or directory")
 
@@ -189,9 +189,12 @@ def test_standard_input_can_have_any_size(
     with (here / "large").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
         shell("submit", "noop", "--stdin", "-")
-    assert (len(payload(cluster, "t1")), sent(cluster, "t1")) == (INLINE_BYTES, {})
+    assert (len(payload(cluster, "t1")), read_inputs(cluster, "t1")) == (INLINE_BYTES, {})
     for task_id in ("t2", "t3"):
-        assert (payload(cluster, task_id), sent(cluster, task_id)) == (b"", {"-": b"l" * (INLINE_BYTES + 1)})
+        assert (payload(cluster, task_id), read_inputs(cluster, task_id)) == (
+            b"",
+            {"-": b"l" * (INLINE_BYTES + 1)},
+        )
 
 
 def test_a_small_standard_input_needs_no_disk(
@@ -215,7 +218,7 @@ def test_a_program_gets_variables_and_a_directory_from_another_machine(
         ran = shell("submit", "-v", *words, "--inherit-env", "SECRET", "--env", "A=1", "shell", "--", "true")
         assert ran.code == 0, ran.err
     for task_id, directory, names in (("t1", "", {"b.csv"}), ("t2", str(here), set())):
-        found = cluster.surroundings(task_id)
+        found = cluster.runtime_env(task_id)
         assert (found.env[b"SECRET"], found.env[b"A"], found.cwd) == (b"tiger", b"1", directory)
         assert cluster.tasks[task_id].files.keys() == {SURROUNDINGS, *names}
         assert list(cluster.tasks[task_id].env_names) == ["A"]
@@ -293,7 +296,7 @@ def test_a_project_is_sent_without_the_files_that_git_ignores(
 
     def names(task_id: str) -> set[str]:
         archive = tmp_path / task_id
-        archive.write_bytes(sent(cluster, task_id)["project:/"])
+        archive.write_bytes(read_inputs(cluster, task_id)["project:/"])
         unpack(archive, tmp_path / f"{task_id} files")
         return set(list_files(tmp_path / f"{task_id} files"))
 

@@ -89,7 +89,7 @@ def test_the_sdk_refuses_wrong_values(client: Client, wrong: dict[str, Any]) -> 
 def test_a_second_cancel_during_the_grace_says_the_same(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tests.raftctl.harness.slots.PlayedSlots.stop", lambda *_: None)
+    monkeypatch.setattr("tests.raftctl.harness.slots.FakeSlotPool.stop", lambda *_: None)
     shell("submit", "noop", "--grace", "2m")
     cluster.start("t1")
     assert shell("cancel", "t1").out == shell("cancel", "t1").out == "t1 is being stopped\n"

@@ -10,7 +10,7 @@ import pytest
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Condition, Dependency, Submission
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import Ran, Shell
+from tests.raftctl.harness.shell import CommandResult, Shell
 
 
 @pytest.fixture(autouse=True)
@@ -32,8 +32,8 @@ def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submission]:
 def test_a_detached_program_gets_an_id_and_does_not_depend_on_its_command(
     shell: Shell, sent: list[Submission]
 ) -> None:
-    assert shell("run", "-d", "ls", "-d") == Ran(0, "submitted t1\n", "")
-    assert shell("run", "-qd", "--", "sort a | uniq") == Ran(0, "t2\n", "")
+    assert shell("run", "-d", "ls", "-d") == CommandResult(0, "submitted t1\n", "")
+    assert shell("run", "-qd", "--", "sort a | uniq") == CommandResult(0, "t2\n", "")
     job = shell("run", "--detach", "-o", "json", "--each", "n=1,2", "echo", "{n}").value
     assert (job["job_id"], job["task_ids"]) == ("j1", ["t3", "t4"])
     assert [one.args for one in sent] == [("ls", "-d"), ("sh", "-c", "sort a | uniq"), ("echo", "{n}")]

@@ -135,7 +135,7 @@ def test_the_leader_checks_the_expression_too(
     )  # the leader has imported it by name
     with Client(cluster.endpoints) as client, pytest.raises(InvalidRequest, match="day-of-month"):
         client.submit(Submission("noop", cron="0 0 30 2 *"))
-    assert cluster.asked("Submit") + cluster.asked("Run")
+    assert cluster.rpc_count("Submit") + cluster.rpc_count("Run")
 
 
 def test_the_leader_fires_a_schedule_by_itself(cluster: ThreadedCluster) -> None:

@@ -22,7 +22,7 @@ SHELLS = ["sh", "bash", pytest.param("zsh", marks=pytest.mark.requires("zsh"))]
 VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
 
 
-def printed_by(shell: str, line: str, value: str) -> str:
+def run_in_shell(shell: str, line: str, value: str) -> str:
     """Return what a command line prints on a node."""
     words: Sequence[str] = build_shell_argv(line, ArrayRange.each({"n": [7], "": [value]}))
     words = [fill(word, 0, [Value("n", "7"), Value("", value)]) for word in words]
@@ -47,7 +47,7 @@ def printed_by(shell: str, line: str, value: str) -> str:
     ],
 )
 def test_the_shell_does_not_read_a_value_as_code(shell: str, line: str, printed: str) -> None:
-    assert printed_by(shell, line, VALUE) == printed
+    assert run_in_shell(shell, line, VALUE) == printed
 
 
 @pytest.mark.parametrize("value", ["7", "a b"])
@@ -59,8 +59,8 @@ def test_a_variable_of_the_shell_can_have_the_name_of_a_value(value: str) -> Non
 
 @pytest.mark.requires("zsh")
 def test_values_work_with_the_syntax_of_bash_and_zsh() -> None:
-    assert printed_by("bash", "printf $'\\t'; cat <(cat <<< {})", VALUE) == f"\t{VALUE}\n"
-    assert printed_by("zsh", "echo {}", "=ls") == "=ls\n"
+    assert run_in_shell("bash", "printf $'\\t'; cat <(cat <<< {})", VALUE) == f"\t{VALUE}\n"
+    assert run_in_shell("zsh", "echo {}", "=ls") == "=ls\n"
 
 
 LINES = [
@@ -145,11 +145,11 @@ def test_the_name_of_a_column_cannot_put_a_value_into_the_command_line() -> None
 
 
 def test_a_harmless_value_does_not_join_the_syntax_beside_it() -> None:
-    assert printed_by("sh", "x=a; echo $x{}; echo {n}>&1", "b") == "ab\n7\n"
+    assert run_in_shell("sh", "x=a; echo $x{}; echo {n}>&1", "b") == "ab\n7\n"
 
 
 def test_a_number_sign_in_an_expansion_begins_no_comment() -> None:
-    assert printed_by("sh", "x='a #b'; echo ${x%% #*} '{}'", "b  c") == "a b  c\n"
+    assert run_in_shell("sh", "x='a #b'; echo ${x%% #*} '{}'", "b  c") == "a b  c\n"
 
 
 def test_an_earlier_task_with_variables_does_not_make_resume_refuse_a_command_line() -> None:

@@ -13,13 +13,13 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import BackgroundCommand, Shell
-from tests.raftctl.harness.slots import PlayedSlots
+from tests.raftctl.harness.slots import FakeSlotPool
 from tests.support.doc_examples import Command, File, recipe
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
-def _empty_surroundings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def _empty_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
@@ -146,13 +146,13 @@ def test_if_all_is_done_resume_sets_last_and_checks_the_name(shell: Shell, clust
 def test_resume_does_not_count_on_a_task_that_is_being_cancelled(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PlayedSlots, "stop", lambda *_: None)  # the program ignores SIGTERM
+    monkeypatch.setattr(FakeSlotPool, "stop", lambda *_: None)  # the program ignores SIGTERM
     words = ("run", "-d", "--resume", "--name", "one", "tool")
     shell(*words)
     cluster.start("t1")
     cluster.propose(Cancel(task_id=1))
-    asked = cluster.asked("Get")
+    asked = cluster.rpc_count("Get")
     again = BackgroundCommand(shell, *words)
-    wait_until(lambda: cluster.asked("Get") > asked, 10, "the command waits for t1")
+    wait_until(lambda: cluster.rpc_count("Get") > asked, 10, "the command waits for t1")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     assert (again.result().code, list(cluster.tasks)) == (0, ["t1", "t2"])

@@ -22,7 +22,7 @@ async def from_file(path: str) -> list[Submission] | Graph:
     return await submission_file.load_submissions(path, DependencyResolver(GlobalOptions(), no_client), None)
 
 
-def written(path: Path, text: str) -> str:
+def write_file(path: Path, text: str) -> str:
     file = path / "work.json"
     file.write_text(text, encoding="utf-8")
     return str(file)
@@ -48,7 +48,7 @@ async def test_one_submission_with_everything_it_can_have(tmp_path: Path) -> Non
         "max_failures": 1,
         "request_id": "mine",
     }
-    found = await from_file(written(tmp_path, json.dumps(document)))
+    found = await from_file(write_file(tmp_path, json.dumps(document)))
     assert found == [
         Submission(
             kind="sleep",
@@ -79,14 +79,14 @@ async def test_one_submission_with_everything_it_can_have(tmp_path: Path) -> Non
     ],
 )
 async def test_a_list_and_lines_give_the_same_submissions(tmp_path: Path, text: str) -> None:
-    found = await from_file(written(tmp_path, text))
+    found = await from_file(write_file(tmp_path, text))
     assert found == [Submission(kind="noop"), Submission(kind="sleep", args=("1",))]
 
 
 async def test_the_tasks_of_a_graph_take_files_of_each_other(tmp_path: Path) -> None:
     first = {"id": "train", "kind": "noop", "outputs": ["model.bin"]}
     second = {"kind": "noop", "inputs": ["train:model.bin", "train", "t17:a:b", "j3:*"]}
-    found = await from_file(written(tmp_path, json.dumps({"tasks": [first, second]})))
+    found = await from_file(write_file(tmp_path, json.dumps({"tasks": [first, second]})))
     assert isinstance(found, Graph)
     assert found.tasks[1].submission.inputs == ("#0:model.bin", "#0", "t17:a:b", "j3:*")
     assert found.tasks[1].after == ()
@@ -103,7 +103,7 @@ async def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
             {"kind": "noop", "after": ["left", "right"]},
         ],
     }
-    found = await from_file(written(tmp_path, json.dumps(document)))
+    found = await from_file(write_file(tmp_path, json.dumps(document)))
     assert isinstance(found, Graph)
     assert (found.name, found.max_failures) == ("diamond", 2)
     assert found.tasks[0].submission.after == (Dependency("t9", Condition.ANY),)
@@ -143,7 +143,7 @@ async def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
 )
 async def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(CliError, match=message):
-        await from_file(written(tmp_path, text))
+        await from_file(write_file(tmp_path, text))
 
 
 @pytest.mark.parametrize(
@@ -171,14 +171,14 @@ def test_other_text_is_refused_as_an_array(text: str) -> None:
 
 
 async def test_a_file_can_list_the_indexes_of_an_array(tmp_path: Path) -> None:
-    found = await from_file(written(tmp_path, '{"kind": "noop", "array": [4, 8, 15]}'))
+    found = await from_file(write_file(tmp_path, '{"kind": "noop", "array": [4, 8, 15]}'))
     assert found == [Submission(kind="noop", array=ArrayRange.of([4, 8, 15]))]
 
 
 async def test_a_file_can_list_the_values_of_an_array(tmp_path: Path) -> None:
     text = """{"kind": "noop", "each": {"lr": [0.1, 0.01]}, "at_once": 2, "max_failures": 1}
               {"kind": "noop", "each": ["a b.png", "c.png"]}"""
-    assert await from_file(written(tmp_path, text)) == [
+    assert await from_file(write_file(tmp_path, text)) == [
         Submission(kind="noop", array=ArrayRange.each({"lr": [0.1, 0.01]}, max_failures=1, max_running=2)),
         Submission(kind="noop", array=ArrayRange.each(["a b.png", "c.png"])),
     ]
@@ -187,4 +187,4 @@ async def test_a_file_can_list_the_values_of_an_array(tmp_path: Path) -> None:
 @pytest.mark.parametrize("each", ['"a"', "[]", '{"lr": 1}', '[1], "array": 3'])
 async def test_other_values_of_an_array_are_refused(tmp_path: Path, each: str) -> None:
     with pytest.raises(CliError, match="each"):
-        await from_file(written(tmp_path, f'{{"kind": "noop", "each": {each}}}'))
+        await from_file(write_file(tmp_path, f'{{"kind": "noop", "each": {each}}}'))

@@ -48,7 +48,7 @@ def test_wait_includes_retries_and_reused_tasks(
     shell("retry", "j1", "--failed")
     cluster.end(first, pb.TASK_STATE_SUCCEEDED, first.encode())
     waiting = BackgroundCommand(shell, "wait", job_id)
-    wait_until(lambda: cluster.asked("Watch"), 30, "the command waits")
+    wait_until(lambda: cluster.rpc_count("Watch"), 30, "the command waits")
     cluster.end(last, pb.TASK_STATE_SUCCEEDED, last.encode())
     ran = waiting.result()
     assert (ran.code, ran.out) == (0, f"{job_id} ended: 2 succeeded\n")
@@ -61,7 +61,7 @@ async def test_a_wait_ends_if_the_job_is_purged_during_its_retry(cluster: Thread
     async with AsyncClient(cluster.endpoints) as client:
         await client.retry("t1")
         waiting = asyncio.create_task(client.wait_job("j1"))
-        await eventually(lambda: cluster.asked("Watch"), 30, "the client waits")
+        await eventually(lambda: cluster.rpc_count("Watch"), 30, "the client waits")
         await client.purge("j1")
         cluster.end("t2")
         with pytest.raises(JobNotFound):

@@ -25,7 +25,7 @@ from tests.support.threads import BLOCKED_S
 RUNNING, SUCCEEDED, LOST = AttemptOutcome.RUNNING, AttemptOutcome.SUCCEEDED, AttemptOutcome.LOST
 
 
-class ClientWithOutput:
+class ScriptedClient:
     """A fake client with scripted responses to output requests.
 
     Each response holds the output or error, and the updated task record. The record changes before the response
@@ -33,7 +33,7 @@ class ClientWithOutput:
     """
 
     def __init__(self, *answers: tuple[bytes | Exception | None, Task]) -> None:
-        self.watch = TaskWatch(running())
+        self.watch = TaskWatch(running_task())
         self._answers = list(answers)
         self.released: list[int] = []
 
@@ -54,11 +54,11 @@ class ClientWithOutput:
         yield LogChunk(OutputStream.STDOUT, found or b"", "n1", attempt, 0)
 
 
-def running(*earlier: Attempt) -> Task:
+def running_task(*earlier: Attempt) -> Task:
     return task(1, TaskState.RUNNING, *earlier, attempt(len(earlier) + 1, "n3", RUNNING))
 
 
-def ended(*earlier: Attempt) -> Task:
+def finished_task(*earlier: Attempt) -> Task:
     return task(1, TaskState.SUCCEEDED, *earlier, attempt(len(earlier) + 1, "n3"))
 
 
@@ -74,12 +74,15 @@ async def test_output_is_requested_again_if_the_program_ended_after_a_request_th
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
     too_early = errors.LogsGone("attempt 1 of t1 has not begun yet")
-    assert await follow(ClientWithOutput((too_early, ended()), (b"done", ended()))) == ended()
+    assert (
+        await follow(ScriptedClient((too_early, finished_task()), (b"done", finished_task())))
+        == finished_task()
+    )
     assert capfdbinary.readouterr() == (b"done", b"")
 
 
 async def test_a_command_that_ends_early_lets_the_program_go_on() -> None:
-    client = ClientWithOutput((BrokenPipeError(), running()))
+    client = ScriptedClient((BrokenPipeError(), running_task()))
     with pytest.raises(BrokenPipeError):
         await follow(client)
     assert client.released == [1]
@@ -90,9 +93,14 @@ async def test_a_different_output_is_an_error_only_when_the_task_has_ended(
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     lost = attempt(1, "n2", LOST)
-    answers = [(b"one", running()), (None, running(lost)), (b"two", running(lost)), (b"two!", ended(lost))]
+    answers = [
+        (b"one", running_task()),
+        (None, running_task(lost)),
+        (b"two", running_task(lost)),
+        (b"two!", finished_task(lost)),
+    ]
     with pytest.raises(OutputMismatch, match="t1 succeeded"):
-        await follow(ClientWithOutput(*answers))
+        await follow(ScriptedClient(*answers))
     assert capfdbinary.readouterr().out == b"one"
 
 
@@ -101,13 +109,13 @@ async def test_the_wait_for_the_node_of_an_ended_task_is_announced_once_and_ends
 ) -> None:
     monkeypatch.setattr(_following, "_LOST_NODE_TIMEOUT_S", 0.02)
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*n3 has the rest"):
-        await follow(ClientWithOutput((None, ended()), (None, ended())))
+        await follow(ScriptedClient((None, finished_task()), (None, finished_task())))
     assert capfdbinary.readouterr().err.count(b"waiting for n3") == 1
 
 
 async def test_a_lost_node_is_not_waited_for(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     lost = attempt(1, "n2", LOST)
-    await follow(ClientWithOutput((None, running(lost)), (b"done", ended(lost))))
+    await follow(ScriptedClient((None, running_task(lost)), (b"done", finished_task(lost))))
     assert capfdbinary.readouterr() == (
         b"done",
         b"t1: the connection to n2 is lost, so it runs again on n3\n",
@@ -143,7 +151,7 @@ async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attemp
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
     loop, lost, restarted = asyncio.get_running_loop(), attempt(1, "n2", LOST), threading.Event()
-    client: Any = ClientWithOutput((b"one", running()), (b"one two", ended(lost)))
+    client: Any = ScriptedClient((b"one", running_task()), (b"one two", finished_task(lost)))
 
     class SlowTranscript(Transcript):
         def begin_attempt(self) -> None:
@@ -153,7 +161,7 @@ async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attemp
         def feed(self, chunk: LogChunk) -> LogChunk | None:
             if chunk.attempt == 1:
                 restarted.clear()
-                loop.call_soon_threadsafe(client.watch.update, running(lost))
+                loop.call_soon_threadsafe(client.watch.update, running_task(lost))
                 restarted.wait(4 * BLOCKED_S)
             return super().feed(chunk)
 
@@ -165,7 +173,7 @@ async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attemp
 async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> None:
     gone = errors.LogsGone("no node has the output")
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*no node has the output"):
-        await follow(ClientWithOutput((gone, ended()), (gone, ended())))
+        await follow(ScriptedClient((gone, finished_task()), (gone, finished_task())))
     never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
     withdrawn = task(1, TaskState.CANCELLED, never_started)
-    assert await follow(ClientWithOutput((gone, withdrawn), (gone, withdrawn))) == withdrawn
+    assert await follow(ScriptedClient((gone, withdrawn), (gone, withdrawn))) == withdrawn

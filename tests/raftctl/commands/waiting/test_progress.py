@@ -18,7 +18,9 @@ async def test_the_line_of_a_running_task_has_its_node_and_its_progress(cluster:
     cluster.start("t1")
     async with make_client(cluster, TIMEOUT_S) as client:
         assert str(await progress._poll_task(client, "t1")).startswith("t1 runs on n1, ")
-        cluster.nodes["n1"].lies["Status"] = lambda status: setattr(status.executing[0], "progress", 0.5)
+        cluster.nodes["n1"].response_hooks["Status"] = lambda status: setattr(
+            status.executing[0], "progress", 0.5
+        )
         assert re.match("t1 .* 50%, n1, ", str(await progress._poll_task(client, "t1")))
 
 

@@ -21,7 +21,7 @@ from raftd.transport.channels import open_channel
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.node import Node
 from tests.raftd.scheduler.world import SchedulerWorld
-from tests.support.certificates import client_encryption
+from tests.support.certificates import client_tls_config
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def accepting_nodes(cluster: ThreadedCluster, token: str) -> set[str]:
 
     async def accepts(node: Node) -> bool:
         async with open_channel(
-            node.address, client_encryption(CLUSTER_ID), int(node.store_id, 16)
+            node.address, client_tls_config(CLUSTER_ID), int(node.store_id, 16)
         ) as channel:
             try:
                 await AdminStub(channel).Members(

@@ -27,15 +27,15 @@ from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import FORWARDED_KEY, PeerClient, Purpose
 from tests.raftd.rpc.callers import rejection_code
 from tests.raftd.services.servers import CLUSTER, make_host, serving
-from tests.support.certificates import TOKEN, certified, client_encryption, member_node, signer_of
+from tests.support.certificates import TOKEN, client_tls_config, get_signer, issue_tls_config, member_node
 from tests.support.ports import free_port
 
-SIGNER = signer_of(CLUSTER)
-CLIENT = client_encryption(CLUSTER)
+SIGNER = get_signer(CLUSTER)
+CLIENT = client_tls_config(CLUSTER)
 
 
 def node(owner: CertificateSubject, signer: Signer = SIGNER, now: datetime | None = None) -> TlsConfig:
-    return certified(owner, signer, now)
+    return issue_tls_config(owner, signer, now)
 
 
 MEMBER, WORKER = node(CertificateSubject(2, CLUSTER)), node(CertificateSubject(9))

@@ -31,10 +31,10 @@ from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import make_array, make_task, ready, submit
 from tests.raftd.services.servers import rpc_failure
-from tests.support.certificates import TOKEN, signer_of
+from tests.support.certificates import TOKEN, get_signer
 from tests.support.waiting import eventually
 
-CERTIFICATES = signer_of(CLUSTER_ID).certificate.decode()
+CERTIFICATES = get_signer(CLUSTER_ID).certificate.decode()
 
 
 class Client:
