@@ -111,12 +111,13 @@ class Feed:
 
     def _start(self) -> None:
         self._reset()
-        self._collectors = [
-            asyncio.create_task(self._supervise("tasks", self._follow_tasks)),
-            asyncio.create_task(self._supervise("elections", self._follow_raft)),
-            asyncio.create_task(self._supervise("state", self._poll_state)),
-            asyncio.create_task(self._supervise("logs", self._poll_logs)),
-        ]
+        sources = {
+            "tasks": self._follow_tasks,
+            "elections": self._follow_raft,
+            "state": self._poll_state,
+            "logs": self._poll_logs,
+        }
+        self._collectors = [asyncio.create_task(self._supervise(*source)) for source in sources.items()]
 
     async def stop(self) -> None:
         """Stop collecting until the next subscriber arrives."""
