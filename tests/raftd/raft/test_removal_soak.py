@@ -7,10 +7,10 @@ RUNS = 50 * EFFORT
 
 
 def test_a_removed_node_that_alone_knows_of_its_removal_informs_the_others() -> None:
-    """The removed node had a lower term, so the others ignored its refusals and asked for its vote again and again.
+    """The removed node had a lower term, so the others ignored its rejections and kept requesting its vote.
 
-    With the random seed 775, the soak test ``run_removal_soak`` gets into this situation. After a change of the soak test or of
-    the core, the same seed can give another run. So ``test_reconfiguration`` also tests this case, with fixed steps.
+    Seed 775 reproduces this, but may stop doing so when the soak test or the core changes. ``test_reconfiguration``
+    therefore covers the same case with fixed steps.
     """
     assert run_removal_soak(775)["change"]
 

@@ -27,7 +27,7 @@ import hashlib
 from tests.raftd.raft.soak import Soak
 run = Soak(7)
 run.run()
-print(hashlib.sha256(repr(run.cluster).encode() + repr(sorted(run.happened.items())).encode()).hexdigest())
+print(hashlib.sha256(repr(run.cluster).encode() + repr(sorted(run.event_counts.items())).encode()).hexdigest())
 """
 
 
