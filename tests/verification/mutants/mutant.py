@@ -68,4 +68,4 @@ def disable_invariants(part: str) -> Edit:
 
     They would kill the mutant immediately. Without them, a check must detect its effect on the cluster.
     """
-    return Edit("tests/raftd/raft/invariants.py", f"*_broken_in_{part}(state)", "*()")
+    return Edit("tests/raftd/raft/invariants.py", f"*_{part}_violations(state)", "*()")
