@@ -51,10 +51,9 @@ from raftd.scheduler.state.wall_clock import Dates
 from tests.raftd.scheduler.invariants import state_hash
 from tests.raftd.scheduler.world import SchedulerWorld
 
-# The places that the value of a field must reach: `log` (a command in an entry), `snapshot`, `hash` (the state hash
-# that tests and the simulator compare), `packed` (the short form of an ended task), `digest` (the hash that shows
-# whether two requests are equal), `api` (the message that clients get), `sdk` (the value that Python programs get),
-# `json` (what -o json prints).
+# Steps that a field must survive: `log` (the command encoding), `snapshot`, `hash` (the state hash used by tests and
+# the simulator), `packed` (a finished task's compact form), `digest` (the request digest for deduplication), `api` (the
+# protobuf message), `sdk` (the SDK model) and `json` (the output of -o json).
 CLIENT_STEPS = "api sdk json"
 STORAGE_STEPS = "snapshot hash"
 
