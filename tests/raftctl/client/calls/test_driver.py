@@ -104,7 +104,7 @@ def test_if_the_program_cannot_be_described_each_future_says_why(
     def refuse(_: object) -> None:
         raise OSError("the disk is full")
 
-    monkeypatch.setattr(RuntimeEnv, "sent", refuse)
+    monkeypatch.setattr(RuntimeEnv, "pack", refuse)
     for future in client.map(abs, range(2)):
         with pytest.raises(OSError, match="the disk is full"):
             future.result(DEADLINE_S)
