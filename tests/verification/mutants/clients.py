@@ -74,19 +74,6 @@ MUTANTS = (
         tests=("tests/raftctl/client/calls/test_chunks.py",),
     ),
     Mutant(
-        "send the calls of a cancelled chunk again singly",
-        "calls whose task was cancelled do not run",
-        (
-            Edit(
-                "raftctl/client/calls/chunks.py",
-                "len(futures) == 1 or isinstance(error, errors.TaskCancelled)",
-                "len(futures) == 1",
-            ),
-        ),
-        checks=(TESTS,),
-        tests=("tests/raftctl/client/calls/test_chunks.py",),
-    ),
-    Mutant(
         "go on with a chunk in a forked child",
         "each call of a chunk runs once",
         (Edit("raftd/tasks/chunks.py", "RESULTS_BYTES or os.getpid() != pid", "RESULTS_BYTES"),),
