@@ -1,6 +1,6 @@
 """SDK request and response types. The administration API's types are in `nodes`.
 
-They mirror the messages in ``protos/scheduler.proto``; `wire` converts between the two. Timestamps are Unix
+They mirror the messages in ``protos/raftd/pb/scheduler.proto``; `wire` converts between the two. Timestamps are Unix
 milliseconds, and None means "not yet" or "unknown".
 """
 

@@ -1,4 +1,4 @@
-"""Response types of the administration API, mirroring the messages in ``protos/admin.proto``."""
+"""Response types of the administration API, mirroring the messages in ``protos/raftd/pb/admin.proto``."""
 
 from collections.abc import Mapping
 

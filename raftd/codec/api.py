@@ -1,4 +1,4 @@
-"""Converts between scheduler records and the client API messages in ``protos/scheduler.proto``.
+"""Converts between scheduler records and the client API messages in ``protos/raftd/pb/scheduler.proto``.
 
 Most messages mirror a record, so a ``ProtoMapper`` converts them. The functions below handle the differences. For
 example, ``pb.Task`` flattens two records, ``Task`` and ``TaskSpec``.

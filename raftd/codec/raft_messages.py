@@ -1,4 +1,4 @@
-"""Converts Raft messages (``raftd.raft.messages``) to and from ``protos/consensus.proto``.
+"""Converts Raft messages (``raftd.raft.messages``) to and from ``protos/raftd/pb/consensus.proto``.
 
 Unknown fields are ignored, but unknown message and entry types are rejected.
 """

@@ -1,4 +1,4 @@
-"""Raft messages, named as in the paper. ``protos/consensus.proto`` defines their wire format."""
+"""Raft messages, named as in the paper. ``protos/raftd/pb/consensus.proto`` defines their wire format."""
 
 from __future__ import annotations
 

@@ -75,7 +75,7 @@ def python_files() -> tuple[Path, ...]:
 def text_files() -> tuple[Path, ...]:
     """Return all hand-written text files: code, scripts, protos, docs and configuration."""
     scripts = repository_files("scripts/*", "scripts/lib/*")
-    documents = repository_files("*.md", "docs/**/*.md", "protos/**/*.proto")
+    documents = repository_files("*.md", "docs/**/*.md", "protos/*.md", "protos/**/*.proto")
     return (
         *python_files(),
         *(path for path in contrib_files() if path.suffix != ".py"),

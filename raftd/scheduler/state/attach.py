@@ -1,7 +1,7 @@
 """Messages and leases of the Attach protocol between an executor and the leader (docs/internals/attach.md).
 
 Messages are plain records. ``raftd.codec.attach_messages`` converts them to the protobuf messages of the same names in
-``protos/scheduler.proto``.
+``protos/raftd/pb/scheduler.proto``.
 
 A lease bounds how long a node may run its attempts. The executor and the leader each compute the expiry on their own
 monotonic clock, in milliseconds; timestamps from different machines are never compared.
