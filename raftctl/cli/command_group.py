@@ -26,6 +26,7 @@ from typing import Any, NoReturn, TypeVar, cast
 import typer
 from msgspec.structs import replace
 
+from raftctl.cli import deprecations
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.runner import run
 from raftctl.client.async_client import AsyncClient
@@ -69,11 +70,9 @@ def _make_callback(command: Command) -> Callable[..., None]:
 
     @wraps(command)
     def callback(ctx: typer.Context, **kwargs: Any) -> None:
-        run(
-            (run_with_client if needs_client else command)(
-                resolve_options(ctx, kwargs.get("cluster_name")), **kwargs
-            )
-        )
+        deprecations.warn_if_used(ctx)
+        options = resolve_options(ctx, kwargs.get("cluster_name"))
+        run((run_with_client if needs_client else command)(options, **kwargs))
 
     context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
     callback.__dict__["__signature__"] = inspect.Signature([context, *parameters.values()])

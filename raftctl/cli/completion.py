@@ -19,6 +19,7 @@ from typing import Any, TypeAlias
 from msgspec.structs import replace
 
 from raftctl.cli import root
+from raftctl.cli.deprecations import RENAMED
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.up_options import ALLOW_NONE
@@ -196,7 +197,11 @@ class _LineParser:
                 flag: param for flag, param in self._options_by_flag().items() if flag.startswith(prefix)
             }
             visible = {flag: param for flag, param in flags.items() if not param.hidden}
-            return {flag: _first_line(param.help) for flag, param in (visible or flags).items()}
+            return {
+                flag: _first_line(param.help)
+                for flag, param in (visible or flags).items()
+                if flag not in RENAMED
+            }
         if hasattr(self.command, "list_commands"):
             return self._complete_subcommand()
         return self.complete_value()

@@ -12,7 +12,7 @@ _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
 _EQUIVALENTS = {
     "exec, salloc, time, run -i, run -it, run --rm, run --pty": "raftctl run PROGRAM",
     "sbatch, bsub, qsub, nohup, job submit, submit -d, submit --detach": "raftctl run -d PROGRAM",
-    "parallel, xargs, run -P": "raftctl run --each-line FILE --at-once 4 PROGRAM {}",
+    "parallel, xargs, run -P": "raftctl run --each-line FILE --max-running 4 PROGRAM {}",
     "run --cpus-per-task": "raftctl run --cpus 4 PROGRAM",
     "run --memory, run --mem-per-cpu": "raftctl run --mem 8G PROGRAM",
     "run --gres, run --gpu, run --gpus-per-task": "raftctl run --gpus 1 PROGRAM",

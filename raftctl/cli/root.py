@@ -14,7 +14,7 @@ import typer.core
 import typer.main
 
 import raftctl
-from raftctl.cli import output
+from raftctl.cli import deprecations, output
 from raftctl.cli.options import build_global_parameters
 
 
@@ -89,7 +89,7 @@ COMMANDS = {
 LOCAL_COMMANDS = {
     *("kill", "partition", "isolate", "heal", "chaos"),
     *(f"cluster {name}" for name in ("start", "stop", "restart", "info", "recover")),
-    *(f"node {name}" for name in ("start", "stop", "restart", "kill", "pause", "resume", "logs")),
+    *(f"node {name}" for name in ("start", "stop", "restart", "kill", "freeze", "thaw", "logs")),
 }
 """Commands that reject ``--address`` and ``--join-file``. Declared here so that a hint imports no command module."""
 
@@ -112,8 +112,8 @@ _EPILOG = "All commands accept the options that `raftctl --help` lists."
 _EXAMPLES_HEADING = r"(?m)^( *)(Examples?:)$"
 
 
-def _add_global_options(command: Any, parameters: Sequence[Any]) -> Any:
-    """Recursively add the global options to a command, skipping any flags that it already declares."""
+def _prepare_command(path: str, command: Any, parameters: Sequence[Any]) -> Any:
+    """Recursively add help settings, old spellings, and the global options that a command does not override."""
     declared_flags = {name for parameter in command.params for name in parameter.opts}
     for parameter in parameters:
         if declared_flags.isdisjoint(parameter.opts):
@@ -126,8 +126,9 @@ def _add_global_options(command: Any, parameters: Sequence[Any]) -> Any:
     command.help = re.sub(_EXAMPLES_HEADING, "\\1\b\n\\1\\2", command.help or "") or None
     command.epilog = command.epilog or _EPILOG
     command.context_settings = {"help_option_names": ["-h", "--help"], **(command.context_settings or {})}
-    for subcommand in getattr(command, "commands", {}).values():
-        _add_global_options(subcommand, parameters)
+    for name, subcommand in getattr(command, "commands", {}).items():
+        _prepare_command(f"{path} {name}", subcommand, parameters)
+    deprecations.add_old_spellings(path, command)
     return command
 
 
@@ -145,7 +146,7 @@ def _load_with_options(name: str) -> Any:
     parameters = build_global_parameters()
     for parameter in parameters:
         parameter.hidden = True  # listed only in `raftctl --help`, which the epilog points to
-    return _add_global_options(load_command(name), parameters)
+    return _prepare_command(name, load_command(name), parameters)
 
 
 class _LazyGroup(typer.core.TyperGroup):

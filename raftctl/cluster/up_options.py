@@ -105,7 +105,7 @@ class UpOptions:
         for option, value, hint in (
             ("-n", self.size, "leave it out: each host has one node"),
             ("--workers", self.workers, "--worker-hosts w1,w2"),
-            ("--fault-injection", self.fault_injection, "raftctl kill NODE, or raftctl node pause NODE"),
+            ("--fault-injection", self.fault_injection, "raftctl kill NODE, or raftctl node freeze NODE"),
             ("--slow", self.slow, "leave it out"),
             ("--metrics", self.metrics, 'for a new cluster: --config FILE, with metrics = "0.0.0.0:7413"'),
             ("--from", self.backup, "raftctl cluster prepare NAME HOST:PORT... --from FILE"),

@@ -115,7 +115,7 @@ async def list_(
         bool, typer.Option("--unused", help="Only blobs that no task and no name refers to.")
     ] = False,
     lacking: Annotated[
-        bool, typer.Option("--lacking", help="Only blobs that are lost or have too few copies.")
+        bool, typer.Option("--under-replicated", help="Only blobs that are lost or have too few copies.")
     ] = False,
 ) -> None:
     """List blobs.

@@ -401,7 +401,7 @@ def _diagnose_unreachable(view: ClusterView, node: NodeRow, endpoints: Endpoints
         # Replacing a node requires a quorum. The leader finding explains how to restore one.
         return Finding(ERROR, f"{name} is {reason}")
     if reason:
-        hint = f"raftctl node {'resume' if reason == 'paused' else 'start'} {name}"
+        hint = f"raftctl node {'thaw' if reason == 'paused' else 'start'} {name}"
         return Finding(ERROR, f"{name} is {reason}", hint, Runbook.NODE_DOWN)
     restart = f"raftctl node restart {name}" if endpoints.cluster else remote_start_hint(name)
     return Finding(
@@ -479,9 +479,7 @@ async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
     """Report under-replicated and lost blobs. Only operators may list them individually."""
     findings = []
     if count := view.status.blobs_with_too_few_copies:
-        hint = (
-            "start or replace members that are down, free full disks, and watch raftctl blob list --lacking"
-        )
+        hint = "start or replace members that are down, free full disks, and watch raftctl blob list --under-replicated"
         findings.append(
             Finding(ERROR, f"{pluralize(count, 'blob')} with too few copies", hint, Runbook.FEW_COPIES)
         )

@@ -392,7 +392,7 @@ class ClusterDirectory:
             has_quorum = self.require().has_quorum_without(unavailable)
             return f"raftctl node replace {name}" if has_quorum else failed_entry_hint(self.name)
         if reason == "paused":
-            return f"raftctl node resume {name}"
+            return f"raftctl node thaw {name}"
         return f"raftctl node replace {name}" if reason == NO_FILES else local_start_hint(name)
 
     def state(self, name: str) -> ProcessState:

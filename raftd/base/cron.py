@@ -68,7 +68,7 @@ def local_zone() -> str:
     if match := re.search(r"/zoneinfo[^/]*/(.+)", os.path.realpath(setting)):
         return match[1]
     if time.timezone or time.daylight:
-        raise InvalidRequest(f"{setting} does not say which time zone it is", "add --zone Europe/Berlin")
+        raise InvalidRequest(f"{setting} does not say which time zone it is", "add --timezone Europe/Berlin")
     return "UTC"
 
 
@@ -82,5 +82,5 @@ def _load_zone(name: str) -> tzinfo:
             return ZoneInfo(name)
     raise InvalidRequest(
         f"unknown time zone {name[:MAX_CHARS]!r}",
-        "--zone Europe/Berlin; the machine needs the package tzdata",
+        "--timezone Europe/Berlin; the machine needs the package tzdata",
     )

@@ -130,8 +130,8 @@ def record() -> list[list[Text]]:
         with watch_status(cluster, COLUMNS, ROWS) as screen, ThreadPoolExecutor() as threads:
             # The limits leave some slots free, so that both tables have rows.
             for job in (
-                "--name train --each lr=0.1,0.03,0.01,0.003 --each depth=3..12 --at-once 3 sleep {depth} {lr}",
-                "--name convert --array 1-90 --at-once 3 sleep 2.{}",
+                "--name train --each lr=0.1,0.03,0.01,0.003 --each depth=3..12 --max-running 3 sleep {depth} {lr}",
+                "--name convert --array 1-90 --max-running 3 sleep 2.{}",
             ):
                 cluster.run("run", "-d", *job.split())
             _pause(31)  # fills the lanes

@@ -164,17 +164,17 @@ def test_slow_elections_can_be_watched_and_interrupt_no_task(cluster: ClusterFac
 def test_a_paused_leader_is_replaced_and_follows_when_resumed(three: ProcessCluster) -> None:
     paused = "n1"  # the node that a client asks first
     three.run("raft", "transfer-leader", paused)
-    three.run("node", "pause", "leader")
-    assert "already paused" in three.run("node", "pause", paused).stdout
+    three.run("node", "freeze", "leader")
+    assert "already paused" in three.run("node", "freeze", paused).stdout
     wait_until(lambda: three.leader() != paused, 20, "another leader")
     assert three.nodes()[paused]["process"] == "paused"
-    three.run("node", "resume", paused)
+    three.run("node", "thaw", paused)
     wait_until(lambda: three.nodes()[paused]["raft_role"] == "follower", 20, f"{paused} to follow")
 
 
 def test_a_stopped_node_cannot_be_paused(three: ProcessCluster) -> None:
     three.run("node", "stop", "n1")
-    refused = three.run("node", "pause", "n1", code=4)
+    refused = three.run("node", "freeze", "n1", code=4)
     assert "raftctl node start n1" in refused.stderr
 
 

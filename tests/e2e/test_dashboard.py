@@ -169,8 +169,8 @@ def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
             wait_until(lambda: expected <= set(page.run(ENTRIES)[old]), TIMEOUT_S, f"{old} has {expected}")
 
             page.wait("document.querySelector('#faults').children.length === 3", TIMEOUT_S)
-            paused = page.press("#faults button:nth-child(2)").removeprefix("Pause ")
-            page.wait(f"document.querySelector('#faults').textContent === 'Continue {paused}'", TIMEOUT_S)
+            paused = page.press("#faults button:nth-child(2)").removeprefix("Freeze ")
+            page.wait(f"document.querySelector('#faults').textContent === 'Thaw {paused}'", TIMEOUT_S)
             page.press("#faults button")
             page.wait("document.querySelector('#faults').textContent.startsWith('Kill n')", TIMEOUT_S)
 

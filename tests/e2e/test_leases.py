@@ -60,7 +60,7 @@ def test_the_attempt_of_a_paused_node_ends_before_the_task_runs_elsewhere(
     first = attempt_pid(tmp_path, 1)
     slots = find_slot_processes(five, nodes[in_slot])
     assert slots
-    five.run("node", "pause", *nodes.values())
+    five.run("node", "freeze", *nodes.values())
 
     def moved() -> list[dict[str, Any]]:
         attempts: list[dict[str, Any]] = five.task(in_slot, "--timeout", "20s")["attempts"]
@@ -78,7 +78,7 @@ def test_the_attempt_of_a_paused_node_ends_before_the_task_runs_elsewhere(
         assert (one["node"], one["outcome"]) == (nodes[task], "lost")
         assert (other["node"] in nodes.values(), other["outcome"]) == (False, last)
         assert fencing_token(one) < fencing_token(other)
-    five.run("node", "resume", *nodes.values())
+    five.run("node", "thaw", *nodes.values())
     five.run("cluster", "wait", "--for", "healthy", "--timeout", "30s")
 
 

@@ -19,9 +19,9 @@ def test_the_tasks_of_a_slow_leader_end_there(cluster: ClusterFactory, patient: 
 
     def is_named() -> bool:
         """Pause the node during a slow command, and look whether its delay is noticed."""
-        made.run("node", "pause", slow)
+        made.run("node", "freeze", slow)
         made.run("doctor", code=None)
-        made.run("node", "resume", slow)
+        made.run("node", "thaw", slow)
         found = made.json("doctor", code=None)
         return any(one["see"] == "docs/operations.md#slow-node" and slow in one["message"] for one in found)
 

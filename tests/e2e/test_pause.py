@@ -8,7 +8,7 @@ from tests.support.process_cluster import ClusterFactory
 def test_a_job_stays_paused_when_the_leader_is_killed(cluster: ClusterFactory, tmp_path: Path) -> None:
     three, go = cluster(3), tmp_path / "go"
     program = f"until [ -e {go} ]; do sleep 0.1; done"
-    three.run("run", "-d", "--name", "conv", "--array", "1-6", "--at-once", "1", "sh", "-c", program)
+    three.run("run", "-d", "--name", "conv", "--array", "1-6", "--max-running", "1", "sh", "-c", program)
     three.wait_running("t1")
     three.run("pause", "conv")
     go.touch()

@@ -28,7 +28,7 @@ SHELL=/nowhere/bash run 'set -o pipefail; false | cat <(echo quoted)'; show $?
 run diff <(echo a) <(echo b) 2>err; show "$? $(grep -c 'in quotes' err)"
 run -q no-such-program 2>err; show "$? $(grep -c "no program 'no-such-program'" err)"
 run --no-such-option true 2>err; show "$? $(head -c 25 err)"
-printf '%s\\0' 'a b' "c'd" $'e\\nf' $'caf\\xe9' | run -q -0 --each-line - --at-once 1 printf '<%s>' {} >named; show $?
+printf '%s\\0' 'a b' "c'd" $'e\\nf' $'caf\\xe9' | run -q -0 --each-line - -j 1 printf '<%s>' {} >named; show $?
 printf "<a b><c'd><e\\nf><caf\\xe9>" | cmp - named; show $?
 echo piped | run -q -d --name later --out copy 'cat | tee copy' >id; show "$? $(grep -c '^t[0-9]*$' id)"
 run -q --after later --in later:copy cat copy; show $?

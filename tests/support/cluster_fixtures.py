@@ -92,7 +92,7 @@ def lend_cluster(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iter
         show_logs(shared.home)
     nodes = shared.nodes()
     if any(node["process"] == "paused" for node in nodes.values()):
-        shared.run("node", "resume", *nodes, code=None)
+        shared.run("node", "thaw", *nodes, code=None)
     if (shared.directory / "cuts.json").exists():
         shared.run("heal")
     if any(node["process"] not in ("running", "paused") for node in nodes.values()):

@@ -121,7 +121,7 @@ async def _add_cuts(
     record = directory.require()
     if record.uses_ssh:
         raise CliError(
-            "connections between hosts cannot be cut", "raftctl node pause NODE, or raftctl kill NODE"
+            "connections between hosts cannot be cut", "raftctl node freeze NODE, or raftctl kill NODE"
         )
     if not record.options.fault_injection:
         problem = f"cluster {record.name!r} was started without fault injection"

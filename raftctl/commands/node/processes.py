@@ -1,4 +1,4 @@
-"""Process control: ``raftctl node start``, ``stop``, ``restart``, ``kill``, ``pause`` and ``resume``."""
+"""Process control: ``raftctl node start``, ``stop``, ``restart``, ``kill``, ``freeze`` and ``thaw``."""
 
 import signal
 from collections.abc import Sequence
@@ -74,12 +74,12 @@ async def kill(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
 
 
 @app.command()
-async def pause(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
-    """Pause nodes with SIGSTOP; `node resume` continues them.
+async def freeze(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+    """Freeze nodes with SIGSTOP; `node thaw` continues them.
 
     Examples:
-      raftctl node pause leader
-      raftctl node pause n2 n3
+      raftctl node freeze leader
+      raftctl node freeze n2 n3
     """
     with open_launcher(options) as launcher:
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
@@ -87,15 +87,15 @@ async def pause(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> No
 
 
 @app.command()
-async def resume(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+async def thaw(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Resume paused nodes with SIGCONT.
 
     Examples:
-      raftctl node resume n1
-      raftctl node resume n2 n3
+      raftctl node thaw n1
+      raftctl node thaw n2 n3
     """
     with open_launcher(options) as launcher:
-        check_leader_alias(nodes, _select_nodes(launcher, "paused"), "paused", "node resume")
+        check_leader_alias(nodes, _select_nodes(launcher, "paused"), "paused", "node thaw")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         _report(options, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not paused")
 

@@ -66,9 +66,9 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
         notify(options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
     if not values:
         _warn_single_index(options, task_options.array)
-        return parse_array(task_options.array, task_options.max_failures, task_options.at_once)
+        return parse_array(task_options.array, task_options.max_failures, task_options.max_running)
     return ArrayRange.each(
-        values, zipped=table, max_failures=task_options.max_failures, max_running=task_options.at_once
+        values, zipped=table, max_failures=task_options.max_failures, max_running=task_options.max_running
     )
 
 

@@ -66,6 +66,13 @@ class SubmitCommand(TaskCommand):
             del flags["-c"]
             options.set_option("cluster", None)  # keep `-c` out of the hint
             _raise_if_corrected(options, message, argv, insert_separator(argv, flags))
+        own_args = argv[: argv.index("--")] if "--" in argv else argv
+        program = next(iter(ctx.params["args"] or ()), None) if ctx.params["kind"] == "shell" else None
+        if program in own_args and any(arg.startswith("-j") for arg in own_args[own_args.index(program) :]):
+            del flags["-j"]  # as in `submit shell make -j 4`
+            _raise_if_corrected(
+                options, "-j after a program is ambiguous", argv, insert_separator(argv, flags)
+            )
         if ctx.params["file"] is not None:
             self._check_file_conflicts(ctx)
         return extra_args

@@ -31,13 +31,13 @@ def read_input(path: str, timeout_s: float | None = None, *, max_bytes: int | No
     return read_stdin(timeout_s) if path == "-" else read_file(Path(path), timeout_s, max_bytes=max_bytes)
 
 
-def parse_array(text: str | None, max_failures: int, at_once: int = 0) -> ArrayRange | None:
+def parse_array(text: str | None, max_failures: int, max_running: int = 0) -> ArrayRange | None:
     """Parse array indexes (``0-63``, ``4,8,15``, ``1-9:2``) with an optional concurrency limit (``%4``).
 
-    `at_once` is the same limit from ``--at-once``, or 0 if unset.
+    `max_running` is the same limit from ``--max-running``, or 0 if unset.
     """
     if text is None:
-        for option, value in (("--max-failures", max_failures), ("--at-once", at_once)):
+        for option, value in (("--max-failures", max_failures), ("--max-running", max_running)):
             if value:
                 raise UsageError(f"{option} is only for arrays", f"--array 0-63 {option} {value}")
         return None
@@ -45,11 +45,12 @@ def parse_array(text: str | None, max_failures: int, at_once: int = 0) -> ArrayR
     ranges = [_parse_indexes(text, part) for part in indexes.split(",")]
     if percent and not (limit.isdecimal() and 0 < int(limit) <= _MAX_INDEXES):
         raise UsageError(f"--array {text}: a number of tasks must follow the %", "--array 0-99%4")
-    if percent and at_once:
+    if percent and max_running:
         raise UsageError(
-            f"--at-once {at_once} and the %{limit} of --array are the same limit", f"--array {indexes}"
+            f"--max-running {max_running} and the %{limit} of --array are the same limit",
+            f"--array {indexes}",
         )
-    max_running = int(limit or at_once)
+    max_running = int(limit or max_running)
     [first, *rest] = ranges
     # A contiguous range takes little memory, so leave its size check to the cluster.
     if not rest and first.step == 1:

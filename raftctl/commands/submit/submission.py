@@ -83,7 +83,7 @@ def _check_ranges(task_options: TaskOptions) -> None:
     for option, value, low, high in (
         ("--cpus (--slots)", task_options.slots, 1, _MAX_COUNT),
         ("--retries", task_options.retries, 0, _MAX_COUNT),
-        ("--at-once", task_options.at_once, 0, _MAX_COUNT),
+        ("--max-running", task_options.max_running, 0, _MAX_COUNT),
         ("--max-failures", task_options.max_failures, 0, _MAX_COUNT),
         ("--priority", task_options.priority, -(1 << 31), (1 << 31) - 1),
     ):

@@ -19,11 +19,11 @@ _Command = Callable[..., Coroutine[Any, Any, None]]
 _HELP_GROUPS = {
     "Arguments": "program kind args",
     "Everyday options": "--detach --wait --follow --name --retries --dry-run",
-    "Many values": "--each --each-row --each-line --null --array --file --at-once --max-failures --resume "
+    "Many values": "--each --each-row --each-line --null --array --file --max-running --max-failures --resume "
     "--literal-braces",
     "Files": "--in --out --into --stdin --stdout --stderr",
     "Resources": "--cpus --mem --gpus --require --limit",
-    "Time": "--run-timeout --queue-timeout --grace --backoff --delay --cron --zone --replace",
+    "Time": "--run-timeout --queue-timeout --grace --backoff --delay --cron --timezone --replace",
     "Order": "--after --after-each --priority",
     "Environment": "--cwd --env --inherit-env --project",
 }
@@ -141,7 +141,16 @@ class TaskOptions(Record, kw_only=True):
         bool,
         typer.Option("--literal-braces", help="Pass unknown {...} and ::: on; still replace placeholders."),
     ] = False
-    at_once: Annotated[int, _option("--at-once", "N", "Run at most N of these tasks at the same time.")] = 0
+    max_running: Annotated[
+        int,
+        typer.Option(
+            "--max-running",
+            "-j",
+            metavar="N",
+            help="Run at most N of these tasks at the same time.",
+            show_default=False,
+        ),
+    ] = 0
     max_failures: Annotated[int, _option("--max-failures", "N", "Cancel the others after N failures.")] = 0
     inputs: Annotated[
         list[str] | None,
@@ -210,7 +219,7 @@ class TaskOptions(Record, kw_only=True):
         ),
     ] = None
     zone: Annotated[
-        str, _option("--zone", "Europe/Berlin", "The time zone of --cron; the default is yours.")
+        str, _option("--timezone", "Europe/Berlin", "The time zone of --cron; the default is yours.")
     ] = ""
     replace: Annotated[
         bool, typer.Option("--replace", help="With --cron: replace your schedule with this --name.")

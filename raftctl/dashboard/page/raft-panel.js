@@ -133,10 +133,10 @@ function listFaultActions(cluster) {
   const [down, paused, partitioned] = ['down', 'paused', 'cut off'].map(nodesInState)
   const repairs = [
     { action: 'start', names: down, text: `Start ${joinNames(down)}` },
-    { action: 'resume', names: paused, text: `Continue ${joinNames(paused)}` },
+    { action: 'resume', names: paused, text: `Thaw ${joinNames(paused)}` },
     { action: 'heal', names: partitioned, text: 'Connect all nodes' },
   ].filter(repair => repair.names.length)
-  const faultLabels = { kill: 'Kill', pause: 'Pause', isolate: 'Cut off' }
+  const faultLabels = { kill: 'Kill', pause: 'Freeze', isolate: 'Cut off' }
   const actions = repairs.length || !leader ? repairs
     : Object.entries(faultLabels).map(([action, verb]) => ({ action, names: [leader], text: `${verb} ${leader}` }))
   return actions.filter(fault => nodeActions.includes(fault.action))

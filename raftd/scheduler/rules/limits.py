@@ -91,7 +91,9 @@ def validate_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
     prefix = stored_strings.MAX_RUNNING_LIMIT_PREFIX
     if any(name.startswith(prefix) for name, _ in spec.needs.limits):  # it could block another owner's job
         return Rejection(
-            "invalid_request", f"limits named {prefix}... are reserved for --at-once", "choose another name"
+            "invalid_request",
+            f"limits named {prefix}... are reserved for --max-running",
+            "choose another name",
         )
     return validate_with(check_needs, spec.needs)
 

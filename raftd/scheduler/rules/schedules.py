@@ -35,7 +35,7 @@ def validate_schedule(state: State, command: Submit) -> Rejection | None:
     """Check a submission's schedule options, name uniqueness and the schedule quotas."""
     spec = command.spec
     if bool(spec.cron) != (command.schedule is not None) or (spec.zone and not spec.cron):
-        return Rejection("invalid_request", "--zone is only for schedules", "add --cron '30 2 * * *'")
+        return Rejection("invalid_request", "--timezone is only for schedules", "add --cron '30 2 * * *'")
     if command.replaces and not (spec.cron and spec.name):
         return Rejection(
             "invalid_request",

@@ -339,7 +339,7 @@ def test_a_plain_executor_has_all_slots_and_its_processes_exit_after_the_program
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("fault", "repair"), [("kill", "start"), ("pause", "resume")])
+@pytest.mark.parametrize(("fault", "repair"), [("kill", "start"), ("freeze", "thaw")])
 def test_shutdown_does_not_wait_for_a_node_that_is_down(
     cluster: ProcessCluster, fault: str, repair: str
 ) -> None:

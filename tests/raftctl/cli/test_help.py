@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftctl.cli import hint_validation, root
+from raftctl.cli.deprecations import RENAMED
 from raftctl.commands import kinds
 from raftd.errors import ExitCode, InvalidArguments
 from raftd.tasks import registry
@@ -28,7 +29,8 @@ def commands(path: str, command: Any) -> Iterator[tuple[str, Any]]:
     if below is None:
         yield path, command
     for name, one in (below or {}).items():
-        yield from commands(f"{path} {name}", one)
+        if f"{path} {name}" not in RENAMED:
+            yield from commands(f"{path} {name}", one)
 
 
 def every_command() -> Iterator[tuple[str, Any]]:

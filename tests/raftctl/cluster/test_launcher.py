@@ -54,7 +54,7 @@ def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, director
     directory.remove_pid_file("n1")  # as if the command was killed before it had written this file
     assert raftctl("cluster up").out == "c: already running, 1 node, n1 leads\n"
     assert directory.live_process("n1") == second
-    assert raftctl("node pause n1").out == "paused n1\n"
+    assert raftctl("node freeze n1").out == "paused n1\n"
     assert raftctl("cluster start").err == "note: resumed n1\n"
 
     assert second is not None
@@ -119,7 +119,7 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
     assert re.fullmatch(r"c: 1 node and 1 worker up in \S+ s, n1 leads", terminal.screen()[0]), (
         "no progress is left"
     )
-    raftctl("node pause w1")  # if it were only resumed, it would keep its old version and options
+    raftctl("node freeze w1")  # if it were only resumed, it would keep its old version and options
     before = directory.processes()
     assert raftctl("cluster restart --rolling -o json").value["started"] == ["w1", "n1"]
     assert not any(map(is_alive, before.values()))

@@ -170,7 +170,7 @@ def test_a_cluster_that_runs_elsewhere_is_named_and_not_changed(
     assert states(raftctl) == ["running on login1"]
     assert "running on login1" in raftctl("cluster info").out
     verbs = ("up", "start", "stop", "restart --slots 2", "down --purge", "down --all", "recover --into b")
-    node_verbs = ("start", "stop", "pause", "resume", "kill", "remove", "replace")
+    node_verbs = ("start", "stop", "freeze", "thaw", "kill", "remove", "replace")
     for line in (
         *(f"cluster {verb}" for verb in verbs),
         *(f"node {verb} n1" for verb in node_verbs),

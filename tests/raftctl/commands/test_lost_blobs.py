@@ -85,7 +85,7 @@ def test_too_few_copies_are_an_error(
     cluster.put_blob(b"enough copies")
     cluster.propose(DropCopies("n1", (cluster.put_blob(DATA),)))
     assert "error    1 blob with too few copies" in shell("doctor").out
-    assert shell("blob", "list", "--lacking", "-q").out.split() == [DIGEST]
+    assert shell("blob", "list", "--under-replicated", "-q").out.split() == [DIGEST]
 
 
 @pytest.mark.cluster(3)

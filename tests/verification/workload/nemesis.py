@@ -189,7 +189,7 @@ class Nemesis:
     def _heal(self) -> None:
         paused = [name for name, node in self._cluster.nodes().items() if node["process"] == "paused"]
         if paused:
-            self._raftctl("node", "resume", *paused)
+            self._raftctl("node", "thaw", *paused)
         self._raftctl("heal")
         self._raftctl("cluster", "start")
 

@@ -52,9 +52,9 @@ def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> 
 
 
 def test_nodes_are_paused_resumed_and_killed(raftctl: Raftctl) -> None:
-    assert raftctl("node", "pause", "n2,n3").out == "paused n2, n3\n"
-    assert raftctl("node", "resume", "n2", "n3").out == "resumed n2, n3\n"
-    assert raftctl("node", "resume", "n2").out == "n2: not paused\n"
+    assert raftctl("node", "freeze", "n2,n3").out == "paused n2, n3\n"
+    assert raftctl("node", "thaw", "n2", "n3").out == "resumed n2, n3\n"
+    assert raftctl("node", "thaw", "n2").out == "n2: not paused\n"
     assert raftctl("kill", "leader").out == "killed n1\n"
     assert raftctl("node", "kill", "n1", "n2") == CommandResult(0, "killed n2\n", "n1: already down\n")
     assert [row["process"] for row in raftctl("node", "list", "-o", "json").value] == [
@@ -79,7 +79,7 @@ def test_a_leader_that_was_replaced_and_does_not_know_it_is_not_meant(
 
 
 @pytest.mark.parametrize(
-    ("do", "undo"), [("node pause", "node resume"), ("kill", "node start"), ("isolate", "heal")]
+    ("do", "undo"), [("node freeze", "node thaw"), ("kill", "node start"), ("isolate", "heal")]
 )
 def test_undoing_a_fault_of_the_former_leader_needs_its_name(
     raftctl: Raftctl, cluster: ThreadedCluster, do: str, undo: str

@@ -1,4 +1,4 @@
-"""Job array options: --each, --each-line and --at-once."""
+"""Job array options: --each, --each-line and --max-running."""
 
 from pathlib import Path
 
@@ -60,7 +60,16 @@ def test_one_task_for_each_line(shell: Shell, cluster: ThreadedCluster, tmp_path
     names = tmp_path / "names"
     names.write_bytes(b"a b.png\n\n{}.png\ncaf\xe9\n")
     ran = shell(
-        "submit", "--each-line", str(names), "--at-once", "2", "shell", "echo", "{}", "small/{}", "{print $1}"
+        "submit",
+        "--each-line",
+        str(names),
+        "--max-running",
+        "2",
+        "shell",
+        "echo",
+        "{}",
+        "small/{}",
+        "{print $1}",
     )
     assert ran.code == 0
     assert "1 empty line left out" in ran.err
@@ -108,8 +117,8 @@ def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -
         ("--each-line /dev/null noop {}", "/dev/null has no lines"),
         ("--each-line - --stdin - noop {}", "can read standard input"),
         ("--null noop x", "--null is only for --each-line"),
-        ("--at-once 2 noop x", "--at-once is only for arrays"),
-        ("--at-once 2 --array 1-9%3 noop", "are the same limit"),
+        ("--max-running 2 noop x", "--max-running is only for arrays"),
+        ("--max-running 2 --array 1-9%3 noop", "are the same limit"),
     ],
 )
 def test_options_that_cannot_mean_anything_are_refused(

@@ -27,7 +27,7 @@ def test_an_option_after_the_program_belongs_to_the_program(shell: Shell, cluste
 @pytest.mark.parametrize(
     ("program", "instead"),
     [
-        ("echo {}", "run --each-line FILE --at-once 4 PROGRAM {}"),
+        ("echo {}", "run --each-line FILE --max-running 4 PROGRAM {}"),
         ("find . -exec echo {} +", ""),
         ("python train.py {x}", ""),
     ],

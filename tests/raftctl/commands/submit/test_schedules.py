@@ -114,7 +114,7 @@ def test_bad_input_is_refused_with_what_to_type(
     for words in (
         ("noop", "--cron", "61 * * * *"),
         ("noop", "--cron", ""),
-        ("noop", "--cron", RARE, "--zone", "Berlin"),
+        ("noop", "--cron", RARE, "--timezone", "Berlin"),
         ("noop", "--cron", RARE, "--wait"),
         ("noop", "--cron", RARE, "--after", "t2"),
         ("noop", "--cron", RARE, "--array", "1-3"),

@@ -102,7 +102,7 @@ def test_explain(shell: Shell, failed: list[str]) -> None:
 
 def test_explain_gives_a_pause_once(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.hold()
-    shell("submit", "noop", "--array", "1-3", "--at-once", "1")
+    shell("submit", "noop", "--array", "1-3", "--max-running", "1")
     shell("pause", "j1")
     assert shell("task", "explain", "j1").out.startswith("3 x waits for `raftctl resume j1`")
 
