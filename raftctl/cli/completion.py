@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shlex
 import signal
 import sys
@@ -18,6 +19,7 @@ from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
+from raftctl.base.text import sanitize
 from raftctl.cli import root
 from raftctl.cli.deprecations import RENAMED
 from raftctl.cli.options import GlobalOptions, OutputFormat
@@ -34,6 +36,9 @@ TIMEOUT_S = 3.0
 MAX_RECENT_IDS = 30
 RPC_TIMEOUT_S = 1.0
 """The timeout for fetching recent task or job ids."""
+
+_PATH_METAVAR = r"FILE|DIR|PATH|PROGRAM|ARGS|\.[a-z]+$"
+"""Parameters with such a metavar complete to file names."""
 
 _BASH = """\
 _raftctl() {
@@ -53,7 +58,7 @@ _raftctl() {
     local found line
     local -a values shown
     found=$(raftctl __complete zsh '' "${(j: :)words[1,CURRENT]}" 2>/dev/null)
-    if (( $? == 3 )); then _files; return; fi
+    if (( $? == 3 )); then compset -P '--[^=]#='; _files; return; fi
     for line in ${(f)found}; do
         values+=("${line%%$'\\t'*}")
         shown+=("${line/$'\\t'/  -- }")
@@ -135,6 +140,8 @@ def complete(words: Sequence[str]) -> Candidates:
     prefix, parser = words[-1], _LineParser(root.get_root())
     for word in words[:-1]:
         parser.feed(word)
+    if prefix.startswith((".", "/", "~")):
+        raise CompleteFiles
     option, equals, value = prefix.partition("=")
     if parser.option is None and equals and option.startswith("--") and not parser.after_separator:
         parser.feed(option)
@@ -146,7 +153,7 @@ def complete(words: Sequence[str]) -> Candidates:
 
 
 def _filter_prefix(candidates: Candidates, prefix: str) -> Candidates:
-    return {value: text for value, text in candidates.items() if value.startswith(prefix)}
+    return {value: sanitize(text) for value, text in candidates.items() if value.startswith(prefix)}
 
 
 @dataclass(slots=True)
@@ -157,7 +164,7 @@ class _LineParser:
         command: the innermost command or group so far.
         path: its full name, such as ``node list``.
         option: the option that is awaiting a value, if any.
-        after_separator: whether ``--`` has ended option parsing.
+        after_separator: whether ``--`` or a program name has ended option parsing.
         argument_count: the number of positional arguments so far.
         options: the target flags so far.
     """
@@ -180,6 +187,9 @@ class _LineParser:
         elif word.startswith("-") and not self.after_separator:
             option = self._options_by_flag().get(word)
             self.option = None if option is None or option.is_flag else option
+        elif not self.path and word in root.ALIASES:
+            for part in root.ALIASES[word]:
+                self.feed(part)
         elif hasattr(self.command, "list_commands"):
             self.command = self.command.get_command(None, word)
             self.path = f"{self.path} {word}".strip()
@@ -187,23 +197,18 @@ class _LineParser:
                 raise LookupError(word)
         else:
             self.argument_count += 1
+            self.after_separator |= not self.command.allow_interspersed_args
 
     def complete_word(self, prefix: str) -> Candidates:
         """Return the candidates for the word at the cursor."""
         if self.option is not None:
             return self.complete_value()
         if prefix.startswith("-") and not self.after_separator:
-            flags = {
-                flag: param for flag, param in self._options_by_flag().items() if flag.startswith(prefix)
-            }
-            visible = {flag: param for flag, param in flags.items() if not param.hidden}
-            return {
-                flag: _first_line(param.help)
-                for flag, param in (visible or flags).items()
-                if flag not in RENAMED
-            }
-        if hasattr(self.command, "list_commands"):
-            return self._complete_subcommand()
+            return _describe_matches(self._options_by_flag(), prefix)
+        if not self.path:
+            return {name: entry.help for name, entry in root.COMMANDS.items()}
+        if hasattr(self.command, "commands"):
+            return _describe_matches(self.command.commands, prefix, f"{self.path} ")
         return self.complete_value()
 
     def complete_value(self) -> Candidates:
@@ -214,32 +219,27 @@ class _LineParser:
             if not arguments:
                 return {}
             parameter = arguments[min(self.argument_count, len(arguments) - 1)]
-        completer = _COMPLETERS.get(f"{self.path} {parameter.name}") or _COMPLETERS.get(parameter.name)
-        return {} if completer is None else completer(self.options)
+        metavar = parameter.metavar or ""
+        if re.search(_PATH_METAVAR, metavar) or (parameter.name == "output" and self.path == "render"):
+            raise CompleteFiles
+        for key in (f"{self.path} {parameter.name}", parameter.name, metavar):
+            if key in _COMPLETERS:
+                return _COMPLETERS[key](self.options)
+        return dict.fromkeys(metavar.split("|"), "") if re.fullmatch(r"\w+(\|\w+)+", metavar) else {}
 
     def _options_by_flag(self) -> dict[str, Any]:
         options = [param for param in self.command.params if param.param_type_name == "option"]
-        return {flag: option for option in options for flag in option.opts}
-
-    def _complete_subcommand(self) -> Candidates:
-        if not self.path:
-            return {name: entry.help for name, entry in root.COMMANDS.items()}
-        return {
-            name: _first_line(command.help)
-            for name, command in self.command.commands.items()
-            if not command.hidden
-        }
+        return {flag: option for option in options for flag in (*option.opts, *option.secondary_opts)}
 
 
-def _first_line(text: str | None) -> str:
-    return (text or "").partition("\n")[0].rstrip(".")
+def _describe_matches(items: Mapping[str, Any], prefix: str, group: str = "") -> Candidates:
+    """Describe the matching options or subcommands. Hidden ones are a fallback, unless they are deprecated."""
+    matches = [name for name in items if name.startswith(prefix) and group + name not in RENAMED]
+    visible = [name for name in matches if not items[name].hidden]
+    return {name: (items[name].help or "").partition("\n")[0].rstrip(".") for name in visible or matches}
 
 
 # --- completers -------------------------------------------------------------------------------------------------------
-
-
-def _complete_files(_: GlobalOptions) -> Candidates:
-    raise CompleteFiles
 
 
 def _make_completer(*values: str) -> Completer:
@@ -256,11 +256,11 @@ def _complete_nodes(options: GlobalOptions) -> Candidates:
 
 
 def _complete_tasks(options: GlobalOptions) -> Candidates:
-    return {"last": "what you submitted last", **asyncio.run(_fetch_recent(options, jobs=False))}
+    return {"last": "your latest submission", **asyncio.run(_fetch_recent(options, jobs=False))}
 
 
 def _complete_jobs(options: GlobalOptions) -> Candidates:
-    return {"last": "your newest job", **asyncio.run(_fetch_recent(options, jobs=True))}
+    return {"last": "your latest job", **asyncio.run(_fetch_recent(options, jobs=True))}
 
 
 def _complete_ids(options: GlobalOptions) -> Candidates:
@@ -293,15 +293,9 @@ def _complete_kinds(_: GlobalOptions) -> Candidates:
 
 
 _COMPLETERS: dict[str, Completer] = {
-    **dict.fromkeys(("node", "nodes", "old", "replaced", "sender", "receiver", "groups"), _complete_nodes),
-    **dict.fromkeys(
-        ("scene", "assemble", "config", "stdin", "file", "to", "cwd", "args", "join_file"), _complete_files
-    ),
+    **dict.fromkeys(("NODE", "NODE,...", "OLD", "FROM", "TO", "GROUP"), _complete_nodes),
     **dict.fromkeys(("cluster", "cluster_name"), _complete_clusters),
-    "cluster up nodes": _make_completer(),
-    "ids": _complete_ids,
-    "after": _complete_ids,
-    "after_each": _complete_ids,
+    **dict.fromkeys(("ids", "after", "after_each"), _complete_ids),
     "task": _complete_tasks,
     "job": _complete_jobs,
     "job cancel ids": _complete_jobs,
@@ -309,8 +303,8 @@ _COMPLETERS: dict[str, Completer] = {
     "allow": _make_completer(*DEFAULT_ALLOW, ALLOW_NONE),
     "changes": _make_completer(*(f"{name}=" for name in Settings.__struct_fields__)),
     "state": _make_completer("pending", "running", "succeeded", "failed", "cancelled", "scheduled"),
-    "for_": _make_completer("leader", "healthy", "idle"),
+    "cluster wait for_": _make_completer("leader", "healthy", "idle"),
     "output": _make_completer(*OutputFormat),
     "shell": _make_completer(*SCRIPTS),
 }
-"""Completers by parameter name. A key with a command prefix (``cluster up nodes``) applies to that command only."""
+"""Completers by command and parameter name, by parameter name, or by metavar, in order of precedence."""

@@ -15,7 +15,7 @@ _COMMAND = r"""(?<![\w./-])raftctl ((?:'[^']*'|"[^"]*"|[,;:.](?=\S)|[^,;:.()`|&\
 
 
 def add_target(hint: str, target: Target) -> str:
-    """Add the flags for `target` to each command that accepts them and does not already select a cluster."""
+    """Add the flags for `target` to each command that does not already select a cluster."""
     return hint if target == Target() else re.sub(_COMMAND, partial(_qualify_command, target), hint)
 
 
@@ -29,7 +29,10 @@ def _qualify_command(target: Target, match: re.Match[str]) -> str:
     flags = {arg.partition("=")[0] for arg in (argv[:start] if names & {"run", "submit"} else argv)}
     if names & root.UNTARGETED_COMMANDS or flags & {"-c", "--cluster", "--join-file", "--help"}:
         return match[0]
-    if names & root.LOCAL_COMMANDS:
+    if "cluster down" in names and set(argv[start + 2 :]) - {"--purge"}:  # has NAME or --all
+        return match[0]
+    # For a remote cluster, keep the flags: a local command then fails instead of acting on the default cluster.
+    if names & root.LOCAL_COMMANDS and target.cluster and not target.join_file:
         target = Target(target.cluster)
     elif "--address" in flags:
         target = Target(target.cluster, join_file=target.join_file)

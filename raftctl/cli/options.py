@@ -98,16 +98,16 @@ class GlobalOptions(Struct):
             return resolve_cluster(self.target.cluster)
         if self.target != Target():
             raise UsageError(
-                "this command needs a local cluster and cannot be used with --address or --join-file",
+                "this command requires a local cluster and cannot be used with --address or --join-file",
                 "-c NAME instead",
             )
         if not (variable := find_override_variable()):
             raise UsageError(
-                f"this command needs a local cluster, but `cluster use` has chosen {default_join_file()}",
+                f"this command requires a local cluster, but `cluster use` has chosen {default_join_file()}",
                 "ask the person who runs that cluster; for one of your own, add -c NAME",
             )
         raise UsageError(
-            f"this command needs a local cluster, but {variable} chooses the nodes of {os.environ[variable]}",
+            f"this command requires a local cluster, but {variable} chooses the nodes of {os.environ[variable]}",
             f"-c NAME, or unset {variable}",
         )
 

@@ -33,52 +33,50 @@ class CommandEntry(NamedTuple):
 
 
 _HELP_SECTIONS = {
-    "Every day": {
-        "run": CommandEntry("submit.run", "Run a program on the cluster; with -d, in the background"),
+    "Tasks": {
+        "run": CommandEntry("submit.run", "Run a program on the cluster (-d: in the background)"),
         "status": CommandEntry("status.command", "Show the leader, running tasks and free nodes"),
-        "logs": CommandEntry("task.command", "Print what a task wrote to stdout and stderr", "logs"),
-        "wait": CommandEntry("task.command", "Wait until tasks or jobs have ended", "wait"),
+        "logs": CommandEntry("task.command", "Print a task's stdout and stderr", "logs"),
+        "wait": CommandEntry("task.command", "Wait for tasks or jobs to finish", "wait"),
         "cancel": CommandEntry("task.command", "Cancel tasks or jobs", "cancel"),
-        "retry": CommandEntry("task.command", "Run failed or cancelled tasks again", "retry"),
-        "result": CommandEntry("task.command", "Print the result of a task, or fetch its files", "result"),
-        "task": CommandEntry("task.command", "List tasks, show one, or explain why it waits"),
-        "job": CommandEntry("task.job", "List arrays and graphs of tasks, or show one"),
-        "submit": CommandEntry("submit.command", "Submit a task of another kind, or a graph"),
+        "retry": CommandEntry("task.command", "Rerun failed or cancelled tasks", "retry"),
+        "pause": CommandEntry("task.command", "Hold pending tasks, jobs or schedules", "pause"),
+        "resume": CommandEntry("task.command", "Release paused tasks, jobs or schedules", "resume"),
+        "result": CommandEntry("task.command", "Print a task's result, or download its files", "result"),
+        "task": CommandEntry("task.command", "List and inspect tasks, or explain why one is pending"),
+        "job": CommandEntry("task.job", "List and inspect job arrays and task graphs"),
+        "submit": CommandEntry("submit.command", "Submit a task of any kind, or a task graph"),
+        "render": CommandEntry("render.command", "Render an image, one task per tile"),
     },
     "Clusters": {
-        "cluster": CommandEntry(
-            "cluster.command", "Start and stop clusters; begin with: raftctl cluster up -n 5"
-        ),
+        "cluster": CommandEntry("cluster.command", "Manage clusters; start with: raftctl cluster up -n 5"),
         "node": CommandEntry("node.command", "List, add, remove, start, stop and drain nodes"),
-        "dashboard": CommandEntry("dashboard.command", "Show the cluster on a web page"),
-        "doctor": CommandEntry("doctor", "Check this machine and the cluster, and say what to do"),
-    },
-    "Faults": {
-        "kill": CommandEntry("node.command", "Kill a node with SIGKILL, to simulate a crash", "kill"),
-        "partition": CommandEntry("node.chaos", "Cut groups of nodes off from each other", "partition"),
-        "heal": CommandEntry("node.chaos", "Remove all cuts between nodes", "heal"),
+        "dashboard": CommandEntry("dashboard.command", "Serve the web dashboard"),
+        "doctor": CommandEntry("doctor", "Diagnose problems with this machine and the cluster"),
+        "kill": CommandEntry("node.command", "Simulate a node crash with SIGKILL", "kill"),
+        "partition": CommandEntry(
+            "node.chaos", "Simulate a network partition; undo it with heal", "partition"
+        ),
     },
 }
 """Commands that ``raftctl --help`` lists with a summary. The help must fit in 40 lines."""
 
 _OTHER_COMMANDS = {
-    "backup": CommandEntry("backup", "Write all tasks, inputs and results to a file"),
-    "bench": CommandEntry("bench.command", "Measure how fast a cluster is, and what limits it"),
-    "blob": CommandEntry("blob", "Store files in the cluster, and get them anywhere"),
-    "chaos": CommandEntry("node.chaos", "Cut single connections between nodes"),
-    "completion": CommandEntry("completion", "Complete commands, names and ids with Tab"),
-    "events": CommandEntry("status.events", "Print what happens to tasks, jobs and nodes, and elections"),
-    "isolate": CommandEntry("node.chaos", "Cut a node off from all others", "isolate"),
-    "kinds": CommandEntry("kinds", "Explain the kinds of tasks and their arguments"),
-    "pause": CommandEntry("task.command", "Start no further tasks of a job or schedule", "pause"),
-    "pool": CommandEntry("pool.command", "Start workers in Slurm or Kubernetes while tasks wait"),
+    "backup": CommandEntry("backup", "Back up tasks, inputs and results"),
+    "bench": CommandEntry("bench.command", "Benchmark the cluster"),
+    "blob": CommandEntry("blob", "Upload, download and manage files"),
+    "chaos": CommandEntry("node.chaos", "Inject network faults"),
+    "completion": CommandEntry("completion", "Print a shell completion script"),
+    "events": CommandEntry("status.events", "Print task, job, node and election events"),
+    "heal": CommandEntry("node.chaos", "Remove simulated partitions", "heal"),
+    "isolate": CommandEntry("node.chaos", "Partition a node from all others", "isolate"),
+    "kinds": CommandEntry("kinds", "Describe task kinds and their arguments"),
+    "pool": CommandEntry("pool.command", "Autoscale workers on Slurm or Kubernetes"),
     "raft": CommandEntry("raft", "Show terms, logs and members; transfer leadership"),
-    "record": CommandEntry("dashboard.recording", "Record what the web page shows to a file", "record"),
-    "render": CommandEntry("render.command", "Render a picture, with one task per tile"),
-    "replay": CommandEntry("dashboard.recording", "Play a recording on a web page", "replay"),
-    "resume": CommandEntry("task.command", "Let a paused job or schedule go on", "resume"),
-    "settings": CommandEntry("settings", "Show or change limits, retention and leases"),
-    "version": CommandEntry("version", "Show the versions of raftctl and of the nodes"),
+    "record": CommandEntry("dashboard.recording", "Record the dashboard to a file", "record"),
+    "replay": CommandEntry("dashboard.recording", "Replay a dashboard recording", "replay"),
+    "settings": CommandEntry("settings", "Show or change cluster settings"),
+    "version": CommandEntry("version", "Show client and node versions"),
 }
 """Commands that ``raftctl --help`` lists by name only."""
 
@@ -88,12 +86,12 @@ COMMANDS = {
 
 LOCAL_COMMANDS = {
     *("kill", "partition", "isolate", "heal", "chaos"),
-    *(f"cluster {name}" for name in ("start", "stop", "restart", "info", "recover")),
+    *(f"cluster {name}" for name in ("start", "stop", "restart", "down", "info", "recover")),
     *(f"node {name}" for name in ("start", "stop", "restart", "kill", "freeze", "thaw", "logs")),
 }
 """Commands that reject ``--address`` and ``--join-file``. Declared here so that a hint imports no command module."""
 
-UNTARGETED_COMMANDS = {f"cluster {name}" for name in ("up", "down", "list", "use", "prepare")}
+UNTARGETED_COMMANDS = {f"cluster {name}" for name in ("up", "list", "use", "prepare")}
 """Commands that need no target flags in a hint: they name their cluster in an argument, or use none."""
 
 ALIASES = {
@@ -108,7 +106,7 @@ ALIASES = {
 }
 """Hidden aliases and their expansions. Some are borrowed from Slurm and Docker."""
 
-_EPILOG = "All commands accept the options that `raftctl --help` lists."
+_EPILOG = "See `raftctl --help` for global options."
 _EXAMPLES_HEADING = r"(?m)^( *)(Examples?:)$"
 
 
@@ -128,8 +126,17 @@ def _prepare_command(path: str, command: Any, parameters: Sequence[Any]) -> Any:
     command.context_settings = {"help_option_names": ["-h", "--help"], **(command.context_settings or {})}
     for name, subcommand in getattr(command, "commands", {}).items():
         _prepare_command(f"{path} {name}", subcommand, parameters)
+    if top_level := [name for name in getattr(command, "commands", ()) if _is_second_spelling(path, name)]:
+        command.epilog = f"See also these top-level commands: {', '.join(top_level)}.\n\n{command.epilog}"
+        for name in top_level:
+            command.commands[name].hidden = True
     deprecations.add_old_spellings(path, command)
     return command
+
+
+def _is_second_spelling(group: str, name: str) -> bool:
+    """Return whether a subcommand is documented at the top level instead, as ``task wait`` and ``job wait`` are."""
+    return name in COMMANDS and COMMANDS[name].module == COMMANDS["task" if group == "job" else group].module
 
 
 def load_command(name: str) -> Any:
@@ -169,9 +176,9 @@ class _LazyGroup(typer.core.TyperGroup):
         for title, entries in _HELP_SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(10), entry.help) for name, entry in entries.items()])
-        with formatter.section("More, each with its own --help"):
+        with formatter.section("Other commands"):
             formatter.write_text(", ".join(_OTHER_COMMANDS))
-        with formatter.section("Options of all commands"):
+        with formatter.section("Global options"):
             formatter.write_dl([parameter.get_help_record(ctx) for parameter in build_global_parameters()])
 
 
@@ -201,6 +208,6 @@ def _root(
         typer.Option("--version", callback=_show_version, is_eager=True, help="Print the version and exit."),
     ] = False,
 ) -> None:
-    """Run tasks on a cluster that survives the loss of nodes."""
+    """Run tasks on a fault-tolerant cluster."""
     if ctx.invoked_subcommand is None:
         output.show(ctx.get_help())

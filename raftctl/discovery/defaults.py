@@ -101,7 +101,7 @@ def read_file() -> Mapping[str, Any]:
 
 def write_setting(name: str, value: str) -> None:
     """Update a setting in the file, preserving comments and other lines. An empty value removes it."""
-    path = config_file()
+    path = Path(os.path.realpath(config_file()))  # write through a symlink
     lines = path.read_text(encoding="utf-8").splitlines() if read_file() or path.exists() else []
     new_lines = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]
     if value:

@@ -37,8 +37,8 @@ def get_candidates(line: str) -> list[str]:
     ("line", "expected"),
     [
         ("raftctl sub", ["submit"]),
-        ("raftctl task wa", ["wait"]),
-        ("raftctl --quiet -o json task wa", ["wait"]),
+        ("raftctl task ex", ["explain"]),
+        ("raftctl --quiet -o json task ex", ["explain"]),
         ("/usr/bin/raftctl -o j", ["json"]),
         ("raftctl task list --sta", ["--state", "--stale"]),
         ("raftctl task list --state f", ["failed"]),
@@ -50,6 +50,10 @@ def get_candidates(line: str) -> list[str]:
         ("raftctl submit ren", ["render-tile"]),
         ("raftctl submit --name 'a b", []),
         ("raftctl cluster up -n ", []),
+        ("raftctl task wa", ["wait"]),
+        ("raftctl pool s", ["slurm"]),
+        ("raftctl cluster up --no-w", ["--no-wait"]),
+        ("raftctl record --for ", []),
         ("raftctl completion f", ["fish"]),
     ],
 )
@@ -68,11 +72,25 @@ def test_candidates_are_live(local: ThreadedCluster) -> None:
 
 
 @pytest.mark.parametrize(
-    "line", ["raftctl submit shell -- python tr", "raftctl submit --file ", "raftctl render s"]
+    "line",
+    [
+        "submit shell -- python tr",
+        "submit --file ",
+        "render s",
+        "render -o ",
+        "run ./tr",
+        "run python --name ",
+        "run --in=da",
+        "srun --each-row ",
+        "result --into ",
+        "cluster up --from ",
+        "cluster use ./a",
+        "replay --html ",
+    ],
 )
 def test_the_shell_completes_names_of_files(line: str) -> None:
     with pytest.raises(CompleteFiles):
-        get_candidates(line)
+        get_candidates(f"raftctl {line}")
 
 
 def test_every_source_belongs_to_a_parameter() -> None:
@@ -81,7 +99,7 @@ def test_every_source_belongs_to_a_parameter() -> None:
 
     def collect(path: str, command: object) -> None:
         for parameter in getattr(command, "params", ()):
-            names.update((parameter.name, f"{path} {parameter.name}"))
+            names.update((parameter.name, parameter.metavar, f"{path} {parameter.name}"))
         for name, below in getattr(command, "commands", {}).items():
             collect(f"{path} {name}", below)
 
@@ -148,3 +166,12 @@ printf '%s\\n' "${{COMPREPLY[@]}}"
         return (ran.stdout, ran.stderr) == ("failed\n", "")
 
     wait_until(completed, DEADLINE_S, "the script completes the word")
+
+
+def test_descriptions_cannot_control_the_terminal(local: ThreadedCluster) -> None:
+    with Client(local.endpoints) as client:
+        client.submit(Submission("noop", name="\x1b[2J\nt9\t"))
+        client.submit(Submission("noop", name="\x1b[2J\u202e", array=ArrayRange(1, 2)))
+    candidates = completion.complete(["logs", ""])
+    assert {"t1", "j1"} <= candidates.keys()
+    assert all(map(str.isprintable, candidates.values()))

@@ -2,40 +2,25 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftctl.cli import hint_validation, root
-from raftctl.cli.deprecations import RENAMED
 from raftctl.commands import kinds
 from raftd.errors import ExitCode, InvalidArguments
 from raftd.tasks import registry
 from raftd.tasks.context import TaskContext
 from raftd.tasks.registry import Args, task
 from raftd.tasks.render import frame
+from tests.raftctl.cli.command_tree import EXAMPLE, every_command
 from tests.raftctl.harness.shell import Shell
 from tests.support import repository_files
-
-EXAMPLE = re.compile(r"^ +(?:eval \"\$\()?(raftctl .*?)(?:\)\")?(?: {2,}.*| \| .*)?$", re.MULTILINE)
-
-
-def commands(path: str, command: Any) -> Iterator[tuple[str, Any]]:
-    below = getattr(command, "commands", None)
-    if below is None:
-        yield path, command
-    for name, one in (below or {}).items():
-        if f"{path} {name}" not in RENAMED:
-            yield from commands(f"{path} {name}", one)
-
-
-def every_command() -> Iterator[tuple[str, Any]]:
-    for name in root.COMMANDS:
-        yield from commands(name, root.get_root().get_command(None, name))
 
 
 def check_example(line: str) -> str:
@@ -125,3 +110,9 @@ def test_kinds_are_listed_and_explained(shell: Shell) -> None:
     assert one.out.startswith("sleep: Sleep for a number of seconds.\n\nArguments: SECONDS")
     assert shell("submit", "sleep", "--help").out == one.out
     assert shell("kinds", "juggle").code == ExitCode.NOT_FOUND
+
+
+def test_each_command_is_listed_once() -> None:
+    listed = [inspect.unwrap(command.callback) for _, command in every_command() if not command.hidden]
+    assert len(listed) == len(set(listed))
+    assert not any(command.hidden for path, command in every_command() if path in root.COMMANDS)

@@ -13,6 +13,7 @@ from raftctl.cli import root
 from raftctl.cli.dispatch import run
 from raftctl.cli.hint_target import add_target
 from raftctl.discovery.target import Target
+from tests.raftctl.cli.command_tree import EXAMPLE, every_command
 
 
 @pytest.mark.parametrize("name", ["my lab.join", r"a\1\g.join", "anna's, raftctl status.join"])
@@ -43,6 +44,7 @@ def test_a_pasted_hint_uses_the_same_join_file(
         "raftctl{name} node start n1, then raftctl{all} node uncordon n1",
         "raftctl{name} status --stale --address HOST:PORT",
         "raftctl --join-file other.join status; raftctl{all} doctor",
+        "raftctl{name} cluster down --purge, or raftctl cluster down other, or raftctl cluster down --all",
         "raftctl node add n4 -c other",
         "raftctl cluster up -n 5, or raftctl status --help",
         "raftctl has version 1, see /bin/raftctl status",
@@ -71,14 +73,29 @@ def test_tables_and_json_qualify_hints_but_not_user_data(
     assert hint in " ".join(json.loads(invoke("task explain t1 -o json"))["waits"])
 
 
-@pytest.mark.parametrize("command", sorted(root.LOCAL_COMMANDS))
-def test_local_commands_reject_a_join_file(
-    command: str, joined: str, capsys: pytest.CaptureFixture[str]
+@pytest.mark.ci
+def test_local_commands_are_exactly_those_that_reject_a_join_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    special = {"chaos": "cut n1 n2", "partition": "n1 n2", "cluster recover": "--into backup"}
-    args = special.get(command, "" if command.startswith("cluster") else "n1")
-    assert run(["--join-file", joined, *f"{command} {args}".split()]) != 0
-    assert "needs a local cluster" in capsys.readouterr().err
+    monkeypatch.chdir(tmp_path)
+    for path, command in every_command():
+        if path not in root.UNTARGETED_COMMANDS:
+            example = shlex.split(EXAMPLE.findall(command.help)[0])
+            args = example[example.index(path.split()[-1]) + 1 :]
+            run(["--join-file", "missing.join", *path.split(), *args])
+            is_declared = not root.LOCAL_COMMANDS.isdisjoint({path, path.split()[0]})
+            assert ("requires a local cluster" in capsys.readouterr().err) == is_declared, path
+
+
+@pytest.mark.parametrize("hint", ["cluster restart", "cluster down", "cluster down --purge", "node start n1"])
+@pytest.mark.parametrize(
+    "target", [Target(join_file="a.join"), Target(addresses="m1:7"), Target("lab", join_file="a.join")]
+)
+def test_a_local_hint_for_a_remote_cluster_is_rejected_when_pasted(
+    hint: str, target: Target, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(shlex.split(add_target(f"raftctl {hint}", target))[1:]) != 0
+    assert "requires a local cluster" in capsys.readouterr().err
 
 
 @pytest.mark.ci

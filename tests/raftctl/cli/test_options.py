@@ -110,3 +110,14 @@ def test_defaults_hold_for_one_cluster_and_for_tasks_that_accept_them(
     for option in ("--cwd private", "--in task.json", "--out result"):
         assert sent(f"submit {option} shell true") == ("", True)
     assert shell("submit", "noop").code == 0
+
+
+def test_a_setting_is_written_through_a_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    link, dotfile = defaults.config_file(), tmp_path / "dotfile.toml"
+    dotfile.write_text("# mine\n")
+    link.parent.mkdir(exist_ok=True)
+    link.symlink_to(dotfile)
+    defaults.write_setting("cluster", "lab")
+    assert link.is_symlink()
+    assert dotfile.read_text() == '# mine\ncluster = "lab"\n'
