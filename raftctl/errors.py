@@ -43,11 +43,11 @@ class UsageError(CliError):
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
-_DISK_FULL_HINT = "free some disk space, then run the same command again"
+_DISK_FULL_HINT = "free some disk space, then retry"
 _ERRNO_HINTS = {
     errno.ENOSPC: _DISK_FULL_HINT,
     errno.EDQUOT: _DISK_FULL_HINT,
-    errno.EMFILE: "raise the limit of open files with ulimit -n, then run the same command again",
+    errno.EMFILE: "raise the open file limit with ulimit -n, then retry",
 }
 
 
@@ -67,7 +67,7 @@ def format_os_error(error: OSError) -> str:
     fallback = "standard output" if error.errno in (*_DISK_FULL_ERRNOS, errno.EIO, errno.EPIPE) else ""
     filename = error.filename or fallback
     if error.errno == errno.ENOENT and not filename:  # raised by os.getcwd
-        return "the current directory does not exist any more"
+        return "the current directory no longer exists"
     return f"{filename}: {error.strerror or error}" if filename else str(error.strerror or error)
 
 

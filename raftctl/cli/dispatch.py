@@ -73,8 +73,8 @@ def _report_error(error: Exception, options: GlobalOptions) -> int:
     elif isinstance(error, OSError):
         message, hint, code = format_os_error(error), hint_for_os_error(error), ExitCode.ERROR
     else:
-        message = f"this is a bug in raftctl: {type(error).__name__}: {error}"
-        hint, code = "run it again with -v, and report what it prints", ExitCode.ERROR
+        message = f"bug in raftctl: {type(error).__name__}: {error}"
+        hint, code = "rerun with -v and report the traceback", ExitCode.ERROR
     if options.verbose:
         output.print_error("".join(traceback.format_exception(error)).rstrip())
     output.print_error(" ".join(message.split()), title="error:")
@@ -104,10 +104,10 @@ def _add_rejected_value(message: str, cause: Any) -> str:
     detail = cause.errors()[0]
     limit = next(iter(detail.get("ctx", {}).values()), None)
     messages = {
-        "int_parsing": f"{detail['input']!r} is not a whole number",
+        "int_parsing": f"{detail['input']!r} is not an integer",
         "float_parsing": f"{detail['input']!r} is not a number",
         "greater_than_equal": f"{detail['input']} is less than {limit}",
-        "less_than_equal": f"{detail['input']} is more than {limit}",
+        "less_than_equal": f"{detail['input']} is greater than {limit}",
     }
     return message.replace(detail["msg"], messages.get(detail["type"], detail["msg"]))
 
@@ -116,8 +116,8 @@ def _describe_usage_error(error: Any, message: str, options: GlobalOptions) -> t
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "raftctl"
     if "\n" in message:  # a group was invoked without a subcommand, so the message is its help
-        message = f"{path} needs a command"
-    message = re.sub(_NOT_INTEGER, "is not a whole number", message[:1].lower() + message[1:].rstrip("."))
+        message = f"{path} requires a subcommand"
+    message = re.sub(_NOT_INTEGER, "is not an integer", message[:1].lower() + message[1:].rstrip("."))
     message = _add_rejected_value(message, error.__cause__)
     hint = "" if context is None else suggestions.suggest_correction(message, context, options.argv)
     if hint:

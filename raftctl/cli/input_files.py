@@ -33,7 +33,7 @@ def read_file(path: Path, timeout_s: float | None = None, *, max_bytes: int | No
     with attach_filename(path), interrupts.interruptible():  # opening a named pipe blocks
         if path.is_file():
             if max_bytes is not None and path.stat().st_size > max_bytes:
-                raise UsageError(f"{path} has more than {max_bytes >> 20} MiB")
+                raise UsageError(f"{path} exceeds {max_bytes >> 20} MiB")
             return path.read_bytes()
         with path.open("rb") as stream:
             return _read_bounded(stream, str(path), timeout_s)
@@ -59,8 +59,8 @@ def iter_chunks(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[by
                 remaining_s = started_s + timeout_s - time.monotonic()
                 if remaining_s <= 0 or not select.select([file], [], [], remaining_s)[0]:
                     raise CliError(
-                        f"timed out after {timeout_s:g} s: the input has not ended, so nothing was submitted",
-                        "a longer --timeout; or, if the program needs no input: </dev/null",
+                        f"timed out after {timeout_s:g} s waiting for end of input; nothing was submitted",
+                        "a longer --timeout, or </dev/null if the program needs no input",
                         ExitCode.WAIT_TIMED_OUT,
                     )
             chunk = file.read(_CHUNK_BYTES)
@@ -83,5 +83,5 @@ def read_prefix(chunks: Iterator[bytes], size_bytes: int) -> bytes:
 def _read_bounded(stream: BinaryIO, name: str, timeout_s: float | None) -> bytes:
     data = read_prefix(iter_chunks(stream, timeout_s), MAX_STREAM_BYTES)
     if len(data) > MAX_STREAM_BYTES:
-        raise UsageError(f"{name} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
+        raise UsageError(f"{name} exceeds {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
     return data

@@ -98,16 +98,16 @@ class GlobalOptions(Struct):
             return resolve_cluster(self.target.cluster)
         if self.target != Target():
             raise UsageError(
-                "this command requires a local cluster and cannot be used with --address or --join-file",
-                "-c NAME instead",
+                "this command requires a local cluster, not --address or --join-file",
+                "-c NAME instead, on the machine that created the cluster",
             )
         if not (variable := find_override_variable()):
             raise UsageError(
-                f"this command requires a local cluster, but `cluster use` has chosen {default_join_file()}",
-                "ask the person who runs that cluster; for one of your own, add -c NAME",
+                f"this command requires a local cluster, but `cluster use` selects {default_join_file()}",
+                "ask that cluster's operator, or add -c NAME for your own",
             )
         raise UsageError(
-            f"this command requires a local cluster, but {variable} chooses the nodes of {os.environ[variable]}",
+            f"this command requires a local cluster, but {variable} selects {os.environ[variable]}",
             f"-c NAME, or unset {variable}",
         )
 
@@ -132,17 +132,17 @@ def resolve_options(ctx: typer.Context, cluster: str | None = None) -> GlobalOpt
     if not options.has_format and (setting := defaults.get_setting("output")) is not None:
         if setting.value not in set(OutputFormat):
             raise UsageError(
-                f"{setting.value!r} in {setting.source} is not an output format",
+                f"invalid output format {setting.value!r} in {setting.source}",
                 f"one of: {', '.join(OutputFormat)}",
             )
         options.format = OutputFormat(setting.value)
     if options.format is OutputFormat.CSV and not ctx.command_path.endswith("task list"):
-        raise UsageError("only task list has -o csv", "-o json")
+        raise UsageError("only `task list` supports -o csv", "-o json")
     if options.output_file is not None and ctx.info_name not in _FILE_OUTPUT_COMMANDS:
         hint = "-o table, wide, json or name"
         if ctx.info_name in ("run", "submit"):  # in Slurm, -o redirects the program's output
-            hint = "raftctl run --stdout FILE PROGRAM, to write the output of a program to a file"
-        raise UsageError(f"-o {options.output_file} is not an output format", hint)
+            hint = "raftctl run --stdout FILE PROGRAM, to redirect the program's output"
+        raise UsageError(f"invalid output format '{options.output_file}'", hint)
     return options
 
 
@@ -161,7 +161,7 @@ def _reject_empty(option: str, value: Any) -> None:
     The usual cause is an unset shell variable, and ``--job "$JOB"`` must not select every job.
     """
     if value == "" or (isinstance(value, list | tuple) and "" in value):
-        raise UsageError(f"{option} is empty", f"leave out {option}, or give it a value")
+        raise UsageError(f"{option} is empty", f"omit {option}, or pass a value")
 
 
 def _get_options(ctx: typer.Context) -> GlobalOptions:
@@ -198,19 +198,15 @@ def _declare_option(
 
 def build_global_parameters() -> list[Any]:
     """Build fresh parameters for the global options. They populate `GlobalOptions`, not the command's arguments."""
-    formats = "table, wide, json or name; for task list also csv."
+    formats = "table, wide, json, name, or csv (task list only)."
     declarations = {
         "cluster": _declare_option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),
-        "join_file": _declare_option(
-            "--join-file", metavar="FILE", help="Use the cluster that this file belongs to."
-        ),
-        "address": _declare_option(
-            "--address", metavar="HOST:PORT,...", help="Ask these nodes of the cluster."
-        ),
+        "join_file": _declare_option("--join-file", metavar="FILE", help="Connect with this join file."),
+        "address": _declare_option("--address", metavar="HOST:PORT,...", help="Connect to these nodes."),
         "output": _declare_option("--output", "-o", metavar="FORMAT", help=formats, multiple=True),
-        "quiet": _declare_option("--quiet", "-q", help="Print only ids or names, and no messages."),
-        "verbose": _declare_option("--verbose", "-v", help="Print progress, and the traceback of an error."),
-        "timeout": _declare_option("--timeout", metavar="10s", help="How long to wait for the answer."),
-        "no_color": _declare_option("--no-color", help="Print no colours, as with NO_COLOR=1."),
+        "quiet": _declare_option("--quiet", "-q", help="Print only ids or names."),
+        "verbose": _declare_option("--verbose", "-v", help="Print progress and tracebacks."),
+        "timeout": _declare_option("--timeout", metavar="10s", help="Maximum time to wait."),
+        "no_color": _declare_option("--no-color", help="Disable colour, like NO_COLOR=1."),
     }
     return build_options(declarations)

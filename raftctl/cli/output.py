@@ -66,10 +66,7 @@ def emit(
         if not isinstance(text, str) or not text:
             raise
         summary = "; ".join(text.splitlines())
-        reason = error.strerror
-        raise CliError(
-            f"{summary}, but this message could not be written to standard output: {reason}"
-        ) from error
+        raise CliError(f"{summary}, but writing to standard output failed: {error.strerror}") from error
 
 
 def unwrap_single(values: list[Any]) -> Any:
@@ -87,9 +84,7 @@ def _show_renderable(renderable: RenderableType | str) -> None:
 def require_streamable(options: GlobalOptions) -> None:
     """Raise UsageError if the output format does not support streaming."""
     if options.format is OutputFormat.NAME:
-        raise UsageError(
-            f"-o {options.format} cannot be used with a command that prints continuously", "-o json"
-        )
+        raise UsageError(f"-o {options.format} cannot be used with streaming output", "-o json")
 
 
 def write_json_line(value: Any) -> None:

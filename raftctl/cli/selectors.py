@@ -45,7 +45,7 @@ def warn_ambiguous(
     for resolution in resolutions:
         if resolution.age:
             output.notify(
-                options, f"note: {resolution.name} means {resolution.newest}, which ended {resolution.age}"
+                options, f"note: {resolution.name} is {resolution.newest}, which finished {resolution.age}"
             )
         if only_newest and resolution.ambiguity_warning:
             output.notify(options, f"note: {resolution.ambiguity_warning}")

@@ -25,31 +25,25 @@ app = CommandGroup()
 async def backup(
     options: GlobalOptions,
     client: AsyncClient,
-    file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="The file; a backup of this cluster is replaced.")
-    ],
-    check: Annotated[
-        bool, typer.Option("--check", help="Read FILE, and say whether it is intact and what is in it.")
-    ] = False,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")],
+    check: Annotated[bool, typer.Option("--check", help="Verify and summarize FILE.")] = False,
     allow_missing: Annotated[
-        bool,
-        typer.Option("--allow-missing", help="Go on if no node can send some of the inputs and results."),
+        bool, typer.Option("--allow-missing", help="Skip unavailable inputs and results.")
     ] = False,
     without_results: Annotated[
         bool,
         typer.Option(
-            "--without-results",
-            help="Leave out results over 4 KiB and files that tasks have returned, unless other tasks need them.",
+            "--without-results", help="Omit output files and results over 4 KiB that no task needs."
         ),
     ] = False,
-    force: Annotated[bool, typer.Option("--force", help="Replace any other file, too.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite FILE, whatever it contains.")] = False,
 ) -> None:
-    """Write everything that the cluster has accepted to a file, while it works.
+    """Back up a running cluster to a file.
 
-    The file appears only when it is complete. It contains no keys or tokens of the cluster. But it contains the
-    environment variables of tasks that have not ended. So passwords in them can be read from the file.
+    FILE is written atomically and may replace an earlier backup of this cluster. It contains no cluster keys or
+    tokens, but does contain unfinished tasks' environment variables, including any passwords.
 
-    `raftctl cluster up NAME --from FILE` makes a new cluster from it.
+    Restore it with `raftctl cluster up NAME --from FILE`.
 
     Examples:
       raftctl backup monday.backup
@@ -58,7 +52,7 @@ async def backup(
     if check:
         if allow_missing or without_results:
             option = "--allow-missing" if allow_missing else "--without-results"
-            raise UsageError(f"--check and {option} cannot be combined", f"raftctl backup --check {file}")
+            raise UsageError(f"--check cannot be used with {option}", f"raftctl backup --check {file}")
         from raftd.backup.restore import check_restorable  # slow to import
 
         with interrupts.interruptible():
@@ -91,13 +85,13 @@ def _format_report(file: Path, report: Checked) -> str:
     created_at = datetime.fromtimestamp(header.made_at_ms / 1000, UTC).astimezone()
     finished = header.succeeded + header.failed + header.cancelled
     text = (
-        f"{sanitize(str(file))} is complete: {report.size_bytes} bytes, made on {created_at:%Y-%m-%d at %H:%M:%S}\n"
-        f"{header.pending} pending, {header.running} running and {finished} ended tasks; "
+        f"{sanitize(str(file))} is complete: {report.size_bytes} bytes, created {created_at:%Y-%m-%d at %H:%M:%S}\n"
+        f"{header.pending} pending, {header.running} running and {finished} finished tasks; "
         f"{pluralize(report.blob_count, 'blob')}"
     )
     if header.without_results:
-        text += ", without the results of ended tasks"
+        text += ", without task results"
     if report.missing_count:
         missing = pluralize(report.missing_count, "blob")
-        text += f"\nwarning: {missing} missing: deleted during the backup, or no node could send them"
+        text += f"\nwarning: {missing} missing: unavailable, or deleted during the backup"
     return text

@@ -22,28 +22,22 @@ from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.errors import ExitCode
 
-app = CommandGroup("Store files in the cluster, and get them on any machine.")
+app = CommandGroup("Upload, download and manage files.")
 
-BlobId = Annotated[str, typer.Argument(metavar="BLOB", help="The name of a blob, or its digest (BLAKE3).")]
-BlobIds = Annotated[list[str], typer.Argument(metavar="BLOB", help="Names or digests of blobs.")]
+BlobId = Annotated[str, typer.Argument(metavar="BLOB", help="Blob name or BLAKE3 digest.")]
+BlobIds = Annotated[list[str], typer.Argument(metavar="BLOB", help="Blob names or digests.")]
 
 
 @app.command()
 async def put(
     options: GlobalOptions,
     client: AsyncClient,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file; - reads standard input.")],
-    name: Annotated[
-        str,
-        typer.Option(
-            "--name", metavar="NAME", help="A name for the blob. It cannot be reused for other content."
-        ),
-    ] = "",
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="File to upload, or - for stdin.")],
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Immutable blob name.")] = "",
 ) -> None:
-    """Store a file and print its digest.
+    """Upload a file and print its digest.
 
-    With a name, the file is kept until you remove the name. Without one, it is deleted some time after the last task
-    that reads it has ended.
+    A named blob is kept until you remove the name. An unnamed one expires after the last task that reads it finishes.
 
     Examples:
       raftctl blob put scene.zip
@@ -66,13 +60,12 @@ async def get(
     client: AsyncClient,
     blob: BlobId,
     to: Annotated[
-        Path | None,
-        typer.Option("--to", metavar="FILE", help="The file to write. [default: the last part of the name]"),
+        Path | None, typer.Option("--to", metavar="FILE", help="Destination. [default: the base name]")
     ] = None,
 ) -> None:
-    """Write a blob to a file.
+    """Download a blob.
 
-    `--to -` writes it to standard output. The file appears only when it is complete and matches its digest.
+    The file is verified against its digest and written atomically. `--to -` writes to stdout.
 
     Examples:
       raftctl blob get data --to data.csv
@@ -87,14 +80,14 @@ async def get(
     if target.is_dir():
         target /= blob.rpartition("/")[2]
     if target != to and target.exists():  # overwrite only an explicitly named file
-        raise CliError(f"{target} exists already", f"to replace it: --to {target}", ExitCode.REJECTED)
+        raise CliError(f"{target} already exists", f"--to {target} to overwrite it", ExitCode.REJECTED)
     ref = await client.blob_get_file(blob, target)
     output.notify(options, f"{sanitize(str(target))}: {ref.size_bytes} bytes")
 
 
 @app.command()
 async def stat(options: GlobalOptions, client: AsyncClient, blob: BlobId) -> None:
-    """Show the size and names of a blob, and which nodes have it.
+    """Show a blob's size, names and replicas.
 
     Examples:
       raftctl blob stat data
@@ -108,14 +101,10 @@ async def stat(options: GlobalOptions, client: AsyncClient, blob: BlobId) -> Non
 async def list_(
     options: GlobalOptions,
     client: AsyncClient,
-    prefix: Annotated[
-        str, typer.Argument(metavar="PREFIX", help="Only blobs with a name that begins with this.")
-    ] = "",
-    unused: Annotated[
-        bool, typer.Option("--unused", help="Only blobs that no task and no name refers to.")
-    ] = False,
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Filter by name prefix.")] = "",
+    unused: Annotated[bool, typer.Option("--unused", help="Only unreferenced blobs.")] = False,
     lacking: Annotated[
-        bool, typer.Option("--under-replicated", help="Only blobs that are lost or have too few copies.")
+        bool, typer.Option("--under-replicated", help="Only under-replicated or lost blobs.")
     ] = False,
 ) -> None:
     """List blobs.
@@ -135,9 +124,9 @@ async def name(
     blob: BlobId,
     new: Annotated[str, typer.Argument(metavar="NAME", help="The new name, for example scenes/city-3.")],
 ) -> None:
-    """Give a blob a name. The cluster keeps a blob as long as it has a name.
+    """Name a blob, which keeps it from expiring.
 
-    A name can never refer to other bytes, not even after it was removed.
+    A name cannot be reused for different content, even after removal.
 
     Examples:
       raftctl blob name data data-v1
@@ -149,10 +138,10 @@ async def name(
 
 @app.command()
 async def remove(options: GlobalOptions, client: AsyncClient, blobs: BlobIds) -> None:
-    """Remove names of blobs, or delete unused blobs.
+    """Remove blob names, or delete unused blobs.
 
-    A blob whose name is removed is deleted, too, unless a task or another name needs it. The space of a large blob is
-    free within 40 seconds.
+    Removing a name also deletes the blob, unless a task or another name refers to it. A large blob's disk space is
+    freed within 40 seconds.
 
     Examples:
       raftctl blob remove data
@@ -167,19 +156,18 @@ async def verify(
     options: GlobalOptions,
     client: AsyncClient,
     blobs: Annotated[list[str] | None, typer.Argument(metavar="BLOB", help="Names or digests.")] = None,
-    every: Annotated[bool, typer.Option("--all", help="All blobs of the cluster.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Verify all blobs.")] = False,
 ) -> None:
-    """Read all copies of blobs and compare them with their digests.
+    """Verify blob replicas against their digests.
 
-    Damaged copies are replaced by good ones. Exits with code 7 if one was damaged, or could not be verified. Nodes also
-    do this by themselves, a few blobs at a time.
+    Repairs corrupt replicas, as nodes also do in the background. Exits with code 7 if any was corrupt or unverifiable.
 
     Examples:
       raftctl blob verify data
       raftctl blob verify --all
     """
     if bool(blobs) == every:
-        raise UsageError("give either the names or digests of blobs, or --all", "raftctl blob verify --all")
+        raise UsageError("expected either BLOB or --all", "raftctl blob verify --all")
     targets = blobs or [info.blob.digest for info in await client.blobs()]
     if not every:
         for blob in targets:
@@ -198,11 +186,11 @@ async def verify(
         blob: [node for node, intact in nodes.items() if not intact] for blob, nodes in results.items()
     }
     lines = [
-        f"{sanitize(blob)}: damaged copy replaced on {', '.join(nodes)}"
+        f"{sanitize(blob)}: corrupt replica replaced on {', '.join(nodes)}"
         for blob, nodes in corrupt.items()
         if nodes
     ]
-    summary = f"{pluralize(len(results), 'blob')} verified, {len(lines)} with damaged copies"
+    summary = f"{pluralize(len(results), 'blob')} verified, {len(lines)} with corrupt replicas"
     summary += f"; {len(failed)} lost or not verified" * bool(failed)
     names = [blob for blob in results if corrupt[blob]] + failed
     output.emit(options, {**results, **dict.fromkeys(failed)}, names, lambda: "\n".join([*lines, summary]))
@@ -218,14 +206,12 @@ def _print_file(path: Path) -> None:
 
 
 def _print_ref(options: GlobalOptions, ref: BlobRef) -> None:
-
     output.emit(
         options, views.data.dump_fields(ref, mode="", modified_ns=""), [ref.digest], lambda: ref.digest
     )
 
 
 def _print_stats(options: GlobalOptions, stats: list[BlobStat], *, single: bool = False) -> None:
-
     rows = [views.data.dump_blob(blob) for blob in stats]
     digests = [blob.blob.digest for blob in stats]
     output.emit(options, rows[0] if single else rows, digests, lambda: views.tasks.render_blobs(stats))

@@ -17,13 +17,11 @@ app = CommandGroup()
 
 @app.command()
 async def completion(
-    options: GlobalOptions,
-    shell: Annotated[str, typer.Argument(metavar="SHELL", help="bash, zsh or fish.")],
+    options: GlobalOptions, shell: Annotated[str, typer.Argument(metavar="SHELL", help="bash, zsh or fish.")]
 ) -> None:
-    """Print a script that completes commands with Tab.
+    """Print a shell completion script.
 
-    It also completes the names of clusters and nodes, and the ids of recent tasks and jobs. Add the command for your
-    shell to its startup file.
+    It completes commands, options, files, clusters, nodes, and recent task and job ids.
 
     Examples:
       eval "$(raftctl completion bash)"      in ~/.bashrc
@@ -31,5 +29,5 @@ async def completion(
       raftctl completion fish | source       in ~/.config/fish/config.fish
     """
     if shell not in SCRIPTS:
-        raise UsageError(f"there is no completion for {shell!r}", f"one of: {', '.join(SCRIPTS)}")
+        raise UsageError(f"unsupported shell {shell!r}", f"one of: {', '.join(SCRIPTS)}")
     output.write_data(SCRIPTS[shell])

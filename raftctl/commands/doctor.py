@@ -65,7 +65,7 @@ app = CommandGroup()
 
 @app.command()
 async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
-    """Check this machine and the cluster, and say what to do.
+    """Diagnose problems with this machine and the cluster.
 
     Exits with code 1 if it finds an error.
 
@@ -109,15 +109,11 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
         if view.stale:
             view = structs.replace(view, problem=await client.admin.why_no_leader())
         elif (await client.admin.members()).certificates.count("BEGIN") > 1:
-            message = "the old signing key is still accepted, because its renewal has not ended"
+            message = "key rotation is incomplete: the old signing key is still accepted"
             findings.append(Finding(WARNING, message, "raftctl cluster renew-key"))
     except RaftdError as error:
         return [*findings, _diagnose_error(error)]
-    return [
-        *findings,
-        *check_nodes(view, locate(options.target)),
-        *await _check_blobs(client, view),
-    ]
+    return [*findings, *check_nodes(view, locate(options.target)), *await _check_blobs(client, view)]
 
 
 def _render_findings(findings: list[Finding]) -> Any:
@@ -203,24 +199,22 @@ def check_machine() -> Iterator[Finding]:
     yield _check_fsync_latency(directory)
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit != resource.RLIM_INFINITY and limit < MIN_OPEN_FILES:
-        yield Finding(WARNING, f"a process may open only {limit} files", f"ulimit -Hn {MIN_OPEN_FILES}")
+        yield Finding(WARNING, f"open file limit is only {limit}", f"ulimit -Hn {MIN_OPEN_FILES}")
     else:
-        yield Finding(OK, f"a process may open {'any number of' if limit < 0 else limit} files")
+        yield Finding(OK, f"open file limit: {'unlimited' if limit < 0 else limit}")
 
 
 def _check_renderer() -> Finding:
     if find_spec(PACKAGE) is None:
-        return Finding(
-            OK, "the renderer is not installed, so nodes on this machine do not render", RENDERER_HINT
-        )
+        return Finding(OK, "the renderer is not installed; local nodes cannot render", RENDERER_HINT)
     if platform.system() == "Linux":
         try:
             ctypes.CDLL("libatomic.so.1")
         except OSError:
             return Finding(
                 WARNING,
-                "the renderer needs libatomic.so.1, which is not installed; other tasks run without it",
-                "apt-get install libatomic1, or the same package of your system",
+                "libatomic.so.1 not found; only the renderer requires it",
+                "apt-get install libatomic1, or your system's equivalent",
             )
     try:
         result = subprocess.run(
@@ -231,7 +225,7 @@ def _check_renderer() -> Finding:
             timeout=IMPORT_TIMEOUT_S,
         )
     except subprocess.TimeoutExpired:
-        return Finding(WARNING, f"loading the renderer takes more than {IMPORT_TIMEOUT_S:g} s")
+        return Finding(WARNING, f"loading the renderer timed out after {IMPORT_TIMEOUT_S:g} s")
     if result.returncode == 0:
         return Finding(OK, "the renderer (Mitsuba) can be loaded")
     reason = (result.stderr.strip().splitlines() or [f"exit code {result.returncode}"])[-1]
@@ -261,10 +255,8 @@ def _check_fsync_latency(directory: Path) -> Finding:
                 os.fsync(file.fileno())
                 samples_ms.append((time.perf_counter() - started_s) * 1000)
     except OSError as error:
-        return Finding(
-            ERROR, f"{directory}: {error.strerror}", "set XDG_STATE_HOME to a directory that you can write to"
-        )
-    message = f"a small write to the disk takes {median(samples_ms):.1f} ms"
+        return Finding(ERROR, f"{directory}: {error.strerror}", "set XDG_STATE_HOME to a writable directory")
+    message = f"fsync latency: {median(samples_ms):.1f} ms"
     if median(samples_ms) > SLOW_FSYNC_MS:
         return Finding(WARNING, message, "set XDG_STATE_HOME to a directory on a faster disk")
     return Finding(OK, message)
@@ -292,12 +284,9 @@ def check_orphans() -> Iterator[Finding]:
         if environment[MARKER_VARIABLE] not in live_markers and _get_state_home(environment) == state_home()
     ]
     if orphans:
-        message = "1 process is still running, although its node has ended"
-        if len(orphans) > 1:
-            message = f"{len(orphans)} processes are still running, although their nodes have ended"
-        yield Finding(WARNING, message, f"kill {' '.join(orphans)}")
+        yield Finding(WARNING, f"orphaned processes: {len(orphans)}", f"kill {' '.join(orphans)}")
     else:
-        yield Finding(OK, "no processes are left from nodes that have ended")
+        yield Finding(OK, "no orphaned processes")
 
 
 def _get_state_home(environment: Mapping[str, str]) -> Path:
@@ -314,19 +303,19 @@ def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[
         paths = " ".join(map(str, exposed))
         yield Finding(
             ERROR,
-            f"other users can read {paths}; with the cluster's token, they can run any program as you",
+            f"other users can read {paths} and use the token to run programs as you",
             f"chmod go= {paths}",
         )
     else:
-        yield Finding(OK, "only you can read the token of the cluster")
+        yield Finding(OK, "only you can read the cluster token")
     unavailable = directory.unavailable_nodes()
     for node in record.nodes:
         is_stopped = unavailable.get(node.name) == "down" and not node.ssh
         if is_stopped and (port := ports.find_port_conflict(node.port)):
             yield Finding(
                 WARNING,
-                f"another program uses port {port} of {node.name}",
-                f"raftctl node start {node.name}, which chooses another port",
+                f"{node.name}'s port {port} is in use",
+                f"raftctl node start {node.name}, which picks a free port",
             )
 
 
@@ -341,12 +330,7 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
         yield Finding(ERROR, error.message, error.try_, Runbook.DISK_LOST)
     is_all_cordoned = all_cordoned(view.status.nodes)
     if is_all_cordoned:
-        yield Finding(
-            WARNING,
-            "all nodes are cordoned, so no task starts",
-            "raftctl node uncordon --all",
-            Runbook.RESTORE,
-        )
+        yield Finding(WARNING, "all nodes are cordoned", "raftctl node uncordon --all", Runbook.RESTORE)
     for node in view.status.nodes:
         name = node.name
         if node.is_removed or ((name in diverged or node.is_in_pool) and name not in view.infos):
@@ -359,13 +343,10 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
             )
     for name in find_truncated_nodes(view.infos.values()):
         yield Finding(
-            ERROR,
-            f"{name} has lost log entries that it had acknowledged",
-            f"raftctl node replace {name}",
-            Runbook.DISK_LOST,
+            ERROR, f"{name} lost acknowledged log entries", f"raftctl node replace {name}", Runbook.DISK_LOST
         )
     if view.cuts:
-        yield Finding(WARNING, "nodes are cut off from each other by fault injection", "raftctl heal")
+        yield Finding(WARNING, "nodes are partitioned by fault injection", "raftctl heal")
     yield from _check_versions(view, endpoints)
     for info in sorted(view.infos.values(), key=lambda info: info.name):
         yield from _check_node_health(info)
@@ -377,7 +358,9 @@ def _check_leader(view: ClusterView) -> Finding:
     summary = f"{quorum.up} of {quorum.voters} voters are up"
     if view.stale or view.status.leader is None:
         return _diagnose_error(problem) if problem else Finding(ERROR, f"no leader: {summary}")
-    return Finding(OK if quorum.up == quorum.voters else WARNING, f"{view.status.leader} leads, {summary}")
+    return Finding(
+        OK if quorum.up == quorum.voters else WARNING, f"{view.status.leader} is the leader, {summary}"
+    )
 
 
 def _diagnose_error(error: RaftdError) -> Finding:
@@ -406,7 +389,7 @@ def _diagnose_unreachable(view: ClusterView, node: NodeRow, endpoints: Endpoints
     restart = f"raftctl node restart {name}" if endpoints.cluster else remote_start_hint(name)
     return Finding(
         ERROR,
-        f"{name} does not answer",
+        f"{name} is unreachable",
         f"{restart}, or raftctl node {'replace' if node.is_member else 'remove'} {name}",
         Runbook.NODE_DOWN,
     )
@@ -416,11 +399,11 @@ def _check_versions(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding
     infos = sorted(view.infos.values(), key=lambda info: info.name)
     mismatches = [f"{info.name} has {info.version}" for info in infos if info.version != raftctl.__version__]
     if mismatches:
-        restart = "raftctl cluster restart --rolling" if endpoints.cluster else "start the nodes again"
+        restart = "raftctl cluster restart --rolling" if endpoints.cluster else "restart the nodes"
         yield Finding(
             WARNING,
             f"raftctl has version {raftctl.__version__}, but {', '.join(mismatches)}",
-            f"install the newest version everywhere, then {restart}",
+            f"upgrade all machines, then {restart}",
             Runbook.UPGRADE,
         )
     else:
@@ -431,32 +414,24 @@ def _check_node_health(info: NodeInfo) -> Iterator[Finding]:
     """Check a node's self-reported disk, certificate and load metrics."""
     name = info.name
     if info.disk_full:
-        yield Finding(
-            ERROR,
-            f"the disk of {name} is full",
-            "free some disk space; the node then continues",
-            Runbook.DISK_FULL,
-        )
+        yield Finding(ERROR, f"{name}'s disk is full", "free some disk space", Runbook.DISK_FULL)
     elif info.fsync_ms > SLOW_FSYNC_MS:
         yield Finding(
-            WARNING,
-            f"the last write to the disk of {name} took {info.fsync_ms:.0f} ms",
-            "raftctl bench, to measure many writes",
-            Runbook.SLOW_NODE,
+            WARNING, f"{name}'s last fsync took {info.fsync_ms:.0f} ms", "raftctl bench", Runbook.SLOW_NODE
         )
     if info.old_certificate_ends_ms is not None:
         expires_at = datetime.fromtimestamp(info.old_certificate_ends_ms / 1000).astimezone()
         yield Finding(
             WARNING,
-            f"the certificate of {name} ends at {expires_at:%Y-%m-%d %H:%M}, and was not renewed for a long time",
-            f"read the log of {name}, and start it again with its join file",
+            f"{name}'s certificate expires at {expires_at:%Y-%m-%d %H:%M}, and renewal is overdue",
+            f"check {name}'s log, then restart it with its join file",
             Runbook.CERTIFICATE,
         )
     if info.late_ms > LATE_MS:
         yield Finding(
             WARNING,
-            f"{name} reacted {info.late_ms:.0f} ms late, because its machine is busy",
-            "end other programs, or use fewer slots",
+            f"{name} lagged by {info.late_ms:.0f} ms: its machine is overloaded",
+            "stop other programs, or use fewer slots",
             Runbook.SLOW_NODE,
         )
 
@@ -467,30 +442,28 @@ def _check_clocks(view: ClusterView) -> Iterator[Finding]:
         direction = "ahead of" if ahead_ms > 0 else "behind"
         yield Finding(
             WARNING,
-            f"the clock of {name} is {format_rough_duration(abs(ahead_ms) / 1000)} {direction} this machine's",
-            "set the clocks of all machines with NTP",
+            f"{name}'s clock is {format_rough_duration(abs(ahead_ms) / 1000)} {direction} this machine's",
+            "synchronize the clocks with NTP",
             Runbook.WRONG_CLOCK,
         )
     if not skewed:
-        yield Finding(OK, "the clocks agree")
+        yield Finding(OK, "clocks are in sync")
 
 
 async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
     """Report under-replicated and lost blobs. Only operators may list them individually."""
     findings = []
     if count := view.status.blobs_with_too_few_copies:
-        hint = "start or replace members that are down, free full disks, and watch raftctl blob list --under-replicated"
-        findings.append(
-            Finding(ERROR, f"{pluralize(count, 'blob')} with too few copies", hint, Runbook.FEW_COPIES)
-        )
+        hint = "start or replace down members, free disk space, then raftctl blob list --under-replicated"
+        findings.append(Finding(ERROR, pluralize(count, "under-replicated blob"), hint, Runbook.FEW_COPIES))
     if not (count := view.status.lost_blobs):
         return findings
-    hint = "store the same file again with raftctl blob put FILE, or run the task that returned it again"
+    hint = "upload it again with raftctl blob put FILE, or rerun the task that produced it"
     findings.append(Finding(ERROR, f"{pluralize(count, 'blob')} lost", hint, Runbook.BLOB_LOST))
     try:
         lost = [] if view.stale else [stat for stat in await client.blobs(lacking=True) if not stat.holders]
     except RaftdError as error:
-        return [*findings, Finding(WARNING, f"the lost blobs cannot be listed: {error.message}", error.try_)]
+        return [*findings, Finding(WARNING, f"cannot list lost blobs: {error.message}", error.try_)]
     for stat in lost[:MAX_LISTED_BLOBS]:
         references = sanitize(", ".join((*map(repr, stat.names), *stat.task_ids)))
         purge = f"raftctl task purge {' '.join(stat.task_ids)}, then " if stat.task_ids else ""
@@ -498,7 +471,7 @@ async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
         message = f"blob {stat.blob.digest[:12]} ({format_size(stat.blob.size_bytes)}) is lost"
         findings.append(
             Finding(
-                ERROR, message + (references and f"; used by {references}"), f"to give it up: {purge}{remove}"
+                ERROR, message + (references and f"; used by {references}"), f"discard it: {purge}{remove}"
             )
         )
     return findings

@@ -32,11 +32,9 @@ PROBE_TIMEOUT_S = 1.0
 async def kinds(
     options: GlobalOptions,
     client: AsyncClient,
-    name: Annotated[
-        str | None, typer.Argument(metavar="NAME", help="Show the whole description of this kind.")
-    ] = None,
+    name: Annotated[str | None, typer.Argument(metavar="NAME", help="Describe this kind in full.")] = None,
 ) -> None:
-    """Explain the kinds of tasks and their arguments.
+    """Describe task kinds and their arguments.
 
     Examples:
       raftctl kinds
@@ -48,12 +46,12 @@ async def kinds(
     if name is None:
         output.emit(options, list(rows.values()), rows, lambda: _render_table(rows.values()))
         if not options.for_scripts:
-            output.suggest(options, "\nfor the arguments of one: raftctl kinds NAME")
+            output.suggest(options, "\nfor details: raftctl kinds NAME")
     elif name in rows:
         footer = "" if offers is None else f"\n\n{_describe_availability(installed, name, offers)}"
         output.emit(options, rows[name], [name], lambda: f"{name}: {rows[name]['description']}{footer}")
     else:
-        raise CliError(f"there is no kind {name!r}", f"one of: {', '.join(rows)}", ExitCode.NOT_FOUND)
+        raise CliError(f"task kind {name!r} not found", f"one of: {', '.join(rows)}", ExitCode.NOT_FOUND)
 
 
 def _render_table(rows: Iterable[dict[str, Any]]) -> Any:
@@ -66,7 +64,6 @@ def _render_table(rows: Iterable[dict[str, Any]]) -> Any:
 
 async def _fetch_offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list[str]] | None:
     """Map each task kind to the nodes that offer it, or return None if the default cluster is unavailable."""
-
     try:
         timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
         view = await client.cluster_view(timeout_s=timeout_s, recent_count=0, leader_timeout_s=timeout_s)
@@ -83,9 +80,9 @@ def _dump_kind(installed: Registry, name: str, offers: dict[str, list[str]] | No
     if kind is not None:
         text = describe_kind(kind)
     elif name in installed.broken:
-        text = f"It cannot be loaded: {installed.broken[name]}"
+        text = f"Failed to load: {installed.broken[name]}"
     else:
-        text = "The package that contains it is not installed on this machine."
+        text = "Not installed on this machine."
     return {
         "kind": name,
         "description": text,
@@ -99,7 +96,7 @@ def describe_kind(kind: TaskKind) -> str:
 
     A one-line docstring is extended with usage information, taken from the kind's error for an empty argument list.
     """
-    text = (inspect.getdoc(kind.run) or "It has no description.").partition("\n\nRaises:")[0]
+    text = (inspect.getdoc(kind.run) or "No description.").partition("\n\nRaises:")[0]
     if "\n" in text:
         return text
     try:
@@ -113,7 +110,7 @@ def describe_kind(kind: TaskKind) -> str:
 
 def _describe_availability(installed: Registry, name: str, offers: dict[str, list[str]]) -> str:
     if nodes := offers.get(name):
-        return f"Nodes that run it: {' '.join(nodes)}"
+        return f"Available on: {' '.join(nodes)}"
     kind = installed.kinds.get(name)
     hint = "raftctl cluster restart" if kind is None else kind.how_to_offer()
-    return f"No node runs it. To change that: {qualify(hint)}"
+    return f"Not available on any node. To enable it: {qualify(hint)}"

@@ -21,15 +21,14 @@ from raftd.errors import ExitCode
 
 SNAPSHOT_TIMEOUT_S = 60.0
 
-app = CommandGroup(help="Show terms, logs and members; transfer the leadership.")
+app = CommandGroup(help="Show terms, logs and members; transfer leadership.")
 
 
 @app.command()
 async def status(options: GlobalOptions, client: AsyncClient) -> None:
-    """Show the role, term and log of every node.
+    """Show each node's role, term and log position.
 
-    For the leader it also shows how much of the log each follower has. The command waits one second for the answers of
-    the nodes, or as long as --timeout says.
+    Includes each follower's replication progress. --timeout defaults to 1s.
 
     Examples:
       raftctl raft status
@@ -38,10 +37,8 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
     infos, unreachable = await client.admin.ask_all_nodes(
         timeout_s=options.timeout_s(timeouts.CLUSTER_PROBE_S)
     )
-    payload, wide = (
-        views.data.dump_raft(infos, unreachable, client.cluster),
-        options.format is OutputFormat.WIDE,
-    )
+    payload = views.data.dump_raft(infos, unreachable, client.cluster)
+    wide = options.format is OutputFormat.WIDE
     output.emit(
         options,
         payload,
@@ -57,14 +54,11 @@ async def timeline(
     lines: Annotated[
         int, typer.Option("-n", "--lines", metavar="N", min=1, help="Print the last N events.")
     ] = 40,
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Continue with new events until Ctrl-C.")
-    ] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new events.")] = False,
 ) -> None:
-    """Show the elections, votes and faults of all nodes.
+    """Show elections, votes and faults on all nodes.
 
-    Every node keeps its latest events until its process ends. The command says which nodes do not answer, and from when
-    on the events of the others are known.
+    Nodes keep recent events in memory only. Unreachable nodes and gaps in the history are reported.
 
     Examples:
       raftctl raft timeline
@@ -94,17 +88,16 @@ async def log(
     options: GlobalOptions,
     client: AsyncClient,
     node: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="A node like n1, or leader. [default: all nodes]")
+        str | None, typer.Argument(metavar="NODE", help="Node name or `leader`. [default: all nodes]")
     ] = None,
     lines: Annotated[
         int, typer.Option("-n", "--lines", metavar="N", min=1, max=500, help="Show the last N entries.")
     ] = 20,
 ) -> None:
-    """Show the last entries of the Raft logs.
+    """Show the latest Raft log entries.
 
-    A ? marks entries that are not committed. Without NODE, the logs of all nodes are side by side, and entries that
-    differ are marked, too. Each node answers from its
-    own log, also if it is cut off from the others.
+    A ? marks uncommitted entries. Without NODE, all logs are shown side by side, with conflicts marked. Each node
+    reports its own log, even when partitioned.
 
     Examples:
       raftctl raft log
@@ -125,19 +118,17 @@ async def log(
 
 @app.command()
 async def members(options: GlobalOptions, client: AsyncClient) -> None:
-    """List the members of the cluster, and which vote.
+    """List voters and learners.
 
-    Without a leader the answer comes from any node, and may be out of date.
+    Without a leader, the list may be stale.
 
     Examples:
       raftctl raft members
       raftctl raft members -o json
     """
     membership = await client.admin.members()
-    payload, names = (
-        views.data.dump_membership(membership, client.cluster),
-        [member.name for member in membership.members],
-    )
+    payload = views.data.dump_membership(membership, client.cluster)
+    names = [member.name for member in membership.members]
     output.emit(options, payload, names, lambda: views.raft.render_members(membership, client.cluster))
 
 
@@ -146,11 +137,10 @@ async def transfer_leader(
     options: GlobalOptions,
     client: AsyncClient,
     node: Annotated[
-        str | None,
-        typer.Argument(metavar="NODE", help="The new leader. [default: the one with the most complete log]"),
+        str | None, typer.Argument(metavar="NODE", help="The new leader. [default: most up-to-date voter]")
     ] = None,
 ) -> None:
-    """Make another voter the leader.
+    """Transfer leadership to another voter.
 
     Examples:
       raftctl raft transfer-leader
@@ -175,13 +165,11 @@ async def transfer_leader(
 async def snapshot(
     options: GlobalOptions,
     client: AsyncClient,
-    node: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="A node like n1. [default: the leader]")
-    ] = None,
+    node: Annotated[str | None, typer.Argument(metavar="NODE", help="Node name. [default: leader]")] = None,
 ) -> None:
-    """Make a node write a snapshot now.
+    """Take a snapshot and compact the log.
 
-    The node then deletes the log entries that the snapshot contains. Nodes also do this by themselves.
+    Nodes also do this automatically.
 
     Examples:
       raftctl raft snapshot
@@ -208,5 +196,5 @@ async def _require_reachable(options: GlobalOptions, client: AsyncClient, target
     if target not in infos:
         endpoints = locate(options.target)
         state = endpoints.absent().get(target)
-        message = f"{target} {f'is {state}' if state else 'does not answer'} and cannot become the leader"
+        message = f"{target} is {state or 'unreachable'} and cannot become the leader"
         raise CliError(message, endpoints.wake(target), ExitCode.UNAVAILABLE)

@@ -27,9 +27,9 @@ async def settings(
         list[str] | None, typer.Argument(metavar="NAME=VALUE", help="Settings to change.")
     ] = None,
 ) -> None:
-    """Show the settings of the cluster, or change some.
+    """Show or change cluster settings.
 
-    They apply to all nodes. If one of the values is refused, nothing is changed.
+    Settings apply to all nodes. If any value is rejected, nothing changes.
 
     Examples:
       raftctl settings
@@ -44,23 +44,24 @@ async def settings(
 def _parse_assignment(text: str) -> tuple[str, int]:
     name, equals, value = text.partition("=")
     if not equals:
-        raise UsageError(f"{text!r} is not of the form NAME=VALUE", "raftctl settings max_queue=10000")
+        raise UsageError(f"invalid setting {text!r}: expected NAME=VALUE", "raftctl settings max_queue=10000")
     if name == "placement":
         policies = {"spread": 1, "binpack": 2}
         if value not in policies:
             raise UsageError(
-                f"placement must be spread or binpack, not {value!r}", "raftctl settings placement=spread"
+                f"invalid placement {value!r}: expected spread or binpack",
+                "raftctl settings placement=spread",
             )
         return name, policies[value]
     if value.isdecimal():
         return name, int(value)
     if name.endswith("_ms"):
         return name, parse_duration_ms(value)
-    raise UsageError(f"{name} must be a whole number, not {value!r}")
+    raise UsageError(f"invalid {name} {value!r}: expected a non-negative integer")
 
 
 def _render_table(current: Iterable[Setting]) -> Any:
-    table = views.style.make_table("Settings", "NAME", ">VALUE", ">DEFAULT", ">LEAST", ">MOST")
+    table = views.style.make_table("Settings", "NAME", ">VALUE", ">DEFAULT", ">MIN", ">MAX")
     for setting in current:
         cells = [
             _format_value(setting.name, value)

@@ -19,7 +19,7 @@ app = CommandGroup()
 
 @app.command()
 async def version(options: GlobalOptions, client: AsyncClient) -> None:
-    """Show the versions of raftctl and of the nodes.
+    """Show client and node versions.
 
     Examples:
       raftctl version
@@ -39,12 +39,11 @@ async def version(options: GlobalOptions, client: AsyncClient) -> None:
         by_version.setdefault(release, []).append(name)
     lines += [f"raftd {release} on {', '.join(names)}" for release, names in by_version.items()]
     if len(by_version) > 1:
-        lines.append("Until all nodes have the newest version, each of them can go back to the old one.")
+        lines.append("Nodes can be rolled back until all of them are upgraded.")
     output.emit(options, payload, [raftctl.__version__], lambda: "\n".join(lines))
 
 
 async def _fetch_node_infos(options: GlobalOptions, client: AsyncClient) -> dict[str, NodeInfo]:
-
     try:
         # The cluster view also covers workers.
         view = await client.cluster_view(timeout_s=options.timeout_s(1.0), recent_count=0, stale=True)

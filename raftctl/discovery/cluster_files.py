@@ -77,9 +77,8 @@ class LegacyCluster(CliError):
 
     def __init__(self, record: ClusterRecord) -> None:
         super().__init__(
-            f"cluster {record.name!r} was made by version 0.3.0, and this version cannot use it",
-            "finish its work with the old version. To stop it and delete it with its tasks: "
-            f"raftctl cluster down {record.name}",
+            f"cluster {record.name!r} was created by version 0.3.0, which is no longer supported",
+            f"finish its work with 0.3.0, or delete it and its tasks: raftctl cluster down {record.name}",
         )
 
 
@@ -286,9 +285,9 @@ class ClusterDirectory:
         record = self.read()
         if record is None or not record.complete:
             raise CliError(
-                f"there is no local cluster {self.name!r}",
+                f"local cluster {self.name!r} not found",
                 f"raftctl cluster up {self.name} -n 5, or raftctl cluster list; "
-                "if you were given a join file: raftctl cluster use FILE",
+                "with a join file: raftctl cluster use FILE",
                 ExitCode.NOT_FOUND,
             )
         if record.is_legacy and not allow_legacy:
@@ -450,12 +449,14 @@ class ClusterDirectory:
             hint = WRONG_HOST_HINT
             if not any(map(self._is_locked, remote)):
                 path = shlex.quote(str(self.path))
-                hint += f". If the nodes have ended, or this is that machine: rm {path}/*/pid.json"
+                hint += f". If the nodes have exited, or this is that machine: rm {path}/*/pid.json"
             raise self._wrong_host_error(remote, hint)
 
     def _wrong_host_error(self, names: list[str], hint: str) -> CliError:
         location = f"cluster {self.name!r} is {self.describe_location(names[0])}"
-        return CliError(f"{location}: {', '.join(names)} cannot be seen from here", hint, ExitCode.REJECTED)
+        return CliError(
+            f"{location}: {', '.join(names)} cannot be managed from here", hint, ExitCode.REJECTED
+        )
 
     def unavailable_nodes(self) -> dict[str, str]:
         """Map each node whose process cannot respond to the reason. Implements `Endpoints.absent`."""

@@ -110,8 +110,8 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
                 return node
         hint = f"one of: {', '.join(node.name for node in self.nodes)}, leader"
         if re.fullmatch(_TASK_OR_JOB_ID, name):
-            hint = f"raftctl cancel {name}, to end a task or job"
-        raise CliError(f"cluster {self.name!r} has no node {name!r}", hint, ExitCode.NOT_FOUND)
+            hint = f"raftctl cancel {name}, to stop a task or job"
+        raise CliError(f"node {name!r} not found in cluster {self.name!r}", hint, ExitCode.NOT_FOUND)
 
     def require_nodes(self, names: Iterable[str]) -> None:
         """Check that all the named nodes exist. Raises like `node`."""

@@ -43,9 +43,7 @@ class TaskDefaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     inherit_env: tuple[str, ...] = ()
 
 
-_TABLE_HINT = (
-    'a line ["~/anna.join"] or [NAME] for the cluster, and below it only cwd = "." and inherit_env = ["PATH"]'
-)
+_TABLE_HINT = 'a [NAME] or ["~/anna.join"] table with only cwd = "." and inherit_env = ["PATH"]'
 
 
 def config_file() -> Path:
@@ -88,14 +86,13 @@ def read_file() -> Mapping[str, Any]:
             try:
                 config[name] = msgspec.convert(value, TaskDefaults)
             except msgspec.ValidationError as error:
-                raise UsageError(f"the table {name!r} in {path} is not valid: {error}", _TABLE_HINT) from None
+                raise UsageError(f"invalid table {name!r} in {path}: {error}", _TABLE_HINT) from None
         elif name not in SETTING_NAMES:
             raise UsageError(
-                f"there is no setting {name!r} in {path}",
-                f"one of: {', '.join(SETTING_NAMES)}; or {_TABLE_HINT}",
+                f"unknown setting {name!r} in {path}", f"one of: {', '.join(SETTING_NAMES)}; or {_TABLE_HINT}"
             )
         elif not isinstance(value, str):
-            raise UsageError(f"{name} in {path} must be text in quotes", f'{name} = "{value}"')
+            raise UsageError(f"{name} in {path} must be a quoted string", f'{name} = "{value}"')
     return config
 
 

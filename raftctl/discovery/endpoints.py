@@ -27,15 +27,12 @@ NO_FILES = "without usable files"
 RUNNING_ON = "running on"
 """The status label prefix for a node on another host or in another container. The host name follows."""
 
-WRONG_HOST_HINT = "run this command there, in the same container if the cluster was started in one"
+WRONG_HOST_HINT = "run this command on that host, in the same container if any"
 
 
 def lost_majority_hint(cluster: str) -> str:
     """Return the recovery hint for when most members have lost their stores, which rules out replacing them."""
-    return (
-        f"raftctl cluster stop {cluster}, then write what is left to a backup: "
-        f"raftctl cluster recover {cluster} --into FILE"
-    )
+    return f"raftctl cluster stop {cluster}, then raftctl cluster recover {cluster} --into FILE"
 
 
 def failed_entry_hint(cluster: str) -> str:

@@ -37,10 +37,10 @@ def find_endpoints(
     """
     if isinstance(cluster, Endpoints):
         if address is not None or token is not None:
-            raise TypeError("Endpoints contain the addresses and the token; try: leave out address and token")
+            raise TypeError("Endpoints cannot be used with address or token; try: omit both")
         return cluster
     if token is not None and not (token.isascii() and token.isprintable()):
-        raise UsageError("the token contains characters that are not printable ASCII", "leave out the token")
+        raise UsageError("invalid token: expected printable ASCII", "omit the token")
     endpoints = locate(Target(cluster).with_address(address))
     return endpoints if token is None else _with_token(endpoints, token)
 
@@ -71,8 +71,7 @@ def locate(target: Target) -> Endpoints:
         endpoints = local
     else:
         raise UsageError(
-            f"an address is not enough, even with a token: the node at {addresses[0]} must prove that it belongs to "
-            "your cluster",
+            f"cannot authenticate {addresses[0]} without the cluster's CA certificate, even with a token",
             "add -c NAME for a local cluster, or --join-file FILE",
         )
     names = {node: name for name, node in endpoints.addresses}
@@ -123,5 +122,5 @@ def _from_join_file(name: str) -> Endpoints:
 def _validate_address(address: str) -> str:
     host, colon, port = address.rpartition(":")
     if not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
-        raise UsageError(f"{address!r} is not an address", "--address HOST:PORT")
+        raise UsageError(f"invalid address {address!r}", "--address HOST:PORT")
     return address

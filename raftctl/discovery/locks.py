@@ -42,8 +42,8 @@ def lock_cluster(cluster_name: str, timeout_s: float, subject: str = "") -> Iter
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise CliError(
-            f"local clusters cannot be stored in {state_home()}: {error.strerror}",
-            "set XDG_STATE_HOME to a directory that you can write to",
+            f"cannot store local clusters in {state_home()}: {error.strerror}",
+            "set XDG_STATE_HOME to a writable directory",
         ) from error
     try:
         _acquire(descriptor, subject or f"cluster {cluster_name!r}", time.monotonic() + timeout_s)
@@ -65,14 +65,12 @@ def _acquire(descriptor: int, subject: str, deadline: float) -> None:
             if time.monotonic() >= deadline:
                 holder = os.pread(descriptor, 200, 0).decode(errors="replace") or "another process"
                 raise LockTimeout(
-                    f"{subject} is being changed by {holder}",
-                    "wait until it has ended, then run this command again",
-                    ExitCode.REJECTED,
+                    f"{subject} is locked by {holder}", "retry when it has finished", ExitCode.REJECTED
                 ) from None
             time.sleep(POLL_S)
         except OSError as error:
             raise CliError(
-                f"local clusters cannot be stored in {state_home()}: its disk has no file locks ({error.strerror})",
+                f"cannot store local clusters in {state_home()}: file locks are unsupported ({error.strerror})",
                 "set XDG_STATE_HOME to a directory on a local disk",
             ) from error
         else:

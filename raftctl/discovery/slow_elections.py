@@ -12,12 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-NODE_OPTIONS: Final = (
-    "--tick-ms=300",
-    "--heartbeat-ticks=3",
-    "--election-ticks=15",
-    "--vote-delay-ms=400",
-)
+NODE_OPTIONS: Final = ("--tick-ms=300", "--heartbeat-ticks=3", "--election-ticks=15", "--vote-delay-ms=400")
 """Flags for ``raftd run``."""
 
 LEASE_MS: Final = 33_000

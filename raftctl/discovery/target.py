@@ -67,10 +67,7 @@ def state_home() -> Path:
     try:
         return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "raftctl"
     except RuntimeError:
-        raise CliError(
-            "cannot find a directory for local clusters: this user has no home directory",
-            "set XDG_STATE_HOME",
-        ) from None
+        raise CliError("no home directory to store local clusters in", "set XDG_STATE_HOME") from None
 
 
 def default_join_file() -> str:
@@ -110,9 +107,7 @@ def validate_cluster_name(name: str) -> None:
     if not re.fullmatch(NAME_PATTERN, name):
         if address := re.fullmatch(_ADDRESS_PATTERN, name):
             raise UsageError(
-                f"{name!r} is an address, not the name of a cluster",
+                f"{name!r} is an address, not a cluster name",
                 f'address="{address[1]}" in Python, or --address {address[1]} in the shell',
             )
-        raise UsageError(
-            f"{name!r} is not a valid cluster name", "up to 40 lower-case letters, digits and dashes"
-        )
+        raise UsageError(f"invalid cluster name {name!r}", "up to 40 lower-case letters, digits and dashes")

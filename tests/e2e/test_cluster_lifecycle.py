@@ -181,7 +181,7 @@ def test_a_stopped_node_cannot_be_paused(three: ProcessCluster) -> None:
 def test_the_error_for_an_unknown_name_lists_the_known_names(three: ProcessCluster) -> None:
     assert "n1" in three.run("kill", "n7", code=3).stderr
     assert "n1" in three.run("node", "info", "n7", code=3).stderr
-    assert "there is no local cluster 'other'" in three.run("node", "list", "-c", "other", code=3).stderr
+    assert "local cluster 'other' not found" in three.run("node", "list", "-c", "other", code=3).stderr
 
 
 def test_the_other_nodes_start_despite_used_ports_and_a_damaged_store(cluster: ClusterFactory) -> None:

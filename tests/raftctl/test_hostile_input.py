@@ -268,7 +268,7 @@ def test_any_input_is_accepted_or_gets_one_line(
         changed = reader.valid[:start] + new + reader.valid[start + length :]
         message = get_rejection(reader, tmp_path, make_writer(reader.pack(changed)))
         assert message.isprintable(), name
-        assert "this is a bug" not in capsys.readouterr().err, name
+        assert "bug in raftctl" not in capsys.readouterr().err, name
 
 
 @pytest.mark.parametrize(

@@ -112,9 +112,7 @@ def test_an_id_that_cannot_be_printed_is_in_the_error(
         patched.setattr(sys, "stdout", out)
         ran = shell(*words)
     assert ran.code == ExitCode.ERROR
-    assert ran.err.startswith(
-        f"error: {done}, but this message could not be written to standard output: {why}\n"
-    )
+    assert ran.err.startswith(f"error: {done}, but writing to standard output failed: {why}\n")
     assert "again" not in ran.err
 
 

@@ -91,15 +91,15 @@ def test_global_options_are_accepted_between_group_and_command(capsys: pytest.Ca
         (["drain", "n1"], "try: raftctl node drain n1"),
         (["start"], "try: raftctl cluster start\n"),
         (["version", "--nonsense"], "no such option: --nonsense"),
-        (["version", "-o", "xml"], "-o xml is not an output format"),
+        (["version", "-o", "xml"], "invalid output format 'xml'"),
         (["result", "t1", "-o", "yaml"], "try: -o json"),
         (["version", "--timeout", "soon"], "'soon' is not a duration"),
         (["submit"], "the kind of task is missing"),
-        (["cluster", "up", "-n", "five"], "'five' is not a whole number"),
-        (["submit", "noop", "--priority", "high"], "'high' is not a whole number"),
-        (["task"], "raftctl task needs a command"),
-        (["-c", "No Such", "status"], "is not a valid cluster name"),
-        (["--address", "nowhere", "status"], "'nowhere' is not an address"),
+        (["cluster", "up", "-n", "five"], "'five' is not an integer"),
+        (["submit", "noop", "--priority", "high"], "'high' is not an integer"),
+        (["task"], "raftctl task requires a subcommand"),
+        (["-c", "No Such", "status"], "invalid cluster name"),
+        (["--address", "nowhere", "status"], "invalid address 'nowhere'"),
         (["submit", "sleep", "-1"], "no such option: -1"),
         (["submit", "noop", "--array", "9-3"], "--array 9-3 is not a list of indexes"),
         (["submit", "noop", "--env", "novalue"], "--env 'novalue'"),
@@ -149,7 +149,7 @@ def test_a_deleted_current_directory_is_not_called_a_bug(
     """``raftctl render`` writes a picture to the current directory. If that is gone, it must fail before rendering."""
     monkeypatch.chdir(tmp_path)
     tmp_path.rmdir()
-    assert invoke(capsys, "render")[2] == "error: the current directory does not exist any more\n"
+    assert invoke(capsys, "render")[2] == "error: the current directory no longer exists\n"
 
 
 def test_an_interrupted_command_exits_with_130(
@@ -228,10 +228,10 @@ def test_the_cluster_is_chosen_in_the_documented_order(
     monkeypatch.setenv("RAFTCTL_ADDRESS", "127.0.0.1:1")
     assert asked.cluster_name() == "of-option"
     asked.set_option("cluster", None)
-    with pytest.raises(UsageError, match="RAFTCTL_ADDRESS chooses the nodes"):
+    with pytest.raises(UsageError, match="RAFTCTL_ADDRESS selects"):
         asked.cluster_name()
     asked.set_option("cluster", "../etc")
-    with pytest.raises(UsageError, match="not a valid cluster name"):
+    with pytest.raises(UsageError, match="invalid cluster name"):
         asked.cluster_name()
 
 
@@ -246,7 +246,7 @@ def test_a_command_works_with_closed_streams(tmp_path: Path) -> None:
 def test_an_output_file_is_accepted_before_the_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert dispatch.run(["-o", "out.png", "render", "--help"]) == 0
     assert dispatch.run(["-o", "out.png", "cluster", "list"]) == ExitCode.USAGE
-    assert "-o out.png is not an output format" in capsys.readouterr().err
+    assert "invalid output format 'out.png'" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("module", "code"), [("typer", -signal.SIGINT), ("grpc", ExitCode.INTERRUPTED)])
@@ -338,7 +338,7 @@ def test_an_empty_option_is_refused(words: tuple[str, ...], capsys: pytest.Captu
     """An empty option usually comes from a shell variable that is not set. It must not select everything."""
     code, out, err = invoke(capsys, *words)
     assert (code, out) == (ExitCode.USAGE, "")
-    assert " is empty\ntry: leave out --" in err
+    assert " is empty\ntry: omit --" in err
 
 
 @pytest.mark.parametrize(
@@ -350,7 +350,7 @@ def test_an_endless_device_does_not_fill_the_memory(
 ) -> None:
     code, _, err = invoke(capsys, *words)
     assert code == ExitCode.USAGE
-    assert "error: /dev/zero has more than 64 MiB\n" in err
+    assert re.search("error: /dev/zero .* 64 MiB", err)
 
 
 def test_an_endless_input_does_not_fill_the_disk(

@@ -203,7 +203,7 @@ def test_its_methods_have_types(cluster: ThreadedCluster) -> None:
 
 
 def test_endpoints_cannot_be_combined_with_an_address() -> None:
-    with pytest.raises(TypeError, match="leave out address and token"):
+    with pytest.raises(TypeError, match="omit both"):
         Client(Endpoints((("", "127.0.0.1:1"),), "", CERTIFICATES), address="127.0.0.1:2")
 
 

@@ -64,7 +64,7 @@ def test_wrong_arguments_are_refused(raftctl: Raftctl, directory: ClusterDirecto
     for words in ("down c --all", "wait --for rain", "restart --drain", "stop --address 127.0.0.1:1"):
         assert raftctl(f"cluster {words}", ExitCode.USAGE).err.startswith("error: ")
     for words in ("stop", "start", "restart", "info", "wait", "use d"):
-        assert "there is no local cluster" in raftctl(f"cluster {words}", ExitCode.NOT_FOUND).err
+        assert "local cluster" in raftctl(f"cluster {words}", ExitCode.NOT_FOUND).err
     said = raftctl("cluster up 5", ExitCode.USAGE).err
     assert said == "error: 5 would be the name of the new cluster\ntry: raftctl cluster up -n 5\n"
     assert raftctl("cluster down --all -o json").value == {"deleted": []}
@@ -114,9 +114,9 @@ def test_a_cluster_of_the_old_version_can_only_be_listed_stopped_and_deleted(
     directory.write_process("n1", node)
     before = fingerprint_tree(directory.path)
     for words in ("up", "start", "restart", "info", "recover --force --into old.backup"):
-        assert "the old version" in raftctl(f"cluster {words}", ExitCode.ERROR).err
+        assert "0.3.0" in raftctl(f"cluster {words}", ExitCode.ERROR).err
     for words in ("status", "node start n2", "node add", "kill n1"):
-        assert "the old version" in raftctl(words, ExitCode.ERROR).err
+        assert "0.3.0" in raftctl(words, ExitCode.ERROR).err
     assert [row["old_version"] for row in raftctl("cluster list -o json").value] == [True]
     assert (fingerprint_tree(directory.path), is_alive(node)) == (before, True)
     raftctl("cluster stop")
@@ -204,9 +204,9 @@ def test_a_data_directory_whose_lock_is_held_is_neither_used_nor_deleted(
     with open(directory.data("n2") / "lock", "w") as lock:
         before = sorted(directory.path.rglob("*"))
         fcntl.flock(lock, fcntl.LOCK_SH)  # as `raftd recover` does
-        assert "n2 cannot be seen" in raftctl("cluster down", ExitCode.REJECTED).err
+        assert "n2 cannot be managed" in raftctl("cluster down", ExitCode.REJECTED).err
         fcntl.flock(lock, fcntl.LOCK_EX)
-        assert "n2 cannot be seen" in raftctl("node start n2", ExitCode.REJECTED).err
+        assert "n2 cannot be managed" in raftctl("node start n2", ExitCode.REJECTED).err
         assert sorted(directory.path.rglob("*")) == before
 
 
@@ -224,7 +224,7 @@ def test_a_look_at_the_lock_does_not_make_a_starting_node_fail(
 def test_a_second_change_names_the_process_of_the_first(raftctl: Raftctl) -> None:
     with lock_cluster("c", 1):
         said = raftctl("cluster stop --timeout 100ms", ExitCode.REJECTED).err
-    assert f"cluster 'c' is being changed by pid {os.getpid()}" in said
+    assert f"cluster 'c' is locked by pid {os.getpid()}" in said
 
 
 @pytest.mark.usefixtures("stopped")

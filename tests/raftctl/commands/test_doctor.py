@@ -36,7 +36,7 @@ HOUR_S = 3_600
 def test_a_renderer_that_loads_slowly_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "PACKAGE", "json")
     monkeypatch.setattr(doctor, "IMPORT_TIMEOUT_S", 0.0)
-    assert "takes more than 0 s" in doctor._check_renderer().message
+    assert "timed out" in doctor._check_renderer().message
 
 
 @pytest.mark.cluster(3)
@@ -44,9 +44,9 @@ def test_a_healthy_cluster_has_no_errors(shell: Shell) -> None:
     ran = shell("doctor")
     assert ran.code == 0
     assert ran.out.splitlines() == [
-        "ok       n1 leads, 3 of 3 voters are up",
+        "ok       n1 is the leader, 3 of 3 voters are up",
         f"ok       all nodes have version {__version__}",
-        "ok       the clocks agree",
+        "ok       clocks are in sync",
     ]
 
 
@@ -57,10 +57,10 @@ def test_faults_of_nodes_are_errors_with_a_next_step(shell: Shell, cluster: Thre
     ran = shell("doctor")
     assert ran.code == ExitCode.ERROR
     assert (
-        "error    n3 does not answer\n         try: start n3 on its machine, or raftctl node replace n3"
+        "error    n3 is unreachable\n         try: start n3 on its machine, or raftctl node replace n3"
         in ran.out
     )
-    assert "error    the disk of n2 is full\n         try: free some disk space" in ran.out
+    assert "error    n2's disk is full\n         try: free some disk space" in ran.out
 
 
 def cordon_all(cluster: ThreadedCluster) -> None:
@@ -157,15 +157,13 @@ def test_nodes_with_different_states_are_errors(shell: Shell, cluster: ThreadedC
     assert ran.code == ExitCode.ERROR
     assert "error    the states of n2 and the leader differ, and no majority agrees" in ran.out
     assert "error    n3 has ended, because its state differed from that of a majority" in ran.out
-    assert "n3 does not answer" not in ran.out
+    assert "n3 is unreachable" not in ran.out
 
 
 @pytest.mark.cluster(2)
 def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].override_response("NodeInfo", old_certificate_ends_ms=1_700_000_000_000)
-    assert re.search(
-        "warning  the certificate of n2 ends at 2023-11-1[45] .* not renewed", shell("doctor").out
-    )
+    assert re.search("warning  n2's certificate expires at 2023-11-1[45] .* overdue", shell("doctor").out)
     assert re.search("n2 .*certificate not renewed", shell("status").out)
 
 
@@ -196,10 +194,10 @@ def test_a_token_that_others_can_read_is_an_error(
     local: ClusterDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     found = run_doctor(capsys)
-    assert found.get("only you can read the token of the cluster") == ("ok", None), found
+    assert found.get("only you can read the cluster token") == ("ok", None), found
     file = local.path / "n1.join"
     file.chmod(0o644)
-    [(level, try_)] = [how for what, how in run_doctor(capsys).items() if "with the cluster's token" in what]
+    [(level, try_)] = [how for what, how in run_doctor(capsys).items() if "use the token" in what]
     assert (level, try_) == ("error", f"chmod go= {file}")
 
 
@@ -212,7 +210,7 @@ def test_processes_of_a_deleted_cluster_are_named(
     ) as left:
         assert left.stdout is not None
         left.stdout.readline()
-        assert run_doctor(capsys)["1 process is still running, although its node has ended"] == (
+        assert run_doctor(capsys)["orphaned processes: 1"] == (
             "warning",
             f"kill {left.pid}",
         )
@@ -237,7 +235,7 @@ def test_the_processes_of_a_paused_node_are_not_left_over(
             found = run_doctor(capsys)
         finally:
             node.kill()  # a paused process never ends by itself
-    assert "no processes are left from nodes that have ended" in found
+    assert "no orphaned processes" in found
 
 
 def test_too_little_disk_space_is_an_error(
@@ -253,5 +251,5 @@ def test_without_a_cluster_only_the_machine_is_checked(
 ) -> None:
     monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
     assert run(["doctor"]) == 0
-    assert capsys.readouterr().out.splitlines()[-2].startswith("ok       there is no local cluster 'other'")
+    assert capsys.readouterr().out.splitlines()[-2].startswith("ok       local cluster 'other' not found")
     assert run(["doctor", "-c", "other"]) == ExitCode.ERROR

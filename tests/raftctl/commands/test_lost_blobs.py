@@ -84,7 +84,7 @@ def test_too_few_copies_are_an_error(
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
     cluster.put_blob(b"enough copies")
     cluster.propose(DropCopies("n1", (cluster.put_blob(DATA),)))
-    assert "error    1 blob with too few copies" in shell("doctor").out
+    assert "error    1 under-replicated blob" in shell("doctor").out
     assert shell("blob", "list", "--under-replicated", "-q").out.split() == [DIGEST]
 
 

@@ -102,7 +102,7 @@ def test_a_node_that_cannot_lead_is_refused_with_the_reason(shell: Shell, cluste
     cluster.stop("n3")
     ran = shell("raft", "transfer-leader", "n3")
     assert ran.code == ExitCode.UNAVAILABLE
-    assert ran.err == "error: n3 does not answer and cannot become the leader\ntry: start n3 on its machine\n"
+    assert ran.err == "error: n3 is unreachable and cannot become the leader\ntry: start n3 on its machine\n"
     assert cluster.nodes["n1"].calls["TransferLeadership"] == 0
 
 

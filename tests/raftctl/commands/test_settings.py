@@ -13,9 +13,9 @@ def test_a_value_is_a_number_a_duration_or_a_placement(shell: Shell) -> None:
 def test_a_wrong_argument_changes_no_setting(shell: Shell) -> None:
     before = shell("settings").out
     for word, reason in (
-        ("max_queue", "not of the form NAME=VALUE"),
-        ("max_queue=2m", "must be a whole number"),
-        ("placement=random", "must be spread or binpack"),
+        ("max_queue", "expected NAME=VALUE"),
+        ("max_queue=2m", "integer"),
+        ("placement=random", "expected spread or binpack"),
     ):
         ran = shell("settings", "tasks_kept=5", word)
         assert ran.code == ExitCode.USAGE

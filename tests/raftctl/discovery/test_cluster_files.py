@@ -93,7 +93,7 @@ def test_a_disk_without_file_locks_is_refused(
 
     monkeypatch.setattr(fcntl, "flock", refuse)
     with (
-        pytest.raises(CliError, match=f"{tmp_path}.* has no file locks") as caught,
+        pytest.raises(CliError, match=f"{tmp_path}.* file locks are unsupported") as caught,
         locks.lock_cluster("c", 1),
     ):
         pass

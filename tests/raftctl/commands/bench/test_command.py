@@ -101,7 +101,7 @@ def test_unknown_measurements_are_refused(shell: Shell) -> None:
     assert "there is no measurement 'speed'" in shell("bench", "speed").err
     ran = shell("bench", "--kill-leader")
     assert ran.code == ExitCode.USAGE
-    assert "cannot be used with --address" in ran.err
+    assert "requires a local cluster" in ran.err
 
 
 @pytest.mark.parametrize(

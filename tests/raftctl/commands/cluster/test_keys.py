@@ -360,7 +360,7 @@ def test_a_copy_of_a_members_file_is_not_cut_off_by_its_own_command(
     ran = raftctl("copy", "cluster", "renew-key")
     assert ran.code == ExitCode.ERROR
     assert "is a copy of a member's file" in ran.err
-    assert "its renewal has not ended" in raftctl("copy", "doctor").out
+    assert "key rotation is incomplete" in raftctl("copy", "doctor").out
     assert raftctl("copy", "cluster", "invite", "me", "--role", "operator").code == ExitCode.OK
     assert (
         read_join_file("me").signing_certificates == read_join_file("n1").signing_certificates != CERTIFICATES

@@ -129,7 +129,7 @@ def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirector
 
 def test_heal_replaces_a_damaged_file_of_cuts(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     directory.partitions_file.write_text("[[")
-    assert "raftctl heal" in raftctl("isolate", "n1").err
+    assert "raftctl -c c heal" in raftctl("isolate", "n1").err
     assert raftctl("heal").out == "no cuts\n"
     assert not directory.partitions_file.exists()
 
