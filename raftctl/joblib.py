@@ -30,7 +30,7 @@ except ModuleNotFoundError as missing:
     if missing.name != "joblib":
         raise
     raise ModuleNotFoundError(
-        "raftctl.joblib needs joblib 1.5 or later; try: pip install joblib", name="joblib"
+        "raftctl.joblib requires joblib>=1.5; try: pip install joblib", name="joblib"
     ) from None
 
 Batch = Callable[[], Any]

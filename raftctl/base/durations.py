@@ -20,7 +20,7 @@ def parse_duration_ms(text: str) -> int:
         raise UsageError(error.message, error.try_) from None
 
 
-def format_whole_seconds(ms: int) -> str:
+def format_elapsed(ms: int) -> str:
     """Format a duration for the live view, truncated to seconds: ``4 s``, ``3m05s``."""
     return f"{ms // 1_000} s" if ms < 60_000 else format_duration(ms)
 

@@ -152,7 +152,7 @@ class Administration:
 
     async def why_no_leader(self) -> errors.RaftdError:
         """Diagnose why the cluster has no leader. The error, including its hint, is returned rather than raised."""
-        return await diagnosis.explain(self._router, errors.NoLeader("no node leads", "raftctl raft status"))
+        return await diagnosis.explain(self._router, errors.NoLeader("no leader", "raftctl raft status"))
 
     # --- individual nodes ---------------------------------------------------------------------------------------------
 
@@ -402,5 +402,5 @@ class Administration:
             await probe.discover_members(self._router, timeout_s)
         address = self._router.nodes.address_of(node)
         if address is None:
-            raise errors.NodeNotFound(f"there is no node {node!r}", "raftctl node list")
+            raise errors.NodeNotFound(f"node {node!r} not found", "raftctl node list")
         return address

@@ -305,7 +305,7 @@ class AsyncClient(Caller, FileTransfers):
         try:
             request = pb.SetPriorityRequest(priority=priority)
         except ValueError as error:
-            raise errors.InvalidRequest(f"{priority} is not a possible priority: {error}") from None
+            raise errors.InvalidRequest(f"invalid priority {priority}: {error}") from None
         return await self._update(lambda s: s.scheduler.SetPriority, request, ids)
 
     async def pause(self, *ids: str) -> list[m.Affected]:
@@ -639,9 +639,7 @@ class AsyncClient(Caller, FileTransfers):
                 if all(map(is_task_id, targets)):
                     return await wait_tasks(targets)
                 if job_id:
-                    raise errors.InvalidRequest(
-                        "with job_id, wait takes only ids of tasks", "leave out job_id"
-                    )
+                    raise errors.InvalidRequest("job_id can only be used with task ids", "omit job_id")
                 wait_set = selectors.WaitSet(self, await selectors.resolve(self, targets, runs=True))
                 results: dict[str, list[m.Task]] = {}
                 while ids := await wait_set.next():
@@ -652,7 +650,7 @@ class AsyncClient(Caller, FileTransfers):
         except TimeoutError:
             subject = targets[0] if len(targets) == 1 else f"{len(targets)} tasks"
             raise errors.WaitTimedOut(
-                f"{subject} did not end within {timeout_s:g} s", f"raftctl wait {targets[0]}"
+                f"{subject} did not finish within {timeout_s:g} s", f"raftctl wait {targets[0]}"
             ) from None
         return list({task.task_id: task for ident in wait_set.counted for task in results[ident]}.values())
 
@@ -665,9 +663,7 @@ class AsyncClient(Caller, FileTransfers):
             if results.keys() <= set(ids) and all(task.state.terminal for task in results.values()):
                 break
         if len(results) < job.total:  # a partial list could be mistaken for success
-            message = (
-                f"{job_id} has ended, but the cluster keeps only {len(results)} of its {job.total} tasks"
-            )
+            message = f"{job_id} finished, but only {len(results)} of its {job.total} tasks are retained"
             message += f": the others were never created, {errors.EVICTED}"
             raise errors.TaskNotFound(message, f"wait_job({job_id!r}), which returns the counts")
         if on_ended is not None:
@@ -692,7 +688,7 @@ class AsyncClient(Caller, FileTransfers):
                 return await self._watcher.wait_job(job_id, partial(self._read_job, job_id))
         except TimeoutError:
             raise errors.WaitTimedOut(
-                f"{job_id} did not end within {timeout_s:g} s", f"raftctl wait {job_id}"
+                f"{job_id} did not finish within {timeout_s:g} s", f"raftctl wait {job_id}"
             ) from None
 
     async def result(self, task: m.Task | str, *, timeout_s: float | None = None) -> bytes:
@@ -711,7 +707,7 @@ class AsyncClient(Caller, FileTransfers):
         """
         if isinstance(task, str) and is_job(task := await selectors.resolve_one(self, task, runs=True)):
             raise errors.InvalidRequest(
-                f"{task} is a job, and each of its tasks has its own result",
+                f"{task} is a job; only tasks have results",
                 f"[client.result(task) for task in client.wait({task!r})]",
             )
         record = await self.task(task) if isinstance(task, str) else task

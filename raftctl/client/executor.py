@@ -144,7 +144,7 @@ class RaftExecutor(concurrent.futures.Executor):
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         if max_tasks_per_child is not None:
-            raise ValueError("max_tasks_per_child is not supported; try: leave it out")
+            raise ValueError("max_tasks_per_child is not supported; try: omit it")
         if mp_context is not None and not hasattr(mp_context, "get_start_method"):
             raise TypeError("mp_context must be a context; try: multiprocessing.get_context('spawn')")
         endpoints = find_endpoints(cluster, address, token)
@@ -369,7 +369,7 @@ class _Pool:
             futures = list(self._pending)
         running = sum(future.running() for future in futures)
         state = ", broken" if self._error else ", shut down" if self._is_shut_down else ""
-        return f"{self._endpoints.title}: {running} running, {len(futures) - running} waiting{state}"
+        return f"{self._endpoints.title}: {running} running, {len(futures) - running} pending{state}"
 
     def submit(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:
         """See `RaftExecutor.submit`."""
@@ -479,7 +479,7 @@ class _Pool:
         closer.join(INTERRUPT_TIMEOUT_S)
         if closer.is_alive():
             log.warning(
-                "the cluster has not confirmed yet which calls it has cancelled\ntry: %s",
+                "the cluster has not confirmed the cancellations yet\ntry: %s",
                 self._endpoints.command("task list"),
             )
 
@@ -509,7 +509,7 @@ class _Pool:
                 self._connection.thread.run(end_interpreters(self._connection.sender, self._setup.program))
             except RaftdError as error:
                 log.warning(
-                    "the processes of an executor may not have closed their files: %s\ntry: %s",
+                    "executor processes may not have closed their files: %s\ntry: %s",
                     error.message,
                     error.try_ or self._endpoints.command("status"),
                 )

@@ -17,9 +17,7 @@ from typing import Any
 from raftd.errors import InvalidArguments
 from raftd.tasks.pickles import Reducers, WithReducers, using
 
-_HINT = (
-    "open it with mode='r' (mmap_mode='r' in np.load and joblib.load), and let the calls return their values"
-)
+_HINT = "open it with mode='r' (np.load, joblib.load: mmap_mode='r'), and return values instead"
 
 
 def in_calls(*, is_local: bool) -> AbstractContextManager[None]:
@@ -55,17 +53,15 @@ def _reduce(array: Any, *, is_local: bool, is_result: bool) -> Any:
         return *array.__reduce__(), None, None, _set_read_only
     if is_result:
         return array.__reduce__()
-    reason = "its file is deleted" if is_local else "the cluster is not a local one"
-    raise InvalidArguments(f"calls cannot write into the memmap {path or 'without a name'}: {reason}", _HINT)
+    reason = "its file was deleted" if is_local else "the cluster is not local"
+    raise InvalidArguments(f"calls cannot write to memmap {path or 'without a name'}: {reason}", _HINT)
 
 
 def _open(cls: Any, path: str, inode: int, mapping: dict[str, Any], view: dict[str, Any]) -> Any:
     import numpy as np  # imported lazily: joblib does not require NumPy
 
     if os.stat(path).st_ino != inode:
-        raise InvalidArguments(
-            f"the file of the memmap {path} was replaced", "keep it until the calls have ended"
-        )
+        raise InvalidArguments(f"memmap file {path} was replaced", "keep it until the calls finish")
     root = np.memmap(path, **mapping)
     array = np.ndarray.__new__(cls, buffer=root, **view)
     if cls is np.memmap:

@@ -199,7 +199,7 @@ class Submission(Record):
         array: object = self.array
         if isinstance(args, str):
             argv = ["sh", "-c", args] if self.kind == "shell" and " " in args else args.split()
-            raise TypeError(f"Submission: args must be a list of arguments, not one text; try: {argv}")
+            raise TypeError(f"Submission: args must be a list, not a string; try: {argv}")
         if isinstance(array, range):
             force_setattr(self, "array", ArrayRange.of(array))
         after = coerce_argument("Submission", "after", self.after, Iterable[Dependency | str])

@@ -49,7 +49,7 @@ def _unpickle(task_id: str, load: Callable[[], Any]) -> Any:
         return load()
     except (Exception, SystemExit) as error:  # unpickling imports modules and runs user code
         raise ResultUnreadable(
-            f"the result of {task_id} cannot be unpickled here: {type(error).__name__}: {error}"
+            f"cannot unpickle the result of {task_id}: {type(error).__name__}: {error}"
         ) from error
 
 
@@ -83,12 +83,12 @@ def load_error(task_id: str, data: bytes) -> BaseException:
             # Avoid `raise ... from` and `add_note`: the class may forbid attribute assignment.
             object.__setattr__(error, "__cause__", RemoteTraceback(text))
             if output := stream.read().decode(errors="replace").rstrip():
-                title = f"{task_id} printed before it failed (all of it: raftctl logs {task_id}):"
+                title = f"output of {task_id} (full log: raftctl logs {task_id}):"
                 note = "\n    ".join((title, *output.splitlines()))
                 object.__setattr__(error, "__notes__", [*getattr(error, "__notes__", ()), note])
             return error
         case value:
-            raise ResultUnreadable(f"the error of {task_id} is not an exception but a {type(value).__name__}")
+            raise ResultUnreadable(f"{task_id} failed with a non-exception: {type(value).__name__}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,7 +70,7 @@ _ITEM = r"""[-+./~*"${]*\w[-+./*="${}\w]*"""
 _EXPANSION = rf"(-?\d+|\w)\.\.(-?\w+|\$.+)(\.\.-?\d+)?|(?=.*,),?{_ITEM}(, ?{_ITEM})*,?"
 """Brace expansion such as ``{1..9}`` and ``{,.bak}``. It also covers regex ranges such as ``{2,5}``."""
 
-_LITERAL_HINT = "to pass it on unchanged, add --literal-braces (SDK and JSON: literal_braces)"
+_LITERAL_HINT = "to pass it literally, add --literal-braces (SDK and JSON: literal_braces)"
 
 
 def find_placeholders(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
@@ -94,7 +94,7 @@ def validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
         valid = " ".join(f"{{{name}}}" for name in dict.fromkeys((*names, "")))
         parts = " ".join(f"{{{names[0] if names else ''}{part}}}" for part in MODIFIERS if part)
         raise InvalidRequest(
-            f"{text[start:end][:200]} is not a placeholder, so it would not be replaced",
+            f"{text[start:end][:200]} is not a placeholder",
             f"one of {valid}, or a path component such as {parts}; {_LITERAL_HINT}",
         )
 
@@ -145,7 +145,7 @@ def validate_separators(args: Sequence[str]) -> None:
             return
         if re.fullmatch(r"::::?\+?", token):
             raise InvalidRequest(
-                f"{token} is GNU parallel syntax; the program would get it and all values as arguments",
+                f"{token} is GNU parallel syntax and is not supported",
                 f"--each NAME=A,B,C or --each-line FILE; {_LITERAL_HINT}",
             )
 
@@ -175,6 +175,6 @@ def reject_path_traversal(option: str, path: str, array: ArraySpec | None) -> No
             unsafe_values.append("..")
     if unsafe_values:
         raise InvalidRequest(
-            f"{option} {path}: a value would put {unsafe_values[0][:200]!r} into the path, and so leave its directory",
-            "change the value, or use only its last part, as in {/} and {name/}",
+            f"{option} {path}: value {unsafe_values[0][:200]!r} would escape the directory",
+            "another value, or its basename: {/} or {name/}",
         )

@@ -110,7 +110,7 @@ def validate_name(name: str, array: m.ArrayRange | None = None) -> None:
         titles = [fill(name, index, array.values_at(index)) for index in indexes]
     if selector := next(filter(is_selector, titles), None):
         raise InvalidRequest(
-            f"{selector!r} cannot be a name: commands such as wait and cancel read it as an id, range or keyword",
+            f"invalid name {selector!r}: reserved for ids, ranges and keywords",
             f"another name, such as 'run-{name}'",
         )
 
@@ -127,7 +127,7 @@ def _to_message(submission: m.Submission) -> pb.Submission:
 def _add_resources(submission: m.Submission, message: pb.Submission) -> None:
     if submission.cpus:
         if submission.slots not in (1, submission.cpus):
-            raise InvalidRequest("cpus is another name for slots, and they differ", "leave out one of them")
+            raise InvalidRequest("cpus is an alias for slots, but their values differ", "omit one of them")
         message.slots = submission.cpus
     if submission.mem or submission.gpus or submission.limits:
         needs = new_needs(submission.mem, submission.gpus, submission.limits)
@@ -141,8 +141,8 @@ def submission_type_error(value: object, *args: object) -> TypeError:
         return TypeError(f"submit does not call functions; try: call({', '.join(arguments)})")
     if isinstance(value, str):
         example = f"Submission({value!r}{f', {reprlib.repr(args)}' if args else ''})"
-        return TypeError(f"submit needs a Submission, not the name of a kind; try: submit({example})")
-    return TypeError("submit needs one Submission; try: submit(Submission('shell', ('echo', 'hello')))")
+        return TypeError(f"submit requires a Submission, not a kind name; try: submit({example})")
+    return TypeError("submit requires one Submission; try: submit(Submission('shell', ('echo', 'hello')))")
 
 
 def task_count(message: pb.Submission) -> int:
@@ -160,11 +160,11 @@ def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:
             text = reprlib.repr(value)
             if isinstance(cause, UnicodeError):
                 return InvalidRequest(
-                    f"{field.name} contains text that is not UTF-8: {text}",
-                    "rename the file, or let a shell expand a pattern: raftctl run -d 'cat *.txt'",
+                    f"{field.name} is not valid UTF-8: {text}",
+                    "rename the file, or use a shell glob: raftctl run -d 'cat *.txt'",
                 )
-            return InvalidRequest(f"{field.name} cannot be {text}: {cause}")
-    return InvalidRequest(f"this submission cannot be sent: {error}")
+            return InvalidRequest(f"invalid {field.name} {text}: {cause}")
+    return InvalidRequest(f"invalid submission: {error}")
 
 
 def encode_graph(graph: m.Graph) -> pb.Graph:
@@ -250,8 +250,8 @@ def reject_hidden(*tasks: m.Task) -> None:
     for task in tasks:
         if task.hidden:
             raise Refused(
-                f"{task.task_id} belongs to {task.owner or 'another owner'}, and you may use only your own tasks",
-                "ask its owner or an operator. To list your own: raftctl task list --mine",
+                f"permission denied: {task.task_id} belongs to {task.owner or 'another owner'}",
+                "ask its owner or an operator, or list your own: raftctl task list --mine",
             )
 
 
@@ -260,8 +260,8 @@ def reject_schedule(task: m.Task) -> None:
     if task.schedule is not None and not task.state.terminal:
         run = task.schedule.last_run
         raise InvalidRequest(
-            f"{task.task_id} is a schedule, which does not end and has no result",
-            f"name its last run instead: {run}" if run else f"raftctl task info {task.task_id}",
+            f"{task.task_id} is a schedule: it never finishes and has no result",
+            f"its last run: {run}" if run else f"raftctl task info {task.task_id}",
         )
 
 

@@ -83,12 +83,12 @@ class AccessMiddleware:
         """Return the reason for rejecting a request, or None if it is allowed."""
         host, origin = headers.get("host", ""), headers.get("origin")
         if host not in self._origins:
-            return "This server answers only to the address that `raftctl dashboard` prints. To choose it, use --url."
+            return "Unknown host. Open the URL printed by `raftctl dashboard`, or set it with --url."
         if origin is not None and origin not in self._origins[host]:
-            return "Other web sites cannot use this server."
+            return "Cross-origin requests are not allowed."
         is_public = path == "/" or path.startswith("/page/")
         if not is_public and not secrets.compare_digest(
             headers.get(TOKEN_HEADER, "").encode(), self._token.encode()
         ):
-            return "The token is missing or wrong. Open the address that `raftctl dashboard` has printed."
+            return "Missing or invalid token. Open the URL printed by `raftctl dashboard`."
         return None

@@ -57,8 +57,8 @@ def describe(data: bytes) -> str:
                 stacks[-1] += [_evaluate(opcode, argument, operands) for _ in opcode.stack_after]
         prefix = "".join(islice(_iter_tokens(stacks[0][0], MAX_DEPTH), MAX_TOKENS))
     except (ValueError, LookupError, OverflowError, struct.error):
-        return f"{len(data):,} bytes that this page cannot describe"
-    return f"{len(data):,} bytes that begin with {prefix}…"
+        return f"{len(data):,} bytes (no preview)"
+    return f"{len(data):,} bytes, starting with {prefix}…"
 
 
 def _evaluate(opcode: pickletools.OpcodeInfo, argument: object, operands: list[_Value]) -> _Value:

@@ -51,18 +51,16 @@ def read_messages(path: Path, warn: Callable[[str], None] = lambda _: None) -> I
             while line := file.readline(MAX_MESSAGE_BYTES):
                 total_bytes += len(line)
                 if len(line) == MAX_MESSAGE_BYTES or total_bytes > MAX_TOTAL_BYTES or count == MAX_MESSAGES:
-                    raise CliError(
-                        f"{path} unpacks to more than a page can play", "raftctl record FILE --for 1h"
-                    )
+                    raise CliError(f"{path} is too large to replay", "raftctl record FILE --for 1h")
                 if decode(line, _Message).type != "everything" and not count:
                     break
                 count += 1
                 yield line
         except EOFError:
             if count:
-                warn(f"warning: {path} has no end: it is still being recorded, or was cut off or damaged")
+                warn(f"warning: {path} is incomplete: still being recorded, truncated or corrupt")
         except (ValueError, zlib.error, gzip.BadGzipFile) as error:
             if count:
-                raise CliError(f"{path} is damaged: {error}", "copy the file again") from None
+                raise CliError(f"{path} is corrupt: {error}", "copy the file again") from None
     if not count:
         raise CliError(f"{path} is not a recording", "raftctl record FILE")

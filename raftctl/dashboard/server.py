@@ -125,7 +125,7 @@ class Dashboard:
                 async for chunk in chunks:
                     yield chunk.data
         except RaftdError as error:  # the status code has already been sent
-            yield f"\n[the rest cannot be read: {error.message}]\n".encode()
+            yield f"\n[cannot read the remaining output: {error.message}]\n".encode()
 
     async def _get_result(self, request: Request) -> Response:
         task = await self._client.task(request.path_params["id"])
@@ -134,7 +134,7 @@ class Dashboard:
         blob = task.result.blob if task.result is not None else None
         if blob is not None and blob.size_bytes > MAX_RESULT_BYTES:
             raise InvalidRequest(
-                f"the result has {blob.size_bytes:,} bytes, which is too much for this page",
+                f"result too large for the dashboard: {blob.size_bytes:,} bytes",
                 f"raftctl result {task.task_id} -o FILE",
             )
         result = await self._client.result(task)
@@ -169,7 +169,7 @@ class Dashboard:
                 if isinstance(error, Unavailable):
                     break  # each remaining request would also time out
         if errors and retries:
-            raise InvalidRequest(f"only {len(retries):,} were submitted again: {errors[0].message}")
+            raise InvalidRequest(f"only {len(retries):,} were retried: {errors[0].message}")
         if errors:
             raise errors[0]
         rows = [
@@ -185,7 +185,7 @@ class Dashboard:
         elif action in self._node_actions:
             await self._node_actions[action](name)
         else:
-            raise InvalidRequest(f"this page cannot {action} a node of this cluster")
+            raise InvalidRequest(f"the dashboard cannot {action} nodes in this cluster")
         return JSONResponse({})
 
 
@@ -212,10 +212,10 @@ async def _read_ids(request: Request) -> list[str]:
         async for chunk in request.stream():
             body += chunk
             if len(body) > MAX_BODY_BYTES:
-                raise ValueError(f"it has more than {MAX_BODY_BYTES} bytes")
+                raise ValueError(f"it exceeds {MAX_BODY_BYTES} bytes")
         return decode(bytes(body), list[str])
     except (ValueError, ClientDisconnect) as error:
-        raise InvalidRequest(f"the body must be a list of ids, such as t17 and j3: {error}") from None
+        raise InvalidRequest(f"invalid body: expected a list of ids such as t17 and j3: {error}") from None
 
 
 async def _handle_error(qualify: Callable[[str], str], _: Request, error: Exception) -> Response:

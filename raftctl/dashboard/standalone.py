@@ -74,7 +74,7 @@ def bundle_modules(name: str) -> str:
         exports = ", ".join(_EXPORT.findall(code))
         code = _EXPORT.sub("", _IMPORT.sub(r"const { \1 } = modules['\2']", code))
         if statement := _UNSUPPORTED.search(code):
-            raise ValueError(f"{name}: write this like the other imports and exports: {statement[0]}")
+            raise ValueError(f"{name}: unsupported import or export syntax: {statement[0]}")
         functions.append(f"modules['{name}'] = (() => {{\n{code}\nreturn {{ {exports} }}\n}})()\n")
 
     add(name)

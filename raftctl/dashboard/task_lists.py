@@ -44,7 +44,7 @@ def parse_filter(query: Mapping[str, str]) -> TaskFilter:
     try:
         return msgspec.convert(dict(query), TaskFilter, strict=False)
     except msgspec.ValidationError as error:
-        raise InvalidRequest(f"the filter is invalid: {error}") from None
+        raise InvalidRequest(f"invalid filter: {error}") from None
 
 
 class TaskQueries:
@@ -109,7 +109,7 @@ class TaskQueries:
         Most pending tasks of a large job have no record yet, so they can only be cancelled with the whole job.
         """
         if not query.state:
-            raise InvalidRequest("the filter needs a state")
+            raise InvalidRequest("the filter requires a state")
         jobs = {
             task.task_id: task.job_id
             async for task in self._find(query, [TaskState(query.state)], None)

@@ -8,7 +8,7 @@ from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.cluster.partitions import Cut, connected_components
 from raftctl.views.occupancy import find_unhealthy
 
-STALE_NOTICE = "The tables are old."
+STALE_NOTICE = "Data is stale."
 SLOW_ELECTION_MS = 8_000
 """A longer election suggests that the voters cannot reach each other."""
 
@@ -47,17 +47,17 @@ def build_headline(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str
     has_leader = status.leader and status.quorum.ok and view.problem is None
     if not has_leader and max_reach <= len(voters) // 2:
         faults = _describe_partitions(cuts, up) + faults
-        return Text(f"No majority: {'; '.join(faults)}.", "bold red"), STALE_NOTICE
+        return Text(f"No quorum: {'; '.join(faults)}.", "bold red"), STALE_NOTICE
     if not has_leader and leaderless_ms > SLOW_ELECTION_MS:
-        return Text(f"{join_names(up, 5)} answer, but none gets a majority.", "bold red"), STALE_NOTICE
+        return Text(f"{join_names(up, 5)} are up, but cannot elect a leader.", "bold red"), STALE_NOTICE
     health = Text("; ".join(faults) + "." * bool(faults), "bold yellow")
     if not has_leader:
-        return health, f"The nodes choose a new leader. {STALE_NOTICE}"
-    stale_notice = " The tables may be old." * view.stale
+        return health, f"Electing a new leader. {STALE_NOTICE}"
+    stale_notice = " Data may be stale." * view.stale
     if not faults:
         count = sum(node.health == "up" and not node.is_removed for node in status.nodes)
         if count <= 1:
-            return health, f"{status.leader} is up and leads.{stale_notice}"
+            return health, f"{status.leader} is up and is the leader.{stale_notice}"
         health = Text(f"All {count} nodes are up.", "bold")
-    progress = ", and the work goes on" if faults and status.running else ""
-    return health, f"{status.leader} leads{progress}.{stale_notice}"
+    progress = "; tasks keep running" if faults and status.running else ""
+    return health, f"{status.leader} is the leader{progress}.{stale_notice}"

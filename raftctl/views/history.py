@@ -44,11 +44,11 @@ class _Bucket:
 
     Attributes:
         busy: occupied slots per node, sampled from the status; None for unhealthy nodes.
-        slot_seconds: work done by finished attempts, per node. Sampling misses most short attempts.
+        slot_time_s: work done by finished attempts, per node. Sampling misses most short attempts.
     """
 
     busy: dict[str, int | None] = field(default_factory=dict)
-    slot_seconds: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+    slot_time_s: dict[str, float] = field(default_factory=lambda: defaultdict(float))
     failed: set[str] = field(default_factory=set)
     line_count: int = 0
 
@@ -86,9 +86,9 @@ class History:
             vote = (status.term, status.leader)
             voters = {name for name, info in view.infos.items() if (info.term, info.voted_for) == vote}
             peers = sorted(voters - {status.leader})
-            votes = f", with the vote{'s' * (len(peers) > 1)} of {join_names(peers, 6)}" if peers else ""
+            votes = f" with vote{'s' * (len(peers) > 1)} from {join_names(peers, 6)}" if peers else ""
             rank, self._term = ELECTION if self._term else ROUTINE, status.term
-            self._log(now, rank, "", f"term {status.term}", "yellow", f"{status.leader} leads{votes}")
+            self._log(now, rank, "", f"term {status.term}", "yellow", f"{status.leader} elected{votes}")
 
     def record_change(self, change: Change, now: int) -> None:
         """Record a change if it affects *Executing* or *Free Nodes*."""
@@ -109,14 +109,14 @@ class History:
                 bucket.failed.add(node)
             if attempt.started_at_ms and attempt.ended_at_ms:
                 run_ms = min(max(attempt.ended_at_ms - attempt.started_at_ms, 1), 1000)
-                bucket.slot_seconds[node] += run_ms / 1000 * task.slots
+                bucket.slot_time_s[node] += run_ms / 1000 * task.slots
             text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {shorten_reason(attempt.reason)}"
             style = "red" if failed else STATE_STYLES.get(attempt.outcome, "")
             self._log(now, FAILURE if failed else ROUTINE, index, "Vacate", style, text.removesuffix(": "))
 
     def record_gap(self, now: int) -> None:
         """Record a gap in the change stream."""
-        text = "some changes are missing: the cluster no longer keeps them"
+        text = "missed some events that are no longer retained"
         self._log(now, CLUSTER, "", "Gap", "yellow", text)
 
     def _log(self, now: int, rank: int, *cells: str) -> None:
@@ -148,6 +148,6 @@ class History:
             elif name in bucket.failed:
                 sparkline.append("█", "red")
             else:
-                level = math.ceil(5 * min(max(busy, bucket.slot_seconds.get(name, 0)) / max(slots, 1), 1))
+                level = math.ceil(5 * min(max(busy, bucket.slot_time_s.get(name, 0)) / max(slots, 1), 1))
                 sparkline.append("▁▂▃▄▅▆"[level], BUSY_COLOUR if level else "dim")
         return sparkline

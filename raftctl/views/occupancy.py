@@ -11,7 +11,7 @@ class AwayNode(Record):
     """A node that is down, unreachable, or idle and unschedulable.
 
     Attributes:
-        reasons: such as ``lost``, ``down``, ``cut off from the leader`` or ``cordoned``.
+        reasons: such as ``lost``, ``down``, ``cut off from the leader`` or ``cordoned``. Frozen JSON values.
         task_ids: its assigned tasks, which can be rescheduled once its lease expires.
     """
 
@@ -51,12 +51,12 @@ def classify_nodes(view: ClusterView) -> Occupancy:
 
 
 def find_unhealthy(view: ClusterView) -> dict[str, str]:
-    """Map each unhealthy node's name to a short state, such as ``down``, ``cut off`` or ``lost``."""
-    labels = {"cut off from the leader": "cut off", "unregistered": "starting"}
+    """Map each unhealthy node's name to a short state, such as ``down``, ``partitioned`` or ``lost``."""
+    labels = {"cut off from the leader": "partitioned", "unregistered": "starting"}
     states = {}
     for node in view.status.nodes:
         if not node.is_removed and (reasons := _diagnose(view, node)):
-            state = next((reason for reason in reversed(reasons) if reason != "does not answer"), "silent")
+            state = next((text for text in reversed(reasons) if text != "does not answer"), "unreachable")
             states[node.name] = labels.get(state, state)
     return states
 

@@ -9,13 +9,14 @@ from rich.table import Table
 from rich.text import Text
 
 from raftctl.base.text import format_size, natural_key, pluralize
-from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, SnapshotTaken
+from raftctl.client.nodes import Member, Membership, NodeInfo, SnapshotTaken
 from raftctl.client.reads.cluster_view import find_truncated_nodes
 from raftctl.client.routing.probe import find_leader
 from raftctl.views import style
+from raftctl.views.headline import join_names
 
 _COLUMNS = ("NODE", "ROLE", ">TERM", "LEADER", ">COMMIT", ">APPLIED", "LOG", ">SNAPSHOT")
-_MAX_STORES = 3
+_MAX_STORES = 4
 _WIDE_COLUMNS = (">SIZE", "VOTE", ">FSYNC", ">SLOWEST", ">QUEUE", ">LATE", ">INC", "STORE")
 
 
@@ -33,7 +34,7 @@ def render_status(
     for name in sorted(infos, key=natural_key):
         nodes.add_row(*_render_node(infos[name], wide=wide))
     for name in sorted(unreachable, key=natural_key):
-        nodes.add_row(Text(name, style="bold"), style.colorize("silent"), *["-"] * (len(columns) - 2))
+        nodes.add_row(Text(name, style="bold"), style.colorize("unreachable"), *["-"] * (len(columns) - 2))
     parts: list[RenderableType] = [header, Text(), nodes]
     full = sorted((name for name, info in infos.items() if info.disk_full), key=natural_key)
     if full:
@@ -50,20 +51,18 @@ def render_members(membership: Membership, cluster: str) -> Group:
     """Render the member table, including pending membership changes."""
     header = _render_header(cluster, membership.answered_by if membership.leads else None)
     if membership.joint:
-        header.append("  a change is in progress: old and new voters must agree", style="yellow")
+        header.append("  joint configuration: membership change in progress", style="yellow")
     parts: list[RenderableType] = [header]
     if not membership.leads:
         parts.append(Text(f"STALE: according to {membership.answered_by}", style="bold yellow"))
     counts = _format_counts(membership)
-    table = style.make_table("Members", "NODE", "ROLE", "ADDRESS", "STORE", "THEN", note=counts)
+    table = style.make_table("Members", "NODE", "ROLE", "ADDRESS", "STORE", "PENDING", note=counts)
     for member in membership.members:
         name, role = Text(member.name, style="bold"), style.colorize(member.role)
         table.add_row(name, role, member.address, member.store_id, _format_pending_change(member))
     parts += [Text(), table]
     if membership.removed_stores:
-        extra = len(membership.removed_stores) - _MAX_STORES
-        stores = ", ".join(membership.removed_stores[:_MAX_STORES])
-        stores += f" and {extra} more" if extra > 0 else ""
+        stores = join_names(membership.removed_stores, _MAX_STORES)
         parts += [Text(), Text(f"removed stores: {stores}", style="dim")]
     return Group(*parts)
 
@@ -71,8 +70,8 @@ def render_members(membership: Membership, cluster: str) -> Group:
 def format_snapshot(snapshot: SnapshotTaken) -> str:
     """Summarize a new snapshot in one line."""
     return (
-        f"{snapshot.node}: snapshot of the entries up to {snapshot.index} "
-        f"(term {snapshot.term}, {format_size(snapshot.size_bytes)}); the log begins at {snapshot.first_index}"
+        f"{snapshot.node}: snapshot at index {snapshot.index} (term {snapshot.term}, "
+        f"{format_size(snapshot.size_bytes)}); log starts at {snapshot.first_index}"
     )
 
 
@@ -80,8 +79,8 @@ def _explain_disk_full(infos: Mapping[str, NodeInfo], leader: NodeInfo | None) -
     """Describe the impact of full disks. Submissions require that the leader and a quorum can write."""
     voters = [info for info in infos.values() if info.membership == "voter"]
     if leader is None or leader.disk_full or 2 * sum(info.disk_full for info in voters) >= len(voters) > 0:
-        return "submissions are refused until there is free disk space"
-    return "the other nodes continue, and submissions are accepted"
+        return "submissions are rejected until space is freed"
+    return "the other nodes still accept submissions"
 
 
 def _render_header(cluster: str, leader: str | None) -> Text:
@@ -132,29 +131,24 @@ def _render_replication(leader: NodeInfo) -> Table:
             Text(peer.name, style="bold").append(" learner" if peer.learner else "", style="not bold yellow"),
             str(peer.match_index),
             str(peer.next_index),
-            _format_progress(peer),
+            peer.progress if peer.pending_snapshot is None else f"{peer.progress} to {peer.pending_snapshot}",
             str(peer.in_flight),
             Text("yes", style="green") if peer.recently_active else Text("no", style="red"),
         )
     return table
 
 
-def _format_progress(peer: PeerProgress) -> str:
-    if peer.pending_snapshot is not None:
-        return f"{peer.progress} to {peer.pending_snapshot}"
-    return peer.progress
-
-
 def _format_pending_change(member: Member) -> str:
     if member.leaving:
-        return "leaves with this change"
+        return "being removed"
     if member.replaces is not None:
         return f"replaces {member.replaces} when caught up"
     if member.promote:
-        return "votes when caught up"
+        return "promoted when caught up"
     return ""
 
 
 def _format_counts(membership: Membership) -> str:
+    voters = pluralize(len(membership.voters), "voter")
     learners = sum(member.role == "learner" for member in membership.members)
-    return pluralize(len(membership.voters), "voter") + (f", {learners} learning" if learners else "")
+    return f"{voters}, {pluralize(learners, 'learner')}" if learners else voters

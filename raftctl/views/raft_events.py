@@ -25,7 +25,7 @@ def render_event(event: RaftEvent) -> Text:
 
 def render_events(events: Sequence[RaftEvent]) -> Group | str:
     """Render one line per event."""
-    return Group(*map(render_event, events)) if events else "the nodes know of no events"
+    return Group(*map(render_event, events)) if events else "no events"
 
 
 def describe_gaps(update: RaftUpdate, events: Sequence[RaftEvent]) -> Iterator[str]:
@@ -34,4 +34,4 @@ def describe_gaps(update: RaftUpdate, events: Sequence[RaftEvent]) -> Iterator[s
         yield f"note: {reason}"
     for node, since_ms in sorted(update.known_since_ms.items()):
         if events and since_ms > events[0].at_ms:
-            yield f"note: the events of {node} are known from {format_time(since_ms)} on"
+            yield f"note: {node} has no event history before {format_time(since_ms)}"

@@ -10,7 +10,7 @@ from rich.text import Text
 from raftctl.client.nodes import LogRow, NodeLog
 from raftctl.views import style
 
-LEGEND = "Numbers are terms; a ? marks an entry that is not committed, as far as this node knows."
+LEGEND = "Numbers are terms; ? marks an entry that the node has not seen committed."
 
 
 def render_logs(logs: Sequence[NodeLog], unreachable: Sequence[str], count: int) -> RenderableType:
@@ -26,7 +26,7 @@ def render_logs(logs: Sequence[NodeLog], unreachable: Sequence[str], count: int)
         table.add_row(label, *cells, _format_content(entries, conflict=conflict))
     parts: list[RenderableType] = [table, Text(), Text(LEGEND, style="dim")]
     if unreachable:
-        parts.append(Text(f"no answer: {', '.join(unreachable)}", style="red"))
+        parts.append(Text(f"unreachable: {', '.join(unreachable)}", style="red"))
     return Group(*parts)
 
 

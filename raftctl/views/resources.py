@@ -45,4 +45,4 @@ def explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:
     largest = max((node for node in nodes if node.slots), key=get_coverage)
     if get_coverage(largest)[0] >= 1:
         return ""
-    return f"it needs {describe(*request)}; the largest node, {largest.name}, has {describe(*get_capacity(largest))}"
+    return f"it requests {describe(*request)}; the largest node, {largest.name}, has {describe(*get_capacity(largest))}"

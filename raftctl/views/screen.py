@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 from rich.text import Text
 
-from raftctl.base.durations import format_whole_seconds
+from raftctl.base.durations import format_elapsed
 from raftctl.base.hints import qualify
 from raftctl.base.text import pluralize, sanitize
 from raftctl.client.errors import Unavailable
@@ -28,7 +28,7 @@ WIDE_COLUMNS = 110
 """The terminal width at which tables show extra detail."""
 _BORDER_LINES = {"Nodes": 2, "Executing": 3, "Jobs": 2, "Log": 2}
 _BORDER_COLUMNS = 4
-_MIN_WIDTHS = {"STATE": len("cut off 1m00s"), ">TIME": len("1m00s")}
+_MIN_WIDTHS = {"STATE": len("partitioned 59 s"), ">TIME": len("1m00s")}
 _SHRINKABLE = ("TASK", "NOTE", "PROGRESS", "OWNER")
 
 
@@ -81,13 +81,13 @@ def render_screen(
     (columns, lines), state = size, view.status
     headline = build_headline(view, now - history.leader_seen_ms)
     if problem is not None:
-        outage = f"The cluster has not answered for {format_whole_seconds(age_ms)}."
+        outage = f"Cluster unreachable for {format_elapsed(age_ms)}."
         headline = Text(outage, "bold red"), STALE_NOTICE
         view = replace(view, problem=Unavailable(problem))
     summary = f"{cluster}  term {state.term}  commit {state.commit_index}"
     header = _render_headline(*headline, summary, columns)
     if columns < MIN_COLUMNS or lines < MIN_LINES:
-        return [header, _fit(f"The tables need {MIN_COLUMNS}x{MIN_LINES}.", columns)][:lines]
+        return [header, _fit(f"Enlarge the terminal to {MIN_COLUMNS}x{MIN_LINES}.", columns)][:lines]
     nodes = status.list_nodes(view)
     jobs = _render_jobs(view, details, history, columns, now_ms(state.read) + age_ms)
     rows = allocate_rows(
@@ -98,7 +98,7 @@ def render_screen(
         jobs=len(state.jobs),
         extra=len(jobs) - len(state.jobs),
     )
-    stale = ", old" if STALE_NOTICE in headline[1] else ""
+    stale = ", stale" if STALE_NOTICE in headline[1] else ""
 
     def draw_table(section: Section, width: int) -> list[Text]:
         body = _tabulate(section, rows["Executing"], width, history)
@@ -116,19 +116,19 @@ def render_screen(
     node_view = replace(view, infos={}) if problem else view
     body = _render_nodes(node_view, history, rows["Nodes"], columns, seconds, now, age_ms)
     voters = f"{state.quorum.up} of {pluralize(state.quorum.voters, 'voter')}"
-    note = f"{'old' if problem else 'no leader' if stale else voters}; last {seconds} s"
+    note = f"{'stale' if problem else 'no leader' if stale else voters}; last {seconds} s"
     screen = [header, *_draw_panel("Nodes", note, body, columns, rows["Nodes"])]
     if warnings := [Text(problem, "red")] if problem else status.render_warnings(view):
         suffix = qualify(f"and {len(warnings) - 1} more: raftctl status") if warnings[1:] else ""
         screen[-1] = _draw_border("╰╯", warnings[0], columns, suffix)
     screen += [Text.assemble(*pair) for pair in zip(executing, free, strict=True)]
     if rows["Jobs"]:
-        note = f"{state.pending} waiting, {state.succeeded} succeeded, {state.failed} failed{stale}"
+        note = f"{state.pending} pending, {state.succeeded} succeeded, {state.failed} failed{stale}"
         total = len(jobs) + state.job_count - len(state.jobs)
-        hint = "" if rows["Log"] else "no room for Log"
+        hint = "" if rows["Log"] else "Log hidden"
         screen += _draw_panel("Jobs", note, jobs, columns, rows["Jobs"], total, hint)
     else:
-        screen[1] = _draw_border("╭╮", style.render_heading("Nodes"), columns, "no room for Jobs and Log")
+        screen[1] = _draw_border("╭╮", style.render_heading("Nodes"), columns, "Jobs and Log hidden")
     return screen + (_render_log(history, rows["Log"], columns, now) if rows["Log"] else [])
 
 
@@ -202,7 +202,7 @@ def _render_log(history: History, rows: int, width: int, now: int) -> list[Text]
     cells = [(Text(line.log_index, "dim"), Text(line.label, line.style), line.text) for line in lines]
     section = Section("Log", dict.fromkeys((">INDEX", "WHAT", "NOTE"), True), cells)
     body = _tabulate(section, rows, width, history)
-    note = f"a sample of {rate} changes a second" if rate > rows else ""
+    note = f"sampled from {rate} events/s" if rate > rows else ""
     return _draw_panel("Log", note, body[1:], width, rows, hint="q quits")
 
 

@@ -16,7 +16,7 @@ from msgspec import field
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raftctl.base.durations import format_age, format_duration, format_span, format_time, format_whole_seconds
+from raftctl.base.durations import format_age, format_duration, format_elapsed, format_span, format_time
 from raftctl.base.hints import qualify
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize, sanitize
@@ -39,7 +39,7 @@ FAILURE_WINDOW_MS = 3_600_000
 """Older failures are hidden."""
 TITLE_WIDTH = 24
 """The maximum title width in the *Failed* table, in columns."""
-ALL_CORDONED = "all nodes are cordoned, so no task starts; to start the work: raftctl node uncordon --all"
+ALL_CORDONED = "all nodes are cordoned, so no task can start; try: raftctl node uncordon --all"
 LAST_SEEN_WARNING_MS = 2_000
 """Healthy nodes contact the leader more often than this."""
 
@@ -131,11 +131,11 @@ def all_cordoned(nodes: Sequence[NodeRow]) -> bool:
 
 
 def format_partition(view: ClusterView) -> str:
-    """Format injected partitions as ``cut: n1 n2 | n3 n4 n5``; empty if there are none."""
+    """Format injected partitions as ``partition: n1 n2 | n3 n4 n5``; empty if there are none."""
     names = [node.name for node in view.status.nodes if not node.is_removed]
     names += sorted({name for cut in view.cuts for name in cut} - set(names))
     groups = format_cuts(view.cuts, names)
-    return f"cut: {groups}" if groups else ""
+    return f"partition: {groups}" if groups else ""
 
 
 def list_nodes(view: ClusterView) -> list[NodeRow]:
@@ -161,13 +161,13 @@ def render_nodes(
         if state := unhealthy.get(node.name):
             colour = "dim" if state == "stopped" else "red"
             if downtime_ms and node.name in downtime_ms:
-                state += f" {format_whole_seconds(downtime_ms[node.name])}"
+                state += f" {format_elapsed(downtime_ms[node.name])}"
             if task_ids[node.name]:
                 left_ms = None if view.problem else node.lease_left_ms  # rescheduling requires a leader
                 notes.insert(0, _format_requeue(left_ms, task_ids[node.name], age_ms))
             return Text(state, colour), Text("-", "dim"), Text(", ".join(notes), "red")
         if (node.last_seen_ms or 0) >= LAST_SEEN_WARNING_MS:
-            notes.append(f"last seen {format_whole_seconds((node.last_seen_ms or 0) + age_ms)} ago")
+            notes.append(f"last seen {format_elapsed((node.last_seen_ms or 0) + age_ms)} ago")
         role = node.raft_role.removeprefix("pre_") if node.role == "voter" else node.role
         busy = f"{node.slots - node.slots_free}/{node.slots}"
         label = style.colorize("leader" if node.name == view.status.leader else role)
@@ -179,10 +179,10 @@ def render_nodes(
 
 def _format_requeue(lease_left_ms: int | None, task_ids: Sequence[str], age_ms: int) -> str:
     """Describe when a lost node's tasks will be requeued. They may keep running until its lease expires."""
-    tasks = f"{len(task_ids)} tasks start" if task_ids[1:] else f"{task_ids[0]} starts"
+    tasks = f"{len(task_ids)} tasks restart" if task_ids[1:] else f"{task_ids[0]} restarts"
     if lease_left_ms is None:
-        return f"{tasks} again later"
-    return f"{tasks} again in {format_whole_seconds(max(lease_left_ms - age_ms, 1) + 999)}"
+        return f"{tasks} later"
+    return f"{tasks} in {format_elapsed(max(lease_left_ms - age_ms, 1) + 999)}"
 
 
 def render_jobs(
@@ -205,7 +205,7 @@ def render_jobs(
 
     status = view.status
     columns: dict[str, str | bool] = {"ID": "", "OWNER": _is_shared(status, details)}
-    columns |= dict.fromkeys(("TASK", "DONE", ">ENDED", ">FAILED", "NOTE"), "")
+    columns |= dict.fromkeys(("TASK", "DONE", ">FINISHED", ">FAILED", "NOTE"), "")
     rows = [render_row(row) for row in status.jobs]
     return Section("Jobs", columns, rows, _format_overflow(status.job_count - len(rows)))
 
@@ -222,8 +222,8 @@ def render_standalone(view: ClusterView, details: Details, now: int) -> Text:
     count, reason = count_standalone(view.status), _explain_wait(view, details, "", now)
     if count == 0 or not (count or reason):
         return Text()
-    tasks = pluralize(count, "single task") if count else "Single tasks"
-    return Text.assemble(f"{tasks} wait{'s' * (count == 1)}{': ' * bool(reason)}", (reason, "yellow"))
+    tasks = pluralize(count, "standalone task") if count else "Standalone tasks"
+    return Text.assemble(f"{tasks} pending{': ' * bool(reason)}", (reason, "yellow"))
 
 
 def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) -> str:
@@ -284,7 +284,7 @@ def render_executing(view: ClusterView, details: Details, age_ms: int = 0, *, wi
         percent = "" if wide or row.progress is None else f"  {row.progress:.0%}"
         prefix = "stopping: " if row.stopping else f"attempt {row.attempt}: " * (row.attempt > 1)
         return (
-            *(Text(row.node, "bold"), row.task_id, format_whole_seconds(row.elapsed_ms + age_ms)),
+            *(Text(row.node, "bold"), row.task_id, format_elapsed(row.elapsed_ms + age_ms)),
             *(row.owner or "-", str(slots[row.task_id])),
             format_memory(needs.memory_mib) if needs.memory_mib else fallback,
             format_gpus(needs.milli_gpus) if needs.milli_gpus else fallback,
@@ -324,8 +324,7 @@ def render_failed(view: ClusterView, now: int) -> Section:
         )
         for task in list_recent_failures(view, now)
     ]
-    columns = {"ID": "", "NODE": "", "AT": "", "FAILED TASK": "", "REASON": ""}
-    return Section("Failed", columns, rows)
+    return Section("Failed", dict.fromkeys(("ID", "NODE", "AT", "FAILED TASK", "REASON"), ""), rows)
 
 
 def list_recent_failures(view: ClusterView, now: int) -> tuple[Task, ...]:

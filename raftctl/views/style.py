@@ -58,11 +58,7 @@ _UNLIMITED = 1_000_000  # columns
 _GAP = 2  # spaces between columns
 _SHRINKABLE = ("TASK", "REASON", "DESCRIPTION")
 """Columns to truncate when a table is too wide."""
-_MIN_WIDTHS = {
-    **dict.fromkeys(_SHRINKABLE, 8),
-    "ID": len("t12345"),
-    "PROGRESS": _BAR_WIDTH + len(" 100%"),
-}
+_MIN_WIDTHS = {**dict.fromkeys(_SHRINKABLE, 8), "ID": len("t12345"), "PROGRESS": _BAR_WIDTH + len(" 100%")}
 """Other columns default to their header's width."""
 
 
@@ -76,7 +72,7 @@ def render_staleness(read: ReadInfo | None, reason: str = "") -> Text | None:
 
 def render_log_loss(names: Iterable[str]) -> list[Text]:
     """Render a warning and a replacement hint for each node that lost acknowledged log entries."""
-    message = "has lost log entries that it had acknowledged"
+    message = "lost acknowledged log entries"
     return [
         Text(qualify(f"{name} {message}; try: raftctl node replace {name}"), "bold red") for name in names
     ]

@@ -100,7 +100,7 @@ def format_last_run(task: Task) -> str:
     if schedule is None or schedule.last_run is None:
         return ""
     trigger = (
-        "by hand" if schedule.last_run_by_hand else format_timestamp(schedule.last_run_at_ms or 0, task.zone)
+        "manual" if schedule.last_run_by_hand else format_timestamp(schedule.last_run_at_ms or 0, task.zone)
     )
     return f"{_format_run(schedule)} ({trigger})"
 
@@ -162,7 +162,7 @@ def render_task(task: Task, now: int) -> Group:
         ("note", None if note in task.reason else note),
         ("retried as", task.replaced_by),
         ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
-        ("next date", format_next_run(task) or None),
+        ("next run", format_next_run(task) or None),
         ("last run", format_last_run(task) or None),
         ("submitted by", _format_submitter(task) or None),
         ("run of", origin),
@@ -170,7 +170,7 @@ def render_task(task: Task, now: int) -> Group:
         ("retries", str(task.retries) if task.retries else None),
         ("run timeout", format_duration(task.run_timeout_ms) if task.run_timeout_ms else None),
         ("queue timeout", format_duration(task.queue_timeout_ms) if task.queue_timeout_ms else None),
-        ("waits for", " ".join(_format_dependency(task, item) for item in task.waiting_for) or None),
+        ("waiting for", " ".join(_format_dependency(task, item) for item in task.waiting_for) or None),
         ("requires", " ".join(f"{key}={value}" for key, value in sorted(task.require.items())) or None),
         ("slots", str(task.slots) if task.slots > 1 else None),
         ("needs", None if task.needs is None else resources.format_requests(task.needs)),
@@ -179,7 +179,7 @@ def render_task(task: Task, now: int) -> Group:
         ("job", _format_job(task)),
         ("request id", task.request_id or None),
         ("owner", task.owner or None),
-        ("hidden", "its arguments, files, result and reasons: it is not yours" if task.hidden else None),
+        ("hidden", "arguments, files, result and reasons (not your task)" if task.hidden else None),
         ("submitted", _format_time(task.submitted_at_ms, now)),
         ("not before", _format_time(task.not_before_ms, now) if task.not_before_ms else None),
         ("finished", _format_time(task.finished_at_ms, now) if task.finished_at_ms else None),
@@ -220,7 +220,7 @@ def _format_active_state(attempt: Attempt) -> str:
 
 def _format_dependency(task: Task, dependency: Dependency) -> str:
     if dependency.id == task.job_id:
-        return f"its turn in {task.job_id}"
+        return f"the concurrency limit of {task.job_id}"
     suffix = "" if dependency.condition is Condition.OK else f":{dependency.condition}"
     return dependency.id + suffix
 
@@ -276,17 +276,17 @@ def render_job(job: Job, now: int, groups: Sequence[FailureGroup] = ()) -> Rende
             ("paused", qualify(f"until `raftctl resume {job.job_id}`") if job.paused else None),
             ("failures", _render_lines(failures.format_groups(groups))),
             ("max failures", str(job.max_failures) if job.max_failures else None),
-            ("at once", f"at most {pluralize(job.max_running, 'task')}" if job.max_running else None),
+            ("max running", str(job.max_running) if job.max_running else None),
             ("submitted", _format_time(job.submitted_at_ms, now)),
             ("finished", _format_time(job.finished_at_ms, now) if job.finished_at_ms else None),
-            *_format_usage(job.usage, " in one task", " in all"),
+            *_format_usage(job.usage, " (largest task)", " (total)"),
         ]
     )
 
 
 def format_eviction(job: Job) -> str:
     """Describe how many of a job's results were evicted."""
-    return f"the results of {job.evicted_count} of {job.total} tasks were {EVICTED}"
+    return f"{job.evicted_count} of {job.total} task results were {EVICTED}"
 
 
 def _format_usage(usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = "") -> list[tuple[str, str]]:
@@ -294,7 +294,7 @@ def _format_usage(usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = 
         return []
     peak = format_memory(usage.peak_memory_bytes / MIB) + peak_suffix
     return [
-        ("peak memory", peak if usage.peak_memory_bytes else "too little to measure"),
+        ("peak memory", peak if usage.peak_memory_bytes else "too low to measure"),
         ("CPU time", format_duration(usage.cpu_ms) + cpu_suffix),
     ]
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from raftd.codec.entries import decode_batch, decode_conf_change
 from raftd.raft.types import Entry, EntryType
 from raftd.scheduler.rules.submit_batching import submission_count
-from raftd.scheduler.state.commands import NameBlob, RemoveBlobName
+from raftd.scheduler.state.commands import NameBlob, Occupy, OccupyNew, RemoveBlobName
 
 NO_OP = "no-op"
 MAX_SUBJECTS = 3
@@ -17,7 +17,7 @@ MAX_SUBJECTS = 3
 
 
 def summarize_entry(entry: Entry) -> str:
-    """Summarize a log entry, as in ``submit, occupy t17 t18``."""
+    """Summarize a log entry, as in ``submit, occupy new task on n2``. New tasks have no id until applied."""
     if entry.type is EntryType.CONFIGURATION:
         return "first members"
     if entry.type is EntryType.CONF_CHANGE:
@@ -32,6 +32,8 @@ def summarize_entry(entry: Entry) -> str:
         if isinstance(command, NameBlob | RemoveBlobName):
             name = ""  # a blob's name grants read access, and every role may read the log
         subject = f"t{task_id}" if task_id else name
+        if isinstance(command, Occupy | OccupyNew):
+            subject = f"{subject or 'task'} on {command.node}"
         subjects[_split_camel_case(type(command).__name__)] += [subject] * submission_count(command)
     return ", ".join(_format_command(verb, names) for verb, names in subjects.items())
 

@@ -34,7 +34,7 @@ def test_a_new_cluster_finishes_the_work_of_a_deleted_one(cluster: ClusterFactor
     assert {task["state"] for task in new.tasks() if task["task_id"] not in (done, returning)} == {"pending"}
     refusal = new.run("task", "result", returning, "--into", "results", code=3).stderr
     assert f"the result of {returning} is not in the backup" in refusal
-    assert "submit the task again" in refusal
+    assert "resubmit the task" in refusal
     new.run("node", "uncordon", "--all")
     new.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
     assert {task["state"] for task in new.tasks()} == {"succeeded"}

@@ -131,7 +131,7 @@ def test_a_node_with_a_changed_state_ends_and_is_replaced(cluster: ClusterFactor
     made.run("node", "stop", victim)
     change_state(made, victim)
     made.run("node", "start", victim, code=None)  # the node may end before it is ready
-    advice = f"{victim} has ended, because its state differed from that of a majority"
+    advice = f"{victim} exited because its state diverged from the majority"
     wait_until(lambda: advice in made.run("doctor", code=None).stdout, 60, "the node has ended")
     refused = made.run("node", "start", victim, code=1)
     assert "this node has another state than a majority of the voters" in refused.stderr

@@ -116,11 +116,12 @@ def test_work_goes_on_while_the_leader_is_killed(three: ProcessCluster, page: Pa
     leader = page.press("#faults button").removeprefix("Kill ")
     wait_for_text(page, "#logs", "down")  # Raft unfolds by itself
     page.wait(
-        f"/{leader} is down. n. leads/.test(document.querySelector('#headline').textContent)", TIMEOUT_S
+        f"/{leader} is down. n. is the leader/.test(document.querySelector('#headline').textContent)",
+        TIMEOUT_S,
     )
     go.touch()
     page.wait("document.querySelector('#job-rows').textContent.includes('60 succeeded in ')", TIMEOUT_S)
-    page.wait(f"{NUMBERS} === '0 waiting, 0 running, 60 succeeded, 0 failed'", TIMEOUT_S)
+    page.wait(f"{NUMBERS} === '0 pending, 0 running, 60 succeeded, 0 failed'", TIMEOUT_S)
 
     three.run("submit", "--array", "0-9", "sleep", "100")
     page.wait("document.querySelector('#job-rows tr:nth-child(2)') !== null", TIMEOUT_S)
@@ -150,7 +151,7 @@ def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
         with open_dashboard(cluster) as page:
             cluster.run("submit", "--array", "0-199", "sleep", "1")
             page.wait("document.querySelector('#job-rows').textContent.includes('of 200')", TIMEOUT_S)
-            old = page.press("#faults button:nth-child(3)").removeprefix("Cut off ")
+            old = page.press("#faults button:nth-child(3)").removeprefix("Isolate ")
 
             def replacements() -> set[str]:
                 """Return the committed entries at whose places the old leader has entries of its own term.
@@ -165,7 +166,7 @@ def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
             expected = wait_until(
                 replacements, TIMEOUT_S, "a new leader writes other entries at the same places"
             )
-            assert page.press("#faults button") == "Connect all nodes"
+            assert page.press("#faults button") == "Heal partition"
             wait_until(lambda: expected <= set(page.run(ENTRIES)[old]), TIMEOUT_S, f"{old} has {expected}")
 
             page.wait("document.querySelector('#faults').children.length === 3", TIMEOUT_S)
@@ -231,7 +232,7 @@ def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: ProcessCluster
     three.run(
         "submit", "--name", "tries-again", "--retries", "1", "--backoff", "exp:1h..1h", "shell", "--", "false"
     )
-    wait_for_text(page, "#task-rows", "waiting: exit status 1")
+    wait_for_text(page, "#task-rows", "pending: exit status 1")
     three.run("submit", "--name", "has-ended", "shell", "--", "false")
     fill_in(page, "#state", "failed")
     wait_for_text(page, "#task-rows", "has-ended")
@@ -249,7 +250,7 @@ def test_a_retry_says_how_many_tasks_have_come_back(three: ProcessCluster, page:
     page.run(f"location.hash = '{failing}'")
     wait_for_text(page, "#details", "false")
     assert page.press("#details button") == "Retry"
-    wait_for_text(page, "#notice", "with 1 task that the failure had cancelled")
+    wait_for_text(page, "#notice", "requeued 1 task")
     page.run("location.hash = ''")
 
 
@@ -346,7 +347,7 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
             cluster.submit("shell", "--", "sh", "-c", f"[ -e {repaired} ] || ! cat {tmp_path}/{number} >&2")
         cluster.run("submit", "--array", "1-12997", "noop")
         with open_dashboard(cluster) as page:
-            page.wait(f"{NUMBERS} === '0 waiting, 0 running, 19,997 succeeded, 3 failed'", 5 * TIMEOUT_S)
+            page.wait(f"{NUMBERS} === '0 pending, 0 running, 19,997 succeeded, 3 failed'", 5 * TIMEOUT_S)
             assert not page.run("document.querySelector('#logs').checkVisibility()"), "Raft is folded"
             assert not page.run("document.querySelector('#faults').checkVisibility()")
             wait_for_text(page, "#reason-rows", "2 \N{MULTIPLICATION SIGN}")
@@ -362,7 +363,7 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
                 page.open("about:blank")
                 page.wait("location.href === 'about:blank'", TIMEOUT_S)
                 page.open(visited)
-                wait_for_text(page, "#headline", "leads")
+                wait_for_text(page, "#headline", "is the leader")
             page.errors[:] = [error for error in page.errors if "403" not in error]
             wait_for_text(page, "#details", "the checksum is wrong")
             repaired.touch()
@@ -409,14 +410,14 @@ def test_the_page_is_small_and_asks_no_other_server(page: Page) -> None:
 @pytest.mark.parametrize(
     ("health", "leader", "expected"),
     [
-        ({}, "n1", "All 3 nodes are up. n1 leads."),
-        ({"n1": "down"}, None, "The nodes choose a new leader. Running tasks continue."),
-        ({"n1": "down"}, "n2", "n1 is down. n2 leads, and the work goes on."),
-        ({"n1": "paused"}, "n2", "n1 is paused. n2 leads, and the work goes on."),
+        ({}, "n1", "All 3 nodes are up. n1 is the leader."),
+        ({"n1": "down"}, None, "Electing a new leader. Running tasks continue."),
+        ({"n1": "down"}, "n2", "n1 is down. n2 is the leader; tasks keep running."),
+        ({"n1": "paused"}, "n2", "n1 is paused. n2 is the leader; tasks keep running."),
         (
             {"n1": "down", "n2": "down"},
             None,
-            "n1 and n2 are down. Without a majority, no node can lead, and no new task starts.",
+            "n1 and n2 are down. No quorum: no leader can be elected, and no new tasks start.",
         ),
     ],
 )
@@ -434,7 +435,7 @@ def test_the_sentence_about_the_nodes(
 def test_a_removed_node_has_no_details(page: Page) -> None:
     """The timeline still has its name, next to its attempts."""
     opened = "import('/page/details.js').then(one => new one.DetailPanel({ nodes: [] }).openNode('n9'))"
-    assert page.run(f"{opened}.catch(error => error.message)") == "n9 does not belong to the cluster any more"
+    assert page.run(f"{opened}.catch(error => error.message)") == "n9 is no longer in the cluster"
 
 
 def event(at_ms: int, node: str, what: str, *peers: str, term: int = 2) -> dict[str, Any]:
@@ -465,10 +466,14 @@ KILLED = (  # n1 has forgotten its events: only n2 knows that it led
 @pytest.mark.parametrize(
     ("events", "expected", "without_leader"),
     [
-        (CUT_OFF, ["n1 leads, term 2", "n1 is cut off", "n3 leads, term 3", "n1 is back"], [5_000, 6_500]),
-        (KILLED, ["n1 leads, term 2", "n1 is down", "n3 leads, term 3", "n1 is back"], [5_000, 5_400]),
+        (
+            CUT_OFF,
+            ["n1 elected, term 2", "n1 is partitioned", "n3 elected, term 3", "n1 is back"],
+            [5_000, 6_500],
+        ),
+        (KILLED, ["n1 elected, term 2", "n1 is down", "n3 elected, term 3", "n1 is back"], [5_000, 5_400]),
     ],
-    ids=["cut off", "killed"],
+    ids=["partitioned", "killed"],
 )
 def test_what_the_timeline_shows_about_an_election(
     page: Page, events: tuple[dict[str, Any], ...], expected: list[str], without_leader: list[int]

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.e2e
 
 SIZES = ((80, 24), (120, 40), (200, 50))
 MEMBERS = ["n1", "n2", "n3", "n4", "n5"]
-TROUBLE = "down|cut off|unreachable|lost|silent"
+TROUBLE = "down|partitioned|unreachable|lost"
 
 Condition = Callable[[str], object]
 
@@ -95,17 +95,17 @@ def test_each_step_of_the_readme_fault_injection_is_visible(cluster: ClusterFact
         step("kill leader")
         [dead] = [name for name, node in five.nodes().items() if node["process"] != "running"]
         since = wait_for(screens, lambda frame: node_rows(frame)[dead].startswith("down"))
-        wait_for(screens, re.compile(rf"{dead} is down\. n\d leads").match)
+        wait_for(screens, re.compile(rf"{dead} is down\. n\d is the leader").match)
         check_since(screens, since, lambda frame: re.match(TROUBLE, node_rows(frame)[dead]))
 
         step("cluster start")
         wait_for(screens, lambda frame: frame.startswith("All 5 nodes are up."))
 
         step("partition n1,n2")
-        since = wait_for(screens, lambda frame: "cut: n1 n2 | n3 n4 n5" in frame)
+        since = wait_for(screens, lambda frame: "partition: n1 n2 | n3 n4 n5" in frame)
         wait_for(screens, lambda frame: all(re.match(TROUBLE, node_rows(frame)[one]) for one in ("n1", "n2")))
         step("status")
-        check_since(screens, since, re.compile("cut: |The tables (are|may be) old").search)
+        check_since(screens, since, re.compile("partition: |Data (is|may be) stale").search)
 
         step("heal")
         step("wait last")
@@ -127,5 +127,5 @@ def test_lost_workers_among_60_are_named_or_counted(
 
         large.run("kill", "leader", *(f"w{number}" for number in range(30, 50)))
         since = wait_for(screens, lambda frame: count_nodes(frame, "down") == 22)
-        wait_for(screens, lambda frame: "the work goes on" in frame and " again " not in frame)
+        wait_for(screens, lambda frame: "tasks keep running" in frame and " restart" not in frame)
         check_since(screens, since, lambda frame: count_nodes(frame, TROUBLE) >= 22)

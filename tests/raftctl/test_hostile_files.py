@@ -194,7 +194,7 @@ def test_run_follows_the_values_and_links_that_its_user_has_typed(
     running = BackgroundCommand(shell, "run", *each, "--into", "{f//}", "--out", "data", "index", "{f}")
     cluster.end("t1", files={"data/": archive("a.bai")})
     cluster.end("t2", files={"data/": archive("b.bai", "link/Makefile")})
-    assert "through the link" in running.result().err
+    assert "through symlink" in running.result().err
     assert files_in(home) == {"scratch/a.bai", "scratch/b.bai"}
 
 

@@ -331,7 +331,7 @@ def test_the_right_checksum_is_not_enough_for_a_backup(
 def test_a_recording_has_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     monkeypatch.setattr(recording, limit, 100)
     (tmp_path / "r").write_bytes(gzip.compress(FIRST + LATER * 100 + b" " * 100 + LATER))
-    with pytest.raises(CliError, match="unpacks to more"):
+    with pytest.raises(CliError, match="too large to replay"):
         list(recording.read_messages(tmp_path / "r"))
 
 

@@ -46,9 +46,7 @@ async def write_backup(
     if not members:
         raise diagnosis.unreachable_error(router)
     if not force:
-        check_replaceable(
-            path, members[0].cluster_id, "name another file, or add --force (in Python: force=True)"
-        )
+        check_replaceable(path, members[0].cluster_id, "another path, or --force (Python: force=True)")
     with attach_filename(path), create_backup(path) as file:
         await _receive(router, file, request, idle_s)
         backup = await asyncio.to_thread(finish_backup, file)

@@ -88,14 +88,11 @@ class Destination:
         for text in (*self._values, self._subdir):  # safe values can combine: `.{}` with `.` is `..`
             if _is_unsafe_path(text):
                 raise PathRefused(
-                    f"the values of {self._task_id} would put {text[:200]!r} into the path of its files, "
-                    "which could then leave the directory",
-                    "--into with only the last part of the value, as in 'out/{/}' and 'out/{name/}'",
+                    f"{self._task_id}: value {text[:200]!r} could escape the output directory",
+                    "--into with the value's basename: 'out/{/}' or 'out/{name/}'",
                 )
         if _is_unsafe_path(name) or not (Path(name).name or name == TASK_DIR):
-            raise PathRefused(
-                f"{self._task_id} has returned {name[:200]!r}, which is not a name in a directory"
-            )
+            raise PathRefused(f"{self._task_id} returned an unsafe file name: {name[:200]!r}")
         if self._outputs is not None and name != TASK_DIR and not is_output(name, self._outputs):
             self.skipped.add(name)
             return None
@@ -104,8 +101,8 @@ class Destination:
             is_explicit = any(Path(pattern).is_relative_to(part) for pattern in self._outputs or ())
             if not is_explicit and os.path.islink(self._root / part):
                 raise PathRefused(
-                    f"{self._task_id} would write {name[:200]!r} through the link {str(self._root / part)!r}",
-                    "another directory, or remove the link",
+                    f"{self._task_id} would write {name[:200]!r} through symlink {str(self._root / part)!r}",
+                    "another directory, or remove the symlink",
                 )
         self.missing = [pattern for pattern in self.missing if not is_output(name, [pattern])]
         return self._root / relative

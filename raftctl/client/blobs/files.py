@@ -85,7 +85,7 @@ class FileTransfers(BlobStore):
         files = await asyncio.to_thread(list_project_files, Path(directory))
         if not files.keys() & {"uv.lock", "requirements.txt"}:
             raise errors.InvalidRequest(
-                f"{directory} has neither uv.lock nor requirements.txt, which name the packages of a project",
+                f"project {directory} has neither uv.lock nor requirements.txt",
                 "uv lock, or pip freeze > requirements.txt",
             )
         return {PROJECT: (await self._upload_archive(files)).digest}
@@ -171,7 +171,7 @@ class FileTransfers(BlobStore):
             with attach_filename(Path(gettempdir())):
                 await self._receive(ref, archive)
                 archive.flush()
-            prefix, label = name.removeprefix(TASK_DIR), f"the directory {name!r} of {task.task_id}"
+            prefix, label = name.removeprefix(TASK_DIR), f"directory {name!r} of {task.task_id}"
             await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label, keep)
 
 
@@ -182,8 +182,8 @@ def task_error_context(task_id: str) -> Iterator[None]:
         yield
     except errors.NotInBackup:
         raise errors.NotInBackup(
-            f"the result of {task_id} is not in the backup from which this cluster was made",
-            "submit the task again, or get the result from the old cluster",
+            f"the result of {task_id} is not in the backup that this cluster was restored from",
+            "resubmit the task, or fetch the result from the old cluster",
         ) from None
 
 
@@ -194,8 +194,8 @@ def _reject_join_files(paths: Iterable[Path]) -> None:
             with path.open("rb") as file:
                 if b"\njoin_file = " in file.read(4096):
                     raise errors.InvalidRequest(
-                        f"{path} is a join file with secrets, and viewers and workers can read the files of tasks",
-                        "move it to a directory that is not sent",
+                        f"{path} is a join file: uploading it would expose its secrets to viewers and workers",
+                        "move it out of the uploaded directory",
                     )
 
 
@@ -228,13 +228,12 @@ def resolve_inputs(paths: _Paths, array: ArrayRange | None = None) -> dict[str, 
             existing = inputs.setdefault(name, path)
             if not existing.samefile(path):
                 raise errors.InvalidRequest(
-                    f"two input files would have the name {name}: {existing} and {path}",
-                    "put them into one directory, and send the directory",
+                    f"duplicate input file name {name}: {existing} and {path}",
+                    "send a directory that contains both",
                 )
     if len(inputs) > MAX_FILES:
         raise errors.InvalidRequest(
-            f"{len(inputs)} input files are too many: the limit is {MAX_FILES}",
-            "send their directory instead",
+            f"too many input files: {len(inputs)} (limit {MAX_FILES})", "send their directory instead"
         )
     return inputs
 

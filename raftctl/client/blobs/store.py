@@ -79,7 +79,9 @@ class BlobStore:
         """Download a blob into an open file. Raises BlobDamaged if its size does not match `ref`."""
         await self._transfers.get(ref.digest, file, self._timeout_s, ref.size_bytes, ref.size_bytes)
         if file.tell() != ref.size_bytes:
-            raise errors.BlobDamaged(f"blob {ref.digest[:12]} has {file.tell()} bytes, not {ref.size_bytes}")
+            raise errors.BlobDamaged(
+                f"blob {ref.digest[:12]} is {file.tell()} bytes, expected {ref.size_bytes}"
+            )
 
     def _clean_directory(self, directory: Path) -> None:
         """Remove abandoned partial downloads, once per directory: a job can write 100,000 files into the same one."""
@@ -208,7 +210,7 @@ class BlobStore:
         for holder in stat.holders:
             try:
                 if (address := self._router.nodes.address_of(holder)) is None:
-                    raise errors.NodeUnreachable(f"the address of {holder} is not known")
+                    raise errors.NodeUnreachable(f"no known address for {holder}")
                 responses = self._router.download(address, lambda s: s.blobs.Verify, request, self._timeout_s)
                 async for response in responses:
                     intact[holder] = response.was_intact
@@ -216,7 +218,7 @@ class BlobStore:
                 failure = failure or error
         if not any(intact.values()) and not (await self.blob_stat(blob)).holders:
             raise errors.BlobNotFound(
-                f"blob {stat.blob.digest[:12]} is lost: no member has a copy", "store the same file again"
+                f"blob {stat.blob.digest[:12]} is lost: no replicas remain", "upload the file again"
             )
         if failure is not None:
             raise failure

@@ -73,9 +73,7 @@ class Transfers:
                 if await self._write(frames, file, failover, max_bytes) == digest:
                     return
                 name = self._router.nodes.name_of(address)
-                raise errors.BlobDamaged(
-                    f"{name} sent {file.tell()} bytes that do not match blob {digest[:12]}"
-                )
+                raise errors.BlobDamaged(f"{name} sent corrupt blob {digest[:12]} ({file.tell()} bytes)")
             except (errors.Unavailable, errors.BlobNotFound, errors.BlobDamaged) as error:
                 if file.tell() > max_bytes:
                     raise
@@ -171,5 +169,5 @@ class Transfers:
         address = await failover.next()
         info = await self._router.probe(address, min(failover.remaining_s, failover.probe_s))
         if info.role == "worker":
-            raise errors.NotLeader(f"{info.name} is a worker, and only members answer calls about blobs")
+            raise errors.NotLeader(f"{info.name} is a worker; only members serve blobs")
         return address

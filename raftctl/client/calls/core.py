@@ -220,10 +220,7 @@ class CallCore:
     """
 
     def __init__(
-        self,
-        max_in_flight: int,
-        are_stored: Callable[[Iterable[str]], bool],
-        jitter: Callable[[], float],
+        self, max_in_flight: int, are_stored: Callable[[Iterable[str]], bool], jitter: Callable[[], float]
     ) -> None:
         self._max_in_flight = max_in_flight
         self._are_stored = are_stored
@@ -517,7 +514,7 @@ class CallCore:
     def _fail_evicted(self, task_ids: frozenset[str]) -> None:
         """Fail the calls whose tasks the cluster has evicted."""
         for call in [call for call in self._sent.values() if call.future.task_id in task_ids]:
-            message = f"the record of {call.future.task_id} has been deleted, and its result with it"
+            message = f"{call.future.task_id} was evicted or purged, along with its result"
             self._fail(call, errors.TaskNotFound(message))
 
     def _cancel_task(self, call: Call) -> None:

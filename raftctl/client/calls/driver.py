@@ -111,7 +111,7 @@ class CallDriver:
         return len(self._inbox) + len(self._core.calls)
 
     def __str__(self) -> str:
-        state = "closed" if self._closed else f"{pluralize(self.pending_count, 'call')} under way"
+        state = "closed" if self._closed else f"{pluralize(self.pending_count, 'call')} in flight"
         return f"{self._title}: {state}"
 
     def start(self, call: Call) -> None:
@@ -187,7 +187,7 @@ class CallDriver:
         try:
             for request in requests:
                 if (outcome := await request.future) is None:
-                    raise self._core.last_error or errors.NodeUnreachable("no node answered in time")
+                    raise self._core.last_error or errors.NodeUnreachable("no node responded in time")
                 outcomes.append(outcome)
         except BaseException:
             for request in requests:
@@ -469,8 +469,8 @@ class CallDriver:
 
     def _declare_lost(self, cause: errors.Unavailable) -> errors.ClusterLost:
         error = errors.ClusterLost(
-            f"no node has answered for {self._unreachable_timeout_s:g} s: {cause.message}. The calls that the cluster "
-            "has accepted go on, but this program no longer waits for them; a map with name= would wait",
+            f"cluster unreachable for {self._unreachable_timeout_s:g} s: {cause.message}. Accepted calls "
+            "keep running; to wait through outages, use a map with name=",
             cause.try_,
         )
         if self.on_lost is not None:
@@ -510,10 +510,10 @@ class CallDriver:
 
 def _closed_error(op: Call | Request) -> errors.ClientClosed:
     if isinstance(op, Request):
-        return errors.ClientClosed("the client was closed before the cluster had answered")
+        return errors.ClientClosed("the client was closed before the cluster responded")
     if task_id := op.future.task_id:
-        return errors.ClientClosed(f"the client was closed before {task_id} ended")
+        return errors.ClientClosed(f"the client was closed before {task_id} finished")
     return errors.ClientClosed(
-        "the client was closed before the cluster acknowledged a call, so it may not run",
+        "the client was closed before the call was acknowledged, so it may not run",
         "wait for the result before closing the client, or use a map with name=",
     )

@@ -68,8 +68,8 @@ class Future(concurrent.futures.Future[T]):
 
     def __reduce__(self) -> NoReturn:
         raise errors.InvalidArguments(
-            "a future inside a list or another object cannot be sent to the cluster",
-            "pass future.result(), or the future itself as an argument of the call",
+            "cannot send a future nested in a list or other object",
+            "pass future.result(), or pass the future as a top-level argument",
         )
 
     def cancel(self) -> bool:
@@ -139,9 +139,7 @@ class Future(concurrent.futures.Future[T]):
 
     def _check_deadlock(self) -> None:
         if threading.get_ident() == self._loop_thread and not self.done():
-            raise RuntimeError(
-                "this would block the event loop that receives the answer: await the future instead"
-            )
+            raise RuntimeError("this would deadlock the event loop; await the future instead")
 
 
 def extract_futures(
@@ -200,7 +198,7 @@ async def iter_completed(
                     await wakeup.wait()
             except TimeoutError:
                 raise errors.WaitTimedOut(
-                    f"{len(pending)} of {count} calls did not end within {timeout_s:g} s"
+                    f"{len(pending)} of {count} calls did not finish within {timeout_s:g} s"
                 ) from None
         future = done.popleft()
         pending.discard(future)
@@ -289,7 +287,7 @@ class Completer:
             try:
                 work()
             except BaseException:  # including SystemExit: other futures still need this thread
-                log.exception("a callback of a future failed")
+                log.exception("exception in a future callback")
             del work  # release its result before blocking on the queue
 
 

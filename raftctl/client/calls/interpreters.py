@@ -23,5 +23,5 @@ async def end_interpreters(sender: Sender, program: str) -> None:
         if now_s() >= send_times_s[-1] + response.grace_ms / 1000:
             raise errors.WaitTimedOut(
                 f"they did not exit within {response.grace_ms} ms",
-                "let their threads end, or raise the setting stop_grace_ms of the nodes",
+                "stop their threads, or increase the nodes' stop_grace_ms",
             )

@@ -77,7 +77,7 @@ class MapRegistry:
                 by_marker.setdefault(marker, []).append(task)
                 newest = marker if task.job_id or not newest else newest
         if not newest:
-            raise errors.JobNotFound(f"you have no map with the name {name!r}", "raftctl job list")
+            raise errors.JobNotFound(f"you have no map named {name!r}", "raftctl job list")
         named_map = NamedMap(self, name, int(newest.rpartition("-")[2]))
         named_map.resume(by_marker[newest])
         return named_map.futures
@@ -142,7 +142,7 @@ class NamedMap:
             try:
                 if self._maps.is_closed:  # check after `call_soon`: a stopped loop drops callbacks
                     raise errors.ClientClosed(
-                        f"the client was closed while submitting the map {self._name}", "raftctl job list"
+                        f"the client was closed while submitting map {self._name}", "raftctl job list"
                     )
                 self._accepted.result(timeout_s)
             except BaseException:  # including Ctrl-C: the caller never receives the futures
@@ -167,12 +167,12 @@ class NamedMap:
         for future in unfinished:
             if not future.cancel():
                 with contextlib.suppress(concurrent.futures.InvalidStateError):  # it just finished
-                    future.set_exception(errors.TaskCancelled(f"the map {self._name} was cancelled"))
+                    future.set_exception(errors.TaskCancelled(f"map {self._name} was cancelled"))
 
     def close(self) -> None:
         """Fail the pending futures with `ClientClosed`."""
         hint = f"Client().futures({self._name!r})" if self._job_id else "raftctl job list"
-        self._fail(errors.ClientClosed(f"the client was closed before the map {self._name} ended", hint))
+        self._fail(errors.ClientClosed(f"the client was closed before map {self._name} finished", hint))
 
     def on_cancelled(self, future: Future[Any]) -> None:
         """See `FutureOwner`."""
@@ -238,7 +238,7 @@ class NamedMap:
         message = self._message
         await self._driver.blobs.store(self._blobs)
         if not self._pending and not message.request_id:
-            raise errors.TaskCancelled(f"the map {self._name} was cancelled")
+            raise errors.TaskCancelled(f"map {self._name} was cancelled")
         message.request_id = message.request_id or new_request_id()
         response = await self._maps.sender.call(
             lambda s: s.scheduler.Submit,
@@ -311,8 +311,8 @@ class NamedMap:
         future = self._pending.pop(index)
         if task is None:
             reason = f"its task was cancelled before it was created, {errors.EVICTED}"
-            text = f"call {index} of the map {self._name} has no result: {reason}"
-            self._driver.fail(future, errors.TaskNotFound(text, "run this call again, under a new name"))
+            text = f"call {index} of map {self._name} has no result: {reason}"
+            self._driver.fail(future, errors.TaskNotFound(text, "rerun the call under a new name"))
             return
         end = pb.TaskEnd(task_id=task.task_id, state=wire.encode_state(task.state), reason=task.reason)
         if task.result is not None and task.result.blob is not None:
@@ -342,6 +342,6 @@ class NamedMap:
     def _warn(self, reason: str | None) -> None:
         """Log one warning per outage. A reason of None marks the recovery."""
         if reason is not None and not self._has_warned:
-            state = f"its job {self._job_id} goes on" if self._job_id else "it is not accepted yet"
-            log.warning("the map %s waits for the cluster, and %s: %s", self._name, state, reason)
+            state = f"job {self._job_id} keeps running" if self._job_id else "not accepted yet"
+            log.warning("map %s is waiting for the cluster (%s): %s", self._name, state, reason)
         self._has_warned = reason is not None

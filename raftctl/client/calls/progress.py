@@ -97,7 +97,7 @@ class TaskProgress:
         line.append("" if self.is_disconnected else f"{self._running} running, ")
         line.append(f"{self._failed} failed", style="red" if self._failed else "")
         if self.is_disconnected:
-            return line.append("; no connection, but accepted calls go on")
+            return line.append("; disconnected, accepted calls keep running")
         eta_s = self._eta_s()
         if self._paused:
             line.append(", paused", style="yellow")

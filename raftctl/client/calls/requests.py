@@ -84,7 +84,7 @@ def encode_submission(submission: Submission) -> pb.Submission:
     message.request_id = message.request_id or new_request_id()
     if message.ByteSize() > MAX_SUBMISSION_BYTES:
         raise PayloadTooLarge(
-            f"the submission has {message.ByteSize():,} bytes, and the limit is {MAX_SUBMISSION_BYTES:,}",
+            f"submission too large: {message.ByteSize():,} bytes (limit {MAX_SUBMISSION_BYTES:,})",
             "store large data with `blob_put`, or send it as a file",
         )
     return message

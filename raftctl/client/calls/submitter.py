@@ -34,9 +34,8 @@ LARGE_CALL_BYTES = 1_000_000
 """Larger calls trigger a warning."""
 
 _LARGE_CALL_WARNING = (
-    "a call of %s has %.1f MB: its arguments, and the global variables and objects that it uses. Equal parts of "
-    "several calls are sent only once, but each call reads all of them. Is this too slow? Then load the data in the "
-    "function, or do more in each call"
+    "a call to %s is %.1f MB, including arguments and globals. Shared data is uploaded once, but every call"
+    " loads it. If this is slow, load the data in the function or do more work per call"
 )
 
 _RESERVED_FIELDS = frozenset(
@@ -115,7 +114,7 @@ class CallSubmitter:
         """See `Caller.with_options`."""
         valid_names = {field.name for field in fields(Submission)} - _RESERVED_FIELDS
         for name in options.keys() - valid_names - {"send_modules", "setup"}:
-            raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(valid_names))}")
+            raise TypeError(f"unknown call option {name!r}; try: {', '.join(sorted(valid_names))}")
         parsed = Submission("python", **{name: options[name] for name in valid_names & options.keys()})
         wire.encode_submission(parsed)  # validate once instead of failing every call
         options = {name: getattr(parsed, name, value) for name, value in options.items()}
@@ -136,7 +135,7 @@ class CallSubmitter:
         """Pickle a call without sending it. Pickling errors are set on its future."""
         if not callable(fn):
             raise TypeError(
-                f"{reprlib.repr(fn)} cannot be called; for a task that is not a function, try: "
+                f"{reprlib.repr(fn)} is not callable; for other task kinds, try: "
                 "Client().submit(Submission('shell', ('echo', 'hello')))"
             )
         future = Future[T](self._driver)

@@ -38,7 +38,7 @@ class ForkGuard:
         for primitive in (threading.get_ident, socket.socket):
             if (package := primitive.__module__.partition(".")[0]) in ("gevent", "eventlet"):
                 raise errors.RaftdError(
-                    f"a client needs the threads and sockets of Python, but {package} has replaced them",
+                    f"the client requires native threads and sockets, but {package} has monkey-patched them",
                     f"submit from a process that {package} has not patched",
                 )
         self._pid = os.getpid()
@@ -52,6 +52,6 @@ class ForkGuard:
         """Raise RaftdError in a forked child."""
         if os.getpid() != self._pid:
             raise errors.RaftdError(
-                f"a client cannot be used after fork(): this client was created in process {self._pid}",
+                f"a client cannot be used after fork(): it belongs to process {self._pid}",
                 "create a client in the child process",
             )

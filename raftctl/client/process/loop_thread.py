@@ -76,7 +76,7 @@ class LoopThread:
             return future.result()
         except concurrent.futures.CancelledError:
             if self._closing:  # cancelled by loop shutdown
-                raise errors.ClientClosed("the client was closed before the cluster had answered") from None
+                raise errors.ClientClosed("the client was closed before the cluster responded") from None
             raise
         except BaseException:
             future.cancel()  # after Ctrl-C, the request must not continue

@@ -22,8 +22,8 @@ from raftd.tasks.surroundings import MainProgram, Setup, entered
 log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
 
 _NO_MAIN_FILE = (
-    "interpreters cannot import the main file: this program is interactive, or a __main__.py. Calls contain its "
-    "functions instead, without the settings that it has made\ntry: make these in RaftExecutor(initializer=FUNCTION)"
+    "cannot import the main file on the nodes (interactive session or __main__.py): its functions are sent,"
+    " but its setup code does not run\ntry: RaftExecutor(initializer=FUNCTION)"
 )
 
 _HASH_SEED = os.environ.get("PYTHONHASHSEED", "")

@@ -131,10 +131,9 @@ class ModuleTracker:
             if total_bytes > MAX_MODULES_BYTES:
                 self._files.clear()
                 raise InvalidRequest(
-                    f"the modules of this program and the data in their packages have more than "
-                    f"{MAX_MODULES_BYTES >> 20} MiB, among them {path}",
-                    "RaftExecutor(project='.') or raftctl submit --project ., which leave out the files that git "
-                    "ignores; or RaftExecutor(send_modules=False), if the nodes have the modules",
+                    f"local modules and package data exceed {MAX_MODULES_BYTES >> 20} MiB, including {path}",
+                    "RaftExecutor(project='.') or raftctl submit --project ., which skip git-ignored files;"
+                    " or RaftExecutor(send_modules=False) if the nodes have the modules",
                 )
             self._files[name] = path
             self._read(str(path))

@@ -143,11 +143,9 @@ def _normalize(name: str, value: Any) -> Any:
 def _encode_variable(name: Any, value: Any) -> tuple[str, bytes]:
     """Validate an environment variable and encode its value. Errors omit the value, which may be secret."""
     if not isinstance(name, str) or not isinstance(value, str):
-        raise InvalidRequest(f"env cannot be sent: the name and the value of {name!r} must be strings")
+        raise InvalidRequest(f"invalid env variable {name!r}: name and value must be strings")
     if not name or not name.isprintable() or "=" in name or "\0" in value:
-        raise InvalidRequest(
-            f"env cannot be sent: {name!r} is not a valid name, or its value contains a null character"
-        )
+        raise InvalidRequest(f"invalid env variable {name!r}: malformed name, or NUL in the value")
     return name, os.fsencode(value)
 
 
@@ -156,13 +154,13 @@ def _extract_options(submission: Submission) -> _Options:
     kind, cwd = submission.kind, submission.cwd
     if kind not in PROGRAM_KINDS and (cwd or submission.inherit_env):
         raise InvalidRequest(
-            f"{kind} tasks do not get the directory or the environment of their submitter",
-            "leave out --cwd and --inherit-env (in Python: cwd and inherit_env)",
+            f"{kind} tasks do not inherit a working directory or environment",
+            "omit --cwd and --inherit-env (Python: cwd, inherit_env)",
         )
     if cwd not in ("", PRIVATE) and _needs_private_directory(submission):
         raise InvalidRequest(
-            f"a task with input or output files runs in its own directory, not in {cwd}",
-            "leave out --cwd (in Python: cwd)",
+            f"a task with input or output files runs in a private directory, not in {cwd}",
+            "omit --cwd (Python: cwd)",
         )
     values = {name: _normalize(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")}
     return _Options(kind, **values)
@@ -212,10 +210,7 @@ def check_inherited(patterns: Sequence[str], names: Collection[str]) -> None:
     """Raise InvalidRequest if an ``--inherit-env`` pattern matches none of these variable names."""
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in names):
-            raise InvalidRequest(
-                f"no environment variable has the name {pattern}",
-                "set the variable first, for example with export",
-            )
+            raise InvalidRequest(f"no environment variable matches {pattern}", "export it first")
 
 
 def _is_shared(device: int) -> bool:
@@ -368,8 +363,8 @@ class RuntimeEnv:
         """
         if SETUP.is_running:  # the task would start another interpreter, which would recurse
             raise InvalidRequest(
-                "a task cannot be submitted while an interpreter imports the main file or runs the initializer",
-                'put the code that submits tasks below if __name__ == "__main__":',
+                "cannot submit tasks while importing the main file or running the initializer",
+                'guard the submitting code with if __name__ == "__main__":',
             )
         if self._options.kind != "python":  # submitted on the event loop, which must not wait for pickling
             return self._refresh()
@@ -464,7 +459,7 @@ class RuntimeEnv:
                 return  # remote tasks run in an empty directory anyway
             raise InvalidRequest(
                 f"the current directory {_deleted_directory()} was deleted",
-                "change to another directory, or use --cwd private (in Python: cwd='private')",
+                "another directory, or --cwd private (Python: cwd='private')",
             ) from None
         if self.is_local or cwd or _is_shared(status.st_dev):
             # A task may submit from its private directory, which the node deletes when that task finishes.

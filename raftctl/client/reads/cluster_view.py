@@ -74,9 +74,9 @@ class ClusterView(Record):
 
     @property
     def lacking_blobs(self) -> str:
-        """A summary such as ``1 blob lost, 3 blobs with too few copies``; empty if all blobs are fully replicated."""
+        """A summary such as ``1 blob lost, 3 blobs under-replicated``; empty if all blobs are fully replicated."""
         status = self.status
-        counts = {"lost": status.lost_blobs, "with too few copies": status.blobs_with_too_few_copies}
+        counts = {"lost": status.lost_blobs, "under-replicated": status.blobs_with_too_few_copies}
         return ", ".join(f"{pluralize(count, 'blob')} {label}" for label, count in counts.items() if count)
 
     @property
@@ -88,12 +88,11 @@ class ClusterView(Record):
     def _divergence_error(self, name: str) -> errors.RaftdError:
         if name in self.infos:  # it would have exited had it diverged from a majority
             return errors.RaftdError(
-                f"the states of {name} and the leader differ, and no majority agrees",
-                "compare what they show with raftctl status --stale --address HOST:PORT, then replace the wrong one",
+                f"{name} has diverged from the leader, and neither state has a majority",
+                "compare them with raftctl status --stale --address HOST:PORT, then replace the faulty node",
             )
         return errors.RaftdError(
-            f"{name} has ended, because its state differed from that of a majority",
-            f"raftctl node replace {name}",
+            f"{name} exited because its state diverged from the majority", f"raftctl node replace {name}"
         )
 
     @property
@@ -127,7 +126,7 @@ async def view_cluster(
         await prober.query(router.nodes.addresses, request, timeout_s)
         if all(info.role == "worker" for info in prober.infos.values()):
             await prober.query_reported_leader(request, timeout_s)  # a task on a worker knows no other node
-        return "" if prober.status is not None or stale or not prober.infos else "no node leads"
+        return "" if prober.status is not None or stale or not prober.infos else "no leader"
 
     with contextlib.suppress(errors.WaitTimedOut):
         await Poller(min(timeout_s, leader_timeout_s)).until(poll_leader)
@@ -158,7 +157,7 @@ def _no_leader_error(quorum: Quorum) -> errors.RaftdError:
     """Return the error that explains why there is no leader."""
     if quorum.up <= quorum.voters // 2:
         return errors.NoQuorum(f"no quorum: {quorum.up} of {quorum.voters} voters are up")
-    return errors.NoLeader("no node leads")
+    return errors.NoLeader("no leader")
 
 
 def select_stale_status(statuses: Iterable[Status], infos: Mapping[str, NodeInfo]) -> Status | None:

@@ -91,10 +91,10 @@ class FollowerReads:
                     yield wire.decode_watch_batch(response)
                 elif leader == "":
                     self._leaderless[address] += 1
-                    raise errors.NoLeader(f"{name} knows no leader")
+                    raise errors.NoLeader(f"{name} has no leader")
                 else:
                     await self._router.ensure_up(address, timeouts.STREAM_IDLE_S, timeouts.STREAM_IDLE_S)
-        raise errors.NodeUnreachable(f"{name} has ended the stream")
+        raise errors.NodeUnreachable(f"{name} closed the stream")
 
     async def call(self, rpc: UnaryRpc[Req, Res], request: Req) -> Res:
         """Send a stale read request. Raises NodeUnreachable if no node is reachable."""

@@ -112,7 +112,7 @@ class RaftWatcher:
                         shift_ms = probe.clock_correction_ms(sent_ms, response.now_us / 1000, probe.now_ms())
                     self._add_events(address, response, shift_ms)
                 elif shift_ms is None:
-                    raise errors.NodeUnreachable(f"{self._router.nodes.name_of(address)} does not answer")
+                    raise errors.NodeUnreachable(f"{self._router.nodes.name_of(address)} is not responding")
 
     def _add_events(self, address: str, response: pb.WatchRaftResponse, shift_ms: float) -> None:
         node, start = response.node, response.started_at_ms

@@ -84,7 +84,7 @@ class Resolution(Record):
         """The warning to show when only `newest` is used; empty if nothing would be skipped."""
         others = [ident for ident in self.others if self.name and ident not in self.ignored]
         listing = " ".join(others[:5]) + " ..." * (len(others) > 5)
-        warning = f"{self.name} means only {self.newest} here; also unfinished with this name: {listing}"
+        warning = f"{self.name} selects only {self.newest}; also unfinished with this name: {listing}"
         return warning if others else ""
 
 
@@ -113,7 +113,7 @@ async def resolve(
     resolutions: list[Resolution] = []
     for selector in selectors:
         if not selector:  # usually an unset shell variable
-            raise InvalidRequest("the id of a task or job is empty", "t17, j3, last, or a name")
+            raise InvalidRequest("empty task or job id", "t17, j3, last, or a name")
         if selector == LAST:
             client._save_last()  # noqa: SLF001  # in the protocol above, but not in the public API
             resolve_last = _resolve_last_job if prefer_jobs else _resolve_last
@@ -127,7 +127,7 @@ async def resolve(
         elif latest := await find_newest(client, selector, "", runs=runs, stale=stale):
             if own:
                 ident = get_id(latest)
-                message = f"you have nothing with the name {selector!r}; {ident} belongs to another owner"
+                message = f"you have no task or job named {selector!r}; {ident} belongs to another owner"
                 raise UnknownName(message, f"its id, if you are an operator: {ident}")
             resolutions.append(await _resolve_name(client, latest, runs=runs, stale=stale))
         elif "," in selector:
@@ -143,9 +143,7 @@ async def resolve_one(client: TaskReader, selector: str, *, own: bool = False, r
     """Resolve a selector to a single id, warning if a name is ambiguous. See `resolve`."""
     resolution, *others = await resolve(client, [selector], own=own, runs=runs)
     if others:
-        raise InvalidRequest(
-            f"{selector} means several tasks or jobs", f"one of them, such as {resolution.newest}"
-        )
+        raise InvalidRequest(f"{selector} matches several tasks or jobs", f"one id, e.g. {resolution.newest}")
     if resolution.ambiguity_warning:
         warnings.warn(resolution.ambiguity_warning, stacklevel=3)
     return resolution.newest
@@ -153,7 +151,7 @@ async def resolve_one(client: TaskReader, selector: str, *, own: bool = False, r
 
 def unknown_name_error(name: str) -> UnknownName:
     """Return the error for a name that matches nothing."""
-    return UnknownName(f"there is no task, job or name {name!r}", "raftctl task list, or raftctl job list")
+    return UnknownName(f"task or job {name!r} not found", "raftctl task list, or raftctl job list")
 
 
 def get_id(item: Task | Job) -> str:
@@ -164,9 +162,7 @@ def get_id(item: Task | Job) -> str:
 def last_run_id(schedule: Task) -> str:
     """Return the id of a schedule's latest run. Raises NotFound if it has not run yet."""
     if schedule.schedule is None or schedule.schedule.last_run is None:
-        raise NotFound(
-            f"the schedule {schedule.task_id} has not run yet", f"raftctl task info {schedule.task_id}"
-        )
+        raise NotFound(f"schedule {schedule.task_id} has never run", f"raftctl task info {schedule.task_id}")
     return schedule.schedule.last_run
 
 
@@ -315,7 +311,7 @@ async def cancel(
                 if not (new_ids := [ident for ident in current.unfinished if ident not in replies]):
                     break
                 if round_number == CANCEL_ROUNDS:
-                    message = f"a program keeps submitting {name!r}: older work is cancelled, but {new_ids[0]} is not"
+                    message = f"a program keeps submitting {name!r}: cancelled only work before {new_ids[0]}"
                     raise Rejected(message, "stop that program, and cancel again")
                 replies |= await _send_all(new_ids, send)
                 resolutions.extend(map(Resolution, reversed(new_ids)))
@@ -412,11 +408,9 @@ def _expand_range(match: re.Match[str], default_prefix: str) -> list[str]:
     first, stop = int(match[2]), int(match[4] or match[2])
     example = f"{prefix}3-{prefix}9"
     if match[3] not in (None, "", prefix):
-        raise InvalidRequest(f"{match[0]} must be a range of either tasks or jobs", example)
+        raise InvalidRequest(f"invalid range {match[0]}: cannot mix tasks and jobs", example)
     if not 0 <= stop - first < MAX_RANGE:
-        raise InvalidRequest(
-            f"{match[0]} must begin with the lower number and have at most {MAX_RANGE} ids", example
-        )
+        raise InvalidRequest(f"invalid range {match[0]}: expected LOW-HIGH, at most {MAX_RANGE} ids", example)
     return [f"{prefix}{number}" for number in range(first, stop + 1)]
 
 
@@ -431,7 +425,7 @@ async def _resolve_last(client: TaskReader, *, stale: bool) -> Resolution:
     owner = (await client.whoami()).owner
     async for task in client.tasks(owner=owner, without_runs=True, newest_first=True, limit=1, stale=stale):
         return Resolution(task.job_id or task.task_id)
-    raise NotFound("you have no task in this cluster", "raftctl task list")
+    raise NotFound("you have no tasks in this cluster", "raftctl task list")
 
 
 async def _resolve_last_job(client: TaskReader, *, stale: bool) -> Resolution:
@@ -442,7 +436,7 @@ async def _resolve_last_job(client: TaskReader, *, stale: bool) -> Resolution:
     owner = (await client.whoami()).owner
     async for job in client.jobs(owner=owner, newest_first=True, limit=1, stale=stale):
         return Resolution(job.job_id)
-    raise NotFound("you have no job in this cluster", "raftctl job list")
+    raise NotFound("you have no jobs in this cluster", "raftctl job list")
 
 
 async def _load_last_task(client: TaskReader, *, stale: bool) -> tuple[Task | None, list[str]]:

@@ -123,7 +123,7 @@ class Watcher:
             if leader_change.done():
                 raise _LeaderChanged
             if not request.to_index:
-                raise errors.NodeUnreachable("the node has ended the stream")
+                raise errors.NodeUnreachable("the node closed the stream")
         finally:
             self._notifier.end()
             leader_change.cancel()

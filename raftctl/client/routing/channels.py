@@ -182,16 +182,16 @@ class ChannelPool:
                 self._reload_credentials()
             if isinstance(failure, errors.Unauthenticated) and token != self.endpoints.token:
                 # Every caller retries after this error.
-                failure = errors.PeerUnreachable("the token of the cluster was replaced")
+                failure = errors.PeerUnreachable("the cluster token was rotated")
             raise failure from error
         except TimeoutError:
             self.nodes.record_unreachable(address)
-            raise errors.NodeUnreachable(f"{self.nodes.name_of(address)} does not answer in time") from None
+            raise errors.NodeUnreachable(f"{self.nodes.name_of(address)} is not responding") from None
         except asyncio.CancelledError:
             # gRPC also raises this when its channel closes, which must not look like a cancellation of the caller.
             task = asyncio.current_task()
             if self._closed and task is not None and not task.cancelling():
-                raise errors.ClientClosed("the client was closed before the cluster had answered") from None
+                raise errors.ClientClosed("the client was closed before the cluster responded") from None
             raise
 
     def _reload_credentials(self) -> None:

@@ -31,14 +31,16 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
         return errors.NodeUnreachable(error.message, error.try_)
     count = len(router.nodes.addresses)
     message = (
-        f"no node answers ({count} asked)" if count != 1 else f"{router.nodes.addresses[0]} does not answer"
+        f"no node is reachable (tried {count})"
+        if count != 1
+        else f"{router.nodes.addresses[0]} is unreachable"
     )
     by_state: dict[str, list[str]] = defaultdict(list)
     for name, state in router.endpoints.absent().items():
         by_state[state].append(name)
     states = "; ".join(f"{state}: {', '.join(names)}" for state, names in sorted(by_state.items()))
     is_managed = bool(router.endpoints.cluster)
-    hint = "raftctl cluster start" if is_managed else "check the address, and whether raftd runs there"
+    hint = "raftctl cluster start" if is_managed else "check the address and that raftd is running"
     message = f"{message}; {states}" if states else message
     if RUNNING_ON in states:
         return errors.NodeUnreachable(message, WRONG_HOST_HINT)
@@ -61,9 +63,7 @@ async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdEr
         return cause
     if cause is failure:
         return errors.OutcomeUnknown(failure.message)
-    return errors.OutcomeUnknown(
-        f"{cause.message}; it is unknown whether the request was accepted", cause.try_
-    )
+    return errors.OutcomeUnknown(f"{cause.message}; the request may have been accepted", cause.try_)
 
 
 async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.RaftdError:
@@ -87,7 +87,7 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
         lost = [name for name in down if absent.get(name) == NO_FILES]
         if len(voters) - len(lost) <= len(voters) // 2:
             return errors.MajorityLost(
-                f"{problem}; the files of {', '.join(lost)} are lost, and a lost majority cannot be replaced",
+                f"{problem}; data lost on {', '.join(lost)}, and a lost majority cannot be replaced",
                 lost_majority_hint(router.endpoints.cluster),
             )
         return errors.NoQuorum(
@@ -97,13 +97,11 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
         return failure
     full = [name for name in voters if name in infos and infos[name].disk_full]
     if up - len(full) <= len(voters) // 2:
-        message = (
-            f"the disks of {', '.join(full)} are full" if len(full) > 1 else f"the disk of {full[0]} is full"
-        )
+        message = f"disk full on {', '.join(full)}"
         detail = f": {up - len(full)} of {len(voters)} voters can write" if len(voters) > 1 else ""
-        return errors.DiskFull(message + detail, "free some space; the cluster then continues by itself")
+        return errors.DiskFull(message + detail, "free up disk space; the cluster resumes automatically")
     return errors.NoLeader(
-        f"no leader: {up} of {len(voters)} voters are up, but they have not elected one",
+        f"no leader elected, although {up} of {len(voters)} voters are up",
         "raftctl heal" if prober.cuts else "raftctl raft status",
     )
 
@@ -113,10 +111,6 @@ def _partial_probe_error(
 ) -> errors.RaftdError:
     """Return the error for an ``--address`` that lists only some voters, and may omit the leader."""
     names = ", ".join(info.name for info in infos)
-    detail = "no other node was asked"
-    if any(info.leader for info in infos):
-        message = failure.message
-    else:
-        message = f"{names} {'knows' if len(infos) == 1 else 'know'} no leader"
+    message = failure.message if any(info.leader for info in infos) else f"no leader known to {names}"
     addresses = ",".join([*(info.address for info in infos), *unprobed])
-    return errors.NoLeader(f"{message}; {detail}", f"--address {addresses}")
+    return errors.NoLeader(f"{message}; no other node was queried", f"--address {addresses}")

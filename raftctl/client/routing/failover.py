@@ -97,7 +97,7 @@ class Failover:
             Unavailable: none was found in this round or before the deadline. Pass this error to `on_failure` too.
         """
         if self.remaining_s <= 0:
-            raise errors.NodeUnreachable("no node answered in time")
+            raise errors.NodeUnreachable("no node responded in time")
         while True:
             address = self.address = self._select_node()
             try:

@@ -38,7 +38,7 @@ async def abort_on_new_leader(channels: ChannelPool, address: str, rpc: Coroutin
     finally:
         response.cancel()
         leader_change.cancel()
-    raise errors.NodeUnreachable(f"{channels.nodes.name_of(address)} does not answer, and another node leads")
+    raise errors.NodeUnreachable(f"{channels.nodes.name_of(address)} is not responding; the leader changed")
 
 
 async def wait_for_new_leader(
@@ -96,5 +96,5 @@ async def _watch_members(
             if leader:
                 yield response
             elif response is None:
-                raise errors.NoLeader(f"{name} knows no leader")
-    raise errors.NodeUnreachable(f"{name} has ended the stream")
+                raise errors.NoLeader(f"{name} has no leader")
+    raise errors.NodeUnreachable(f"{name} closed the stream")

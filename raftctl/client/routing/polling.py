@@ -54,6 +54,6 @@ class Poller:
             if not blocker:
                 return
             if time.monotonic() >= self._deadline_s:
-                raise errors.WaitTimedOut(f"timed out: {blocker}", "run the same command again")
+                raise errors.WaitTimedOut(f"timed out: {blocker}", "rerun the command")
             self.progress(blocker)
             await asyncio.sleep(interval_s)

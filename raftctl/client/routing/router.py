@@ -95,9 +95,7 @@ class Router(ChannelPool):
                     await failover.on_failure(error)
                     continue
                 cause = f"{self.nodes.name_of(address)} was lost: " if is_lost else ""
-                raise errors.OutcomeUnknown(
-                    f"the outcome is unknown: {cause}{error.message}", hint
-                ) from error
+                raise errors.OutcomeUnknown(f"outcome unknown: {cause}{error.message}", hint) from error
             except _SAFE_TO_RETRY as error:
                 await failover.on_failure(error)
 

@@ -39,17 +39,15 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     cls = _ERROR_BY_STATUS.get(error.code())
     if cls is errors.NodeUnreachable:
         timed_out = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        return cls(f"{address} {'does not answer in time' if timed_out else 'cannot be reached'}")
+        return cls(f"{address} {'is not responding' if timed_out else 'is unreachable'}")
     if error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN) and details != HANDLER_FAILED:
         # gRPC itself reports these if the connection breaks at certain points, such as during a write.
-        return errors.NodeUnreachable(f"the connection to {address} was lost: {details}")
+        return errors.NodeUnreachable(f"lost connection to {address}: {details}")
     if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
         # Rejected by gRPC itself: a rejection by the node would carry `raftd-error`.
-        return errors.PayloadTooLarge(f"{address} does not accept a message of this size: {details}")
+        return errors.PayloadTooLarge(f"message too large for {address}: {details}")
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return errors.Refused(
-            f"{address} does not know this call", "install the same version of raftctl and raftd"
-        )
+        return errors.Refused(f"{address} does not support this RPC", "matching raftctl and raftd versions")
     return (cls or errors.RaftdError)(f"{address}: {details}")
 
 

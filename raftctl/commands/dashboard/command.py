@@ -55,14 +55,12 @@ async def dashboard(
     port: PortOption = None,
     open_: OpenOption = False,
     url: Annotated[
-        str,
-        typer.Option("--url", metavar="URL", help="The address in the browser, behind a tunnel or a proxy."),
+        str, typer.Option("--url", metavar="URL", help="External URL, if behind a tunnel or proxy.")
     ] = "",
 ) -> None:
-    """Show the cluster on a web page: who leads, what runs where, and what has failed.
+    """Serve the web dashboard until Ctrl-C.
 
-    Only this machine can open the page, and only with the printed address: it contains a secret. Ctrl-C ends the
-    server.
+    It listens on localhost only, and requires the secret token in the printed URL.
 
     Examples:
       raftctl dashboard --open
@@ -88,12 +86,12 @@ def _normalize_url(url: str) -> str:
     match = _URL.fullmatch(url)
     if match is None:
         raise UsageError(
-            f"--url {url!r} is not an address with only a host, a port and a path",
+            f"invalid --url {url!r}: expected http[s]://HOST[:PORT][/PATH]",
             "--url http://localhost:9000, or --url https://hub.example.org/user/anna/proxy/8420",
         )
     scheme, host, port, path = match[1].lower(), match[2].lower(), match[3], match[4] or ""
     if path.strip("/") in _RESERVED_PATHS:
-        raise UsageError(f"the page uses the path {path} itself", f"--url {scheme}://{host}/raftd")
+        raise UsageError(f"path {path} is reserved by the dashboard", f"--url {scheme}://{host}/raftd")
     is_default = port is None or int(port) == {"http": 80, "https": 443}[scheme]
     return f"{scheme}://{host}{'' if is_default else f':{int(port)}'}{path.rstrip('/')}"
 

@@ -29,21 +29,16 @@ PACKAGES = ("starlette", "uvicorn")
 
 PortOption = Annotated[
     int | None,
-    typer.Option(
-        min=0,
-        max=65535,
-        help=f"The port on this machine. [default: {DEFAULT_PORT}, or a free one if it is in use]",
-    ),
+    typer.Option(min=0, max=65535, help=f"Local port. [default: {DEFAULT_PORT}, or any free port]"),
 ]
-OpenOption = Annotated[bool, typer.Option("--open", help="Open the page in the browser.")]
+OpenOption = Annotated[bool, typer.Option("--open", help="Open in a browser.")]
 
 
 def require_web_extra() -> None:
     """Raise CliError unless the optional web dependencies are installed."""
     if any(find_spec(package) is None for package in PACKAGES):
         raise CliError(
-            "the web page needs packages that are not installed",
-            "pip install '.[web]' in the source directory of raft-scheduler",
+            "the web extra is not installed", "pip install '.[web]' in the raft-scheduler source directory"
         )
 
 
@@ -71,8 +66,8 @@ async def serve_app(
         local_url = f"http://127.0.0.1:{actual_port}"
         address = f"{url or local_url}{token_prefix}{token}"
         output.emit(options, {"address": address}, [address], lambda: address)
-        suffix = f". It must lead to {local_url}" if url else " on this machine"
-        output.notify(options, f"Open this address in a browser{suffix}. Ctrl-C ends the page.")
+        suffix = f". It must forward to {local_url}" if url else " on this machine"
+        output.notify(options, f"Open this URL in a browser{suffix}. Press Ctrl-C to stop.")
         app = make_app(actual_port, token)
         async with background_task(_browse(address, app.first_request)) if open_browser else nullcontext():
             await serve(app, listener)
@@ -86,7 +81,7 @@ def _listen(port: int | None) -> socket.socket:
         if port is None:
             return socket.create_server(("127.0.0.1", 0))
         raise CliError(
-            f"cannot use port {port}: {os.strerror(error.errno or 0)}", "--port 0, which uses a free one"
+            f"cannot listen on port {port}: {os.strerror(error.errno or 0)}", "--port 0 for any free port"
         ) from None
 
 

@@ -33,18 +33,17 @@ LINGER_S = 1.0
 async def record(
     options: GlobalOptions,
     client: AsyncClient,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The new file. It is compressed with gzip.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="File to create (gzip-compressed).")],
     for_: Annotated[
-        str | None, typer.Option("--for", metavar="TIME", help="Stop after this time, such as 10m.")
+        str | None, typer.Option("--for", metavar="TIME", help="Stop after this long, e.g. 10m.")
     ] = None,
 ) -> None:
-    """Record what the web page of the cluster shows, until Ctrl-C.
+    """Record the dashboard to a file until Ctrl-C.
 
-    The file begins with all tasks that the cluster still has. It can be played at any time, also if this command was
-    killed.
+    The recording starts with all retained tasks. It is playable at any time, even if this command is killed.
 
-    It contains the names and arguments of tasks, the reasons why they have failed, and the names of nodes. It does not
-    contain environment variables, output or results. Only you can read it: look at it before you give it to others.
+    It includes task names, arguments, failure reasons and node names, but no environment variables, output or results.
+    The file is readable only by you; review it before sharing.
 
     Examples:
       raftctl record monday.gz
@@ -53,7 +52,7 @@ async def record(
     duration_s = None if for_ is None else parse_duration_ms(for_) / 1000
     await client.admin.members()  # fail fast on a wrong cluster or token
     with capture_signals() as signals, attach_filename(file), _create_private(file) as stream:
-        output.notify(options, f"Recording to {sanitize(str(file))}. Ctrl-C ends it.")
+        output.notify(options, f"Recording to {sanitize(str(file))}. Press Ctrl-C to stop.")
         feed = Feed(client, client.heading or client.title)
         writer = asyncio.create_task(write_messages(feed.messages(), stream))
         interrupt = asyncio.create_task(signals.get())
@@ -70,7 +69,7 @@ async def record(
 
 def _report_saved(options: GlobalOptions, path: Path, size_bytes: int) -> None:
     value = {"file": str(path), "size_bytes": size_bytes}
-    output.emit(options, value, [str(path)], lambda: f"{sanitize(str(path))} is complete: {size_bytes} bytes")
+    output.emit(options, value, [str(path)], lambda: f"saved {sanitize(str(path))} ({size_bytes} bytes)")
 
 
 def _create_private(path: Path) -> BinaryIO:
@@ -81,18 +80,17 @@ def _create_private(path: Path) -> BinaryIO:
 @app.command()
 async def replay(
     options: GlobalOptions,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The recording.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="Recording to play.")],
     port: PortOption = None,
     open_: OpenOption = False,
     html: Annotated[
-        Path | None,
-        typer.Option(metavar="OUT.html", help="Write a new file with the page and the recording instead."),
+        Path | None, typer.Option(metavar="OUT.html", help="Export to a new standalone HTML file.")
     ] = None,
 ) -> None:
-    """Play a recording on a web page. No cluster is needed.
+    """Replay a dashboard recording, without a cluster.
 
-    With --html, the result is one file that every browser can open, without a server and without requests. Put it into
-    a bug report or a lecture. It contains the whole recording: `raftctl record --help` says what others can read in it.
+    --html exports a single file that works offline, e.g. for a bug report or a lecture. It embeds the whole recording;
+    see `raftctl record --help` for what that reveals.
 
     Examples:
       raftctl replay monday.gz --open
@@ -101,7 +99,7 @@ async def replay(
     messages = read_messages(file, lambda warning: output.notify(options, sanitize(warning)))
     if html is not None:
         if open_ or port is not None:
-            raise UsageError("--html writes a file, so it cannot be combined with --open or --port")
+            raise UsageError("--html cannot be used with --open or --port")
         document = build_replay_html(messages)
         with attach_filename(html), _create_private(html) as stream:
             size_bytes = stream.write(document.encode())

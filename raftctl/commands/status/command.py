@@ -26,10 +26,10 @@ async def status(
     client: AsyncClient,
     watch: Annotated[
         bool,
-        typer.Option("--watch", "-w", help="Show changes live, until q. In a pipe, print each as a line."),
+        typer.Option("--watch", "-w", help="Update live (q quits). If piped, print one line per change."),
     ] = False,
     stale: Annotated[
-        bool, typer.Option("--stale", help="Do not wait for a leader; the answer may be out of date.")
+        bool, typer.Option("--stale", help="Allow stale data; do not wait for a leader.")
     ] = False,
     check: Annotated[
         bool, typer.Option("--check", help="Exit with code 7 if the cluster is degraded.")
@@ -37,7 +37,7 @@ async def status(
 ) -> None:
     """Show the leader, running tasks, free nodes and recent results.
 
-    Without a leader it shows the last state that the largest group of connected nodes knows, marked as stale.
+    Without a leader, show the last state known to the largest partition, marked as stale.
 
     Examples:
       raftctl status

@@ -66,9 +66,7 @@ class EventPrinter:
         async with aclosing(stream) as batches:
             async for batch in batches:
                 if batch.gap and warn_on_gap:
-                    output.notify(
-                        self._options, "note: the first changes are missing: the cluster no longer keeps them"
-                    )
+                    output.notify(self._options, "note: earlier events are no longer retained")
                 if batch.interruption is not None:
                     output.notify(self._options, f"{batch.interruption}: connecting to another node")
                 for change in batch.changes:

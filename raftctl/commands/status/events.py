@@ -24,29 +24,21 @@ app = CommandGroup()
 async def events(
     options: GlobalOptions,
     client: AsyncClient,
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Continue with new changes until Ctrl-C.")
-    ] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new events until Ctrl-C.")] = False,
     from_index: Annotated[
         int | None,
-        typer.Option(
-            "--from-index",
-            min=1,
-            metavar="N",
-            help="Start at this log index. [default: the first that is kept]",
-        ),
+        typer.Option("--from-index", min=1, metavar="N", help="First log index. [default: oldest]"),
     ] = None,
-    job: Annotated[str, typer.Option("--job", metavar="ID", help="Only changes of these jobs.")] = "",
-    task: Annotated[str, typer.Option("--task", metavar="ID", help="Only changes of these tasks.")] = "",
+    job: Annotated[str, typer.Option("--job", metavar="ID", help="Filter by job.")] = "",
+    task: Annotated[str, typer.Option("--task", metavar="ID", help="Filter by task.")] = "",
     tail: Annotated[
-        int | None, typer.Option("--tail", "-n", metavar="N", min=0, help="Begin with the last N changes.")
+        int | None, typer.Option("--tail", "-n", metavar="N", min=0, help="Start with the last N events.")
     ] = None,
 ) -> None:
-    """Print what happens in the cluster: changes of tasks, jobs and nodes, and elections.
+    """Print task, job, node and election events.
 
-    Elections, votes and cuts come from the memory of each node, and are sorted in by time. They are left out if
-    --from-index, --job or --task selects changes in the log. With -o json each line is one event; only changes in the
-    log have an index.
+    Elections, votes and partitions come from each node's memory and are merged by time; --from-index, --job and --task
+    omit them. With -o json, each line is one event; only log events have an index.
 
     Examples:
       raftctl events --follow

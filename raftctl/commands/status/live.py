@@ -60,7 +60,7 @@ class _WatchState:
         if previous is not None:
             notices = [self._describe_leader(previous, view), _describe_quorum(previous, view)]
             if (partition := views.format_partition(view)) != views.format_partition(previous):
-                notices.append(partition or "healed: every node can reach every other")
+                notices.append(partition or "partition healed")
         self.last_leader = view.status.leader or self.last_leader
         return [views.render_notice(text, self.fetched_at_ms) for text in notices if text]
 
@@ -69,9 +69,9 @@ class _WatchState:
         if new == old:
             return ""
         if new is None:
-            return f"{old} no longer leads, and there is no new leader yet"
+            return f"{old} is no longer the leader; none elected yet"
         suffix = " again" if new == last else f" after {last}" if last else ""
-        return f"{new} leads{suffix}, term {view.status.term}"
+        return f"{new} is the leader{suffix}, term {view.status.term}"
 
 
 def _describe_quorum(previous: ClusterView, view: ClusterView) -> str:
@@ -157,7 +157,7 @@ class _LineDisplay(_Display):
         if batch.interruption is not None:
             self._notify(f"{batch.interruption}: connecting to another node")
         if batch.gap:
-            self._notify("some changes are missing: the cluster no longer keeps them")
+            self._notify("missed some events that are no longer retained")
 
     def _notify(self, text: str) -> None:
         self._print([views.render_notice(text, now_ms())])
@@ -258,9 +258,7 @@ class _TerminalDisplay(_Display):
     def _draw(self) -> None:
         state, size, now = self._state, self._screen.console.size, now_ms()
         if state.view is None:
-            self._screen.draw(
-                Text(state.problem or "asking the nodes ...", "yellow" if state.problem else "dim")
-            )
+            self._screen.draw(Text(state.problem or "connecting ...", "yellow" if state.problem else "dim"))
             return
         if size != self._size:
             self._size = size

@@ -66,7 +66,7 @@ async function postInBatches(path, ids) {
   for (let start = 0; start < ids.length; start += BATCH_SIZE) {
     if (start) notify([`${formatCount(start)} of ${formatCount(ids.length)} done…`])
     responses.push(await post(path, ids.slice(start, start + BATCH_SIZE)).catch(error => {
-      throw start ? new Error(`${formatCount(start)} of ${formatCount(ids.length)} were done; then: ${error.message}`) : error
+      throw start ? new Error(`${formatCount(start)} of ${formatCount(ids.length)} done before an error: ${error.message}`) : error
     }))
   }
   return responses
@@ -75,13 +75,13 @@ async function postInBatches(path, ids) {
 /** Cancel tasks and jobs, and return the notice to show. */
 export async function cancel(ids) {
   const total = (await postInBatches('/cancel', ids)).reduce((sum, response) => sum + response.count, 0)
-  return [total ? `Cancelled ${formatTasks(total)}.` : 'Nothing was cancelled: it has ended already.']
+  return [total ? `Cancelled ${formatTasks(total)}.` : 'Nothing to cancel: already finished.']
 }
 
 /** Pause or resume a job, and return the notice to show. */
 export async function setPaused(id, paused) {
   const total = (await post(paused ? '/pause' : '/resume', [id])).count
-  return [paused ? `Paused ${formatTasks(total)}. Running tasks go on.` : `Resumed ${formatTasks(total)}.`]
+  return [paused ? `Paused ${formatTasks(total)}. Running tasks continue.` : `Resumed ${formatTasks(total)}.`]
 }
 
 /** Retry tasks and jobs, pass the first new id to `open`, and return the notice to show. */
@@ -89,7 +89,7 @@ export async function retry(ids, open = () => {}) {
   const retries = (await postInBatches('/retry', ids)).flat()
   const revived = retries.reduce((sum, reply) => sum + reply.revived, 0)
   const note = retries.findLast(reply => reply.note)?.note // a later retry may requeue what an earlier one skipped
-  const suffix = `${revived ? `, with ${formatTasks(revived)} that the failure had cancelled` : ''}.${note ? ` Note: ${note}` : ''}`
+  const suffix = `${revived ? `, and requeued ${formatTasks(revived)} cancelled by the failure` : ''}.${note ? ` Note: ${note}` : ''}`
   open(retries[0].id)
-  return ids.length === 1 ? [`${ids[0]} runs again as `, createLink(retries[0].id), suffix] : [`Submitted ${formatTasks(retries.length)} again${suffix}`]
+  return ids.length === 1 ? [`Retried ${ids[0]} as `, createLink(retries[0].id), suffix] : [`Retried ${formatTasks(retries.length)}${suffix}`]
 }

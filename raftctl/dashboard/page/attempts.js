@@ -13,7 +13,7 @@ const CATEGORIES = {
   cancelled: Category.CANCELLED,
   withdrawn: Category.CANCELLED,
 }
-const OUTCOME_LABELS = { lost: 'lost with its node', out_of_memory: 'node ran out of memory', crashed: 'slot crashed' }
+const OUTCOME_LABELS = { lost: 'node lost', out_of_memory: 'node ran out of memory', crashed: 'slot crashed' }
 
 const COLUMN_TYPES = {
   task: Float64Array, attempt: Uint32Array, node: Uint32Array, slot: Uint32Array, started: Float64Array,

@@ -88,7 +88,7 @@ export class Cluster {
     return this.absences.find(absence => absence.node === node && absence.start <= time && (!absence.end || absence.end > time))
   }
 
-  /** Return 'down', 'paused' or 'cut off', or '' for a healthy node. */
+  /** Return 'down', 'paused' or 'partitioned', or '' for a healthy node. */
   faultState(name) {
     const health = this.nodes.find(node => node.name === name)?.health
     return health === 'down' || health === 'paused' ? health : this.findAbsence(name, this.now())?.cause ?? ''
@@ -114,7 +114,7 @@ export class Cluster {
     const waiting = this.state.waiting.find(entry => entry.task === taskId)
     return {
       title: rows.length ? attempts.title(rows.at(-1)) : waiting?.title ?? '',
-      state: rows.length ? attempts.outcomeLabel(rows.at(-1)) : 'waiting',
+      state: rows.length ? attempts.outcomeLabel(rows.at(-1)) : 'pending',
       reason: this.reasons.get(taskId),
       attempts: rows.map(row => ({
         number: attempts.attempt[row],

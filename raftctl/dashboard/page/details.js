@@ -69,9 +69,9 @@ export class DetailPanel {
 
   async openNode(name) {
     const node = this.cluster.nodes.find(node => node.name === name)
-    if (!node) throw new Error(`${name} does not belong to the cluster any more`)
+    if (!node) throw new Error(`${name} is no longer in the cluster`)
     const info = isLive && node.health === 'up' ? await get(`/nodes/${name}`) : null
-    const actions = node.eligibility === 'ready' ? { cordoned: 'Cordon', draining: 'Drain' } : { ready: 'Give it tasks again' }
+    const actions = node.eligibility === 'ready' ? { cordoned: 'Cordon', draining: 'Drain' } : { ready: 'Uncordon' }
     const buttons = Object.entries(actions).map(([action, text]) => {
       const button = create('button', { textContent: text, hidden: !this.cluster.isOperator })
       button.onclick = () => runAction(button, async () => {
@@ -88,7 +88,7 @@ export class DetailPanel {
       ...(node.free ?? []).map(([resource, text]) => [`Free ${resource}`, text]),
       ...(info ? [
         ['Raft', info.raft_role],
-        ['Disk', info.disk_full ? 'full' : `the last write took ${formatDuration(info.fsync_ms)}`],
+        ['Disk', info.disk_full ? 'full' : `last fsync took ${formatDuration(info.fsync_ms)}`],
         ['Address', info.address],
         ['Version', info.version],
       ] : []),
@@ -154,7 +154,7 @@ export class DetailPanel {
       container.replaceChildren(create('img', { src: source, alt: `Result of ${id}`, onload: () => URL.revokeObjectURL(source) }))
     } else if (data.byteLength && kind !== 'shell') { // a shell result only repeats the output's tail
       const text = new TextDecoder().decode(data.slice(0, MAX_RESULT_BYTES))
-      const preview = text.includes('\0') ? `${formatCount(data.byteLength)} bytes. To save them: ${byId('command-prefix').textContent} result ${id} -o FILE`
+      const preview = text.includes('\0') ? `${formatCount(data.byteLength)} bytes. To download: ${byId('command-prefix').textContent} result ${id} -o FILE`
         : data.byteLength > MAX_RESULT_BYTES ? `${text}…` : text
       container.replaceChildren(create('p', { textContent: 'Result', className: 'muted' }), create('pre', { textContent: preview, tabIndex: 0 }))
     }
@@ -175,7 +175,7 @@ export class DetailPanel {
           const isInWindow = isFirst || (bottom > 0 && bottom <= innerHeight + 1)
           isFirst = false
           text += chunk
-          if (text.length > MAX_OUTPUT_CHARS) text = `[all of it: ${byId('command-prefix').textContent} logs ${id}]\n…${text.slice(-MAX_OUTPUT_CHARS)}`
+          if (text.length > MAX_OUTPUT_CHARS) text = `[full log: ${byId('command-prefix').textContent} logs ${id}]\n…${text.slice(-MAX_OUTPUT_CHARS)}`
           setText(output, text)
           if (isAtEnd) output.scrollTop = output.scrollHeight
           if (isInWindow && output.getBoundingClientRect().bottom > innerHeight) output.scrollIntoView({ block: 'end' })
@@ -199,21 +199,21 @@ function renderTask(task) {
   const times = [['Submitted', task.submitted_at], ['Started', started], ['Ended', task.finished_at], ['Next run', !task.finished_at && task.schedule?.next_at]]
   const required = Object.entries(task.require ?? {}).map(([name, value]) => `--require ${name}=${value}`)
   const fields = [
-    ['State', task.state === 'pending' ? 'waiting' : task.state],
+    ['State', task.state],
     ['Retried as', task.replaced_by && createLink(task.replaced_by)],
-    ['Command', !task.hidden && (task.kind === 'python' ? `a function in Python ${task.args}` : task.command)],
+    ['Command', !task.hidden && (task.kind === 'python' ? `function call (Python ${task.args})` : task.command)],
     ['Values', Object.entries(task.values ?? {}).map(([name, value]) => `${name}=${value}`).join(' ')],
     ['Job', task.job_id && createLink(task.job_id)],
     ['Schedule', task.cron ? `${task.cron} (${task.zone ?? 'UTC'})` : task.schedule_id && createLink(task.schedule_id)],
     ['Last run', task.schedule?.last_run && `${task.schedule.last_run} ${task.schedule.last_run_state ?? ''}`],
     ['Owner', task.owner],
     ...times.map(([name, time]) => [name, time && formatDate(time)]),
-    ['Asks for', task.slots && [`${task.slots} slot${task.slots > 1 ? 's' : ''}`, task.resources, ...required].filter(Boolean).join(', ')],
+    ['Requests', task.slots && [`${task.slots} slot${task.slots > 1 ? 's' : ''}`, task.resources, ...required].filter(Boolean).join(', ')],
     ['Used', usage && `${formatDuration(usage.cpu_ms)} of CPU time${usage.peak_memory_bytes ? `, ${formatCount(Math.ceil(usage.peak_memory_bytes / 2 ** 20))} MiB of memory` : ''}`],
   ].filter(([, value]) => value).map(([name, value]) =>
     create('div', { className: ['Command', 'Values'].includes(name) ? 'long' : '' }, create('dt', { textContent: name }), create('dd', {}, value)))
-  const notice = !isLive ? 'A recording has no output and no results.'
-    : task.hidden && `It belongs to ${task.owner || 'another owner'}, so you cannot read its arguments, reasons, output and result.`
+  const notice = !isLive ? 'Recordings do not include output or results.'
+    : task.hidden && `This task belongs to ${task.owner || 'another owner'}; its arguments, reasons, output and result are hidden.`
   return [
     reason && create('p', { textContent: reason, className: task.state === 'failed' ? 'danger' : '' }),
     create('dl', {}, ...fields),

@@ -37,7 +37,7 @@ export class ElectionPanel {
     const last = election.steps.length - 1
     const step = Math.min(this.step, last)
     const { sentence, rule, source } = election.steps[step]
-    const title = election.leader ? `How ${election.leader} became the leader` : 'The nodes choose a leader'
+    const title = election.leader ? `How ${election.leader} became the leader` : 'Election in progress'
     setText(byId('election-title'), `${title}, ${formatTime(election.steps[0].at_ms)}`)
     setText(byId('step'), sentence)
     setText(byId('rule'), `${rule} ${source}.`)

@@ -19,13 +19,13 @@ export function renderHeader(cluster, connectionError) {
     ? ` The new leader was elected ${formatDuration(last.start - previous.end)} after ${previous.node} was lost.` : ''
   setText(byId('subtitle'), `Cluster ${cluster.name}, term ${state.term}, ${formatCount(state.log_entries)} log entries.${election}`)
   const unfinished = state.pending + state.running
-  document.title = `${cluster.name}: ${unfinished ? `${formatCount(unfinished)} to do` : 'idle'}`
+  document.title = `${cluster.name}: ${unfinished ? `${formatCount(unfinished)} unfinished` : 'idle'}`
   const now = cluster.now()
   const rate = cluster.attempts.countFinished(now - RATE_WINDOW_MS, now) / RATE_WINDOW_MS * 1_000
   const stats = [
-    ['waiting', formatCount(state.pending)], ['running', formatCount(state.running)], ['succeeded', formatCount(state.succeeded)],
+    ['pending', formatCount(state.pending)], ['running', formatCount(state.running)], ['succeeded', formatCount(state.succeeded)],
     ['failed', formatCount(state.failed)], ...(state.cancelled ? [['cancelled', formatCount(state.cancelled)]] : []),
-    ['ended per second', rate.toFixed(1)],
+    ['finished per second', rate.toFixed(1)],
     ...(state.free ?? []).map(([resource, text]) => [`free ${resource}`, text]),
   ]
   renderList(byId('stats'), stats, ([label]) => label,

@@ -68,7 +68,7 @@ export class JobList {
     const isActive = finished < job.total
     row.ariaSelected = this.selectedId === job.id
     setText(title, job.title)
-    title.title = `${job.title}, of ${job.owner}`
+    title.title = `${job.title} (${job.owner})`
     for (const part of bar.children) part.style.width = `${100 * job[part.className] / job.total}%`
     const eta = job.paused ? ', paused'
       : isActive && finished ? `, ${formatDuration((this.cluster.now() - job.submitted) / finished * (job.total - finished))} left` : ''
@@ -91,8 +91,8 @@ export class JobList {
   async #cancelOrRetry(id, isCancel) {
     const job = await get(`/jobs/${id}`)
     const taskCount = formatTasks(isCancel ? job.total - countFinished(job) : job.failed + job.cancelled)
-    const isConfirmed = await (isCancel ? askConfirmation(`Cancel ${id}, ${job.title}? This stops all of its tasks that have not ended.`, `Cancel ${taskCount}`)
-      : askConfirmation(`Submit the failed and cancelled tasks of ${id}, ${job.title}, again?`, `Retry ${taskCount}`))
+    const isConfirmed = await (isCancel ? askConfirmation(`Cancel ${id}, ${job.title}? This stops all its unfinished tasks.`, `Cancel ${taskCount}`)
+      : askConfirmation(`Retry the failed and cancelled tasks of ${id}, ${job.title}?`, `Retry ${taskCount}`))
     if (!isConfirmed) return null
     const notice = await (isCancel ? cancel : retry)([id])
     await this.select(this.selectedId)

@@ -22,7 +22,7 @@ const jobs = new JobList(cluster)
 const tasks = new TaskList(cluster)
 const raft = new RaftPanel(cluster, renderPanels)
 const elections = new ElectionPanel(cluster)
-const DISCONNECTED_MESSAGE = 'The connection to `raftctl dashboard` was lost. Trying again.'
+const DISCONNECTED_MESSAGE = 'Lost connection to `raftctl dashboard`. Reconnecting…'
 let connectionError = ''
 let timer = 0
 

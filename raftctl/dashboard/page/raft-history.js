@@ -61,7 +61,7 @@ export function findPartitions(events, voters) {
     for (const peer of peers) event === 'cut' ? blockedPeers.get(node).add(peer) : blockedPeers.get(node).delete(peer)
     const isPartitioned = (voters.length - blockedPeers.get(node).size) * 2 <= voters.length
     if (isPartitioned && !ongoing.has(node)) {
-      ongoing.set(node, { node, start: time, end: null, cause: 'cut off' })
+      ongoing.set(node, { node, start: time, end: null, cause: 'partitioned' })
       absences.push(ongoing.get(node))
     } else if (!isPartitioned && ongoing.has(node)) {
       ongoing.get(node).end = time
@@ -81,7 +81,7 @@ export function findLeaderGaps(leaderships) {
 
 /** Return timeline markers as {time, text, term}. `term` is null for faults. */
 export function buildMarkers(leaderships, absences) {
-  const markers = leaderships.map(({ node, term, start }) => ({ time: start, text: `${node} leads, term ${term}`, term }))
+  const markers = leaderships.map(({ node, term, start }) => ({ time: start, text: `${node} elected, term ${term}`, term }))
   const onsets = absences.map(absence => ({ ...absence, time: absence.start, state: absence.cause }))
   const recoveries = absences.filter(absence => absence.end).map(absence => ({ ...absence, time: absence.end, state: 'back' }))
   const faults = [...onsets, ...recoveries].sort((a, b) => a.time - b.time)
@@ -97,23 +97,23 @@ export function buildMarkers(leaderships, absences) {
 
 /** Return the cluster health headline. */
 export function summarizeHealth({ leader, nodes, absences, isWorking, problem }) {
-  if (problem) return 'The cluster does not answer.'
+  if (problem) return 'The cluster is unreachable.'
   const listAbsent = cause => absences.filter(absence => !absence.end && absence.cause === cause).map(absence => absence.node).sort()
-  const partitioned = listAbsent('cut off')
+  const partitioned = listAbsent('partitioned')
   const paused = nodes.filter(node => node.health === 'paused').map(node => node.name).sort()
   const down = [...new Set([...listAbsent('down'), ...nodes.filter(node => node.health !== 'up').map(node => node.name)])]
     .filter(name => ![...partitioned, ...paused].includes(name) && nodes.some(node => node.name === name)).sort()
   const voters = nodes.filter(node => node.role === 'voter')
   const lost = voters.map(node => node.name).filter(name => [...down, ...paused].includes(name))
   if (lost.length * 2 >= voters.length && lost.length) {
-    return `${joinWithVerb(lost)} ${down.length ? 'down' : 'paused'}. Without a majority, no node can lead, and no new task starts.`
+    return `${joinWithVerb(lost)} ${down.length ? 'down' : 'paused'}. No quorum: no leader can be elected, and no new tasks start.`
   }
   if (!leader) {
-    return `The nodes choose a new leader. ${isWorking ? 'Running tasks continue.' : ''}`.trim()
+    return `Electing a new leader. ${isWorking ? 'Running tasks continue.' : ''}`.trim()
   }
-  const progress = isWorking ? ', and the work goes on' : ''
-  if (down.length) return `${joinWithVerb(down)} down. ${leader} leads${progress}.`
-  if (paused.length) return `${joinWithVerb(paused)} paused. ${leader} leads${progress}.`
-  if (partitioned.length) return `${joinWithVerb(partitioned)} cut off. ${leader} leads${progress}.`
-  return nodes.length > 1 ? `All ${nodes.length} nodes are up. ${leader} leads.` : `${joinNames([leader])} is up and leads.`
+  const progress = isWorking ? '; tasks keep running' : ''
+  if (down.length) return `${joinWithVerb(down)} down. ${leader} is the leader${progress}.`
+  if (paused.length) return `${joinWithVerb(paused)} paused. ${leader} is the leader${progress}.`
+  if (partitioned.length) return `${joinWithVerb(partitioned)} partitioned. ${leader} is the leader${progress}.`
+  return nodes.length > 1 ? `All ${nodes.length} nodes are up. ${leader} is the leader.` : `${joinNames([leader])} is up and is the leader.`
 }

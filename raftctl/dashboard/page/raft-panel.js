@@ -41,7 +41,7 @@ export class RaftPanel {
     byId('columns').classList.toggle('collapsed', !isOpen)
     setText(byId('raft-toggle'), isOpen ? 'Hide' : 'Show')
     byId('raft-toggle').ariaExpanded = isOpen
-    setText(byId('raft-line'), isOpen || !this.cluster.leader ? '' : `${this.cluster.leader} leads`)
+    setText(byId('raft-line'), isOpen || !this.cluster.leader ? '' : `${this.cluster.leader} is the leader`)
     if (!isOpen) return
     this.indexes = this.#selectIndexes()
     renderList(byId('logs'), logs, log => log.node,
@@ -88,16 +88,16 @@ export class RaftPanel {
     const isLeader = log.node === cluster.leader
     const uncommitted = log.last_index - log.commit_index
     setText(name, log.node)
-    name.className = isLeader ? 'leads' : ''
+    name.className = isLeader ? 'leader' : ''
     renderBlocks(blocks, this.indexes, (block, index) => {
       const term = this.#termAt(log, index)
       const className = index === null ? 'gap' : term ? `term-${cluster.termColour(term)} ${index > log.commit_index ? 'open' : 'committed'}` : 'none'
       if (block.className !== className) block.className = className
     })
-    blocks.ariaLabel = `The log ends with entry ${log.last_index}; ${uncommitted ? `${uncommitted} not committed` : 'all are committed'}.`
+    blocks.ariaLabel = `The log ends at index ${log.last_index}; ${uncommitted ? `${uncommitted} not committed` : 'all are committed'}.`
     const fault = cluster.faultState(log.node)
-    const status = log.known_at_ms ? `${fault || 'no answer'} since ${formatTime(log.known_at_ms)}` : fault
-    setText(note, status ? status + (uncommitted && !log.known_at_ms ? `, ${formatCount(uncommitted)} not committed` : '') : isLeader ? 'leads' : '')
+    const status = log.known_at_ms ? `${fault || 'unreachable'} since ${formatTime(log.known_at_ms)}` : fault
+    setText(note, status ? status + (uncommitted && !log.known_at_ms ? `, ${formatCount(uncommitted)} not committed` : '') : isLeader ? 'leader' : '')
     note.className = status ? 'danger' : 'muted'
   }
 
@@ -130,13 +130,13 @@ function renderBlocks(parent, indexes, fill) {
 function listFaultActions(cluster) {
   const { leader, nodes, nodeActions } = cluster
   const nodesInState = state => nodes.map(node => node.name).filter(name => cluster.faultState(name) === state)
-  const [down, paused, partitioned] = ['down', 'paused', 'cut off'].map(nodesInState)
+  const [down, paused, partitioned] = ['down', 'paused', 'partitioned'].map(nodesInState)
   const repairs = [
     { action: 'start', names: down, text: `Start ${joinNames(down)}` },
     { action: 'resume', names: paused, text: `Thaw ${joinNames(paused)}` },
-    { action: 'heal', names: partitioned, text: 'Connect all nodes' },
+    { action: 'heal', names: partitioned, text: 'Heal partition' },
   ].filter(repair => repair.names.length)
-  const faultLabels = { kill: 'Kill', pause: 'Freeze', isolate: 'Cut off' }
+  const faultLabels = { kill: 'Kill', pause: 'Freeze', isolate: 'Isolate' }
   const actions = repairs.length || !leader ? repairs
     : Object.entries(faultLabels).map(([action, verb]) => ({ action, names: [leader], text: `${verb} ${leader}` }))
   return actions.filter(fault => nodeActions.includes(fault.action))

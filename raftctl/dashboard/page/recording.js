@@ -71,7 +71,7 @@ export const now = () => recording.now()
 export const speed = () => (recording.isPlaying ? recording.speed : 0)
 
 /** Reject all requests: a replay has no cluster. */
-export async function request() { throw new Error('This is a recording. It cannot be changed, and has no more details.') }
+export async function request() { throw new Error('This is a recording: it is read-only and has no further details.') }
 export const post = request
 export const get = request
 export async function* streamText() { await request() }

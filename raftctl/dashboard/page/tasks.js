@@ -10,7 +10,7 @@ const INITIAL_LIMIT = 25
 const COLLAPSED_REASONS = 3
 const MAX_TITLE_CHARS = 24
 const DEBOUNCE_MS = 200
-const STATE_ICONS = { failed: '✕', running: '▸', waiting: '·', scheduled: '◷', succeeded: '✓', cancelled: '–' }
+const STATE_ICONS = { failed: '✕', running: '▸', pending: '·', scheduled: '◷', succeeded: '✓', cancelled: '–' }
 const BULK_ACTIONS = { failed: 'Retry', running: 'Cancel', pending: 'Cancel' }
 
 export class TaskList {
@@ -19,7 +19,7 @@ export class TaskList {
     this.refresher = new Refresher(signal => this.#load(signal), error => this.#setResult(null, error.message))
     // Grouping failures can take seconds on a busy cluster, so it refreshes independently of the list.
     this.reasonsRefresher = new Refresher(signal => this.#loadReasons(signal), error => {
-      this.failures = { error: ` The reasons of failures are missing: ${error.message}` }
+      this.failures = { error: ` Cannot load failure reasons: ${error.message}` }
       this.render()
     })
     this.isExpanded = false
@@ -100,8 +100,8 @@ export class TaskList {
     renderList(byId('task-rows'), rows, task => task.number,
       ({ number }) => createRow(5, () => navigate(`t${number}`)), (row, task) => this.#updateRow(row, this.cluster.refreshRow(task, fetchedAt), hasOwners))
     this.#renderReasons(filter, rows.length)
-    const placeholder = Object.values(filter).some(Boolean) ? 'No task matches.' : 'No tasks yet.'
-    const note = !this.result ? this.error || 'Loading…' : rows.length ? `${more ? 'The first ' : ''}${formatTasks(rows.length)}.` : placeholder
+    const placeholder = Object.values(filter).some(Boolean) ? 'No matching tasks.' : 'No tasks yet.'
+    const note = !this.result ? this.error || 'Loading…' : rows.length ? `${more ? 'First ' : ''}${formatTasks(rows.length)}.` : placeholder
     setText(byId('list-note'), note + (this.failures?.error ?? ''))
     byId('more').hidden = !more
     byId('job-filter').hidden = !this.job
@@ -121,7 +121,7 @@ export class TaskList {
       this.#search()
     }), ({ cells: [countCell, text] }, group) => {
       setText(countCell, `${formatCount(group.count)}${more ? '+' : ''} ×`)
-      text.title = group.example || 'no reason is shown'
+      text.title = group.example || 'no reason available'
       setText(text.firstChild ?? text.appendChild(create('p')), text.title)
       countCell.className = text.className = 'danger'
     })
@@ -129,7 +129,7 @@ export class TaskList {
 
   #updateRow(row, task, hasOwners) {
     const now = this.cluster.now()
-    const state = task.state === 'pending' ? 'waiting' : task.state
+    const { state } = task
     const isUnreachable = state === 'running' && this.cluster.findAbsence(task.node, now)
     const reason = state !== 'succeeded' && task.reason
     const status = isUnreachable ? '↻ node is silent'
@@ -156,10 +156,9 @@ export class TaskList {
     const { filter } = this.result
     const verb = BULK_ACTIONS[filter.state]
     const { ids, jobs, count: total } = await get('/selection', filter)
-    if (!total) return [`There is no such task that you can ${verb.toLowerCase()}${verb === 'Retry' ? ' and have not retried' : ''}.`]
-    const state = filter.state === 'pending' ? 'waiting' : filter.state
-    const warning = jobs.length ? ` This stops ${joinNames(jobs)} as a whole, with the tasks that run.` : ''
-    if (!await askConfirmation(`${verb} all ${state} tasks that match the filter?${warning}`, `${verb} ${formatTasks(total)}`)) return null
+    if (!total) return [`No matching tasks that you can ${verb.toLowerCase()}${verb === 'Retry' ? ' and have not retried' : ''}.`]
+    const warning = jobs.length ? ` This stops all of ${joinNames(jobs)}, including running tasks.` : ''
+    if (!await askConfirmation(`${verb} all ${filter.state} tasks that match the filter?${warning}`, `${verb} ${formatTasks(total)}`)) return null
     return verb === 'Retry' ? retry(ids.reverse()) : cancel([...jobs, ...ids])
   }
 }

@@ -79,7 +79,7 @@ export class Timeline {
     byId('next-failure').disabled = !attempts.failures.length
     byId('all').disabled = !attempts.count
     this.canvas.ariaLabel = `${attempts.count} attempts, ${attempts.failures.length} failed; shown from ${formatTime(from)} ` +
-      `to ${formatTime(to)}. The list of tasks has the same attempts. Keys: arrows, plus, minus, A, L and F.`
+      `to ${formatTime(to)}. The task list shows the same attempts. Keys: arrows, plus, minus, A, L and F.`
   }
 
   #isMoving() {

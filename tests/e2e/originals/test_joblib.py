@@ -226,7 +226,7 @@ def test_other_machines_can_read_a_memmap(shared_pair: ProcessCluster) -> None:
 def test_a_writable_memmap_is_refused_for_other_machines(shared_pair: ProcessCluster, name: str) -> None:
     there, here = REMOTE.run_both(shared_pair, SAME[name])
     assert (there.exit_code, here.exit_code, here.stdout) == (0, 1, "")
-    assert "InvalidArguments: calls cannot write into the memmap ./out.bin" in here.exception
+    assert "InvalidArguments: calls cannot write to memmap ./out.bin" in here.exception
     assert "mode='r'" in here.stderr
     assert "spawn" not in here.stderr
 

@@ -36,7 +36,7 @@ def test_commands_take_all_of_a_name_or_say_that_they_do_not(shell: Shell, clust
     ran = shell("result", "x")
     assert (ran.out, ran.err) == (
         "new",
-        "note: x means only t4 here; also unfinished with this name: j1 t3\n",
+        "note: x selects only t4; also unfinished with this name: j1 t3\n",
     )
     for command in ("task priority x 3", "pause x", "resume x"):
         ran = shell(*command.split(), "-q")

@@ -93,7 +93,7 @@ def test_job_cancel_cancels_only_what_is_named(shell: Shell) -> None:
 def test_a_wrong_word_changes_nothing(shell: Shell) -> None:
     for word in ("", "t1,", "t1-j2", "j2-j1"):
         assert shell("cancel", "t4", word).code == ExitCode.USAGE, word
-    assert shell("cancel", "t1,mop").err.startswith("error: there is no task, job or name 'mop'\n")
+    assert shell("cancel", "t1,mop").err.startswith("error: task or job 'mop' not found\n")
     assert printed_ids(shell, "task list --state cancelled") == ""
 
 

@@ -109,7 +109,7 @@ async def test_a_change_whose_answer_is_lost_is_not_repeated(
 ) -> None:
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
     async with make_client(cluster) as client:
-        with pytest.raises(errors.OutcomeUnknown, match="the outcome is unknown") as caught:
+        with pytest.raises(errors.OutcomeUnknown, match="outcome unknown") as caught:
             await client.admin.remove_member("n2")
         assert caught.value.try_ == "raftctl raft members"
     assert sum(node.calls["RemoveMember"] for node in cluster.nodes.values()) == 1

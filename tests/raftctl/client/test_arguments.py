@@ -144,7 +144,7 @@ def test_each_wrong_type_is_refused_with_the_name_of_the_argument(
 ) -> None:
     functions: list[Any] = [Client, raftctl.AsyncClient, RaftExecutor, raftctl.LocalCluster]
     functions += [Submission, Dependency, Graph, GraphTask, GraphEdge]
-    own_words = "submit needs|cannot be called"
+    own_words = "submit requires|not callable"
     problems = []
     cluster.submit()
     with Client() as client, RaftExecutor() as executor:

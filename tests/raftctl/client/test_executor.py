@@ -82,14 +82,14 @@ def test_objects_describe_themselves(cluster: ThreadedCluster, slots: FunctionRu
     with RaftExecutor(cluster=cluster.endpoints) as executor, Client(cluster.endpoints) as client:
         futures = [executor.submit(wait_for_gate, n) for n in range(5)]
         wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots work")
-        assert repr(executor) == "<RaftExecutor 'farm', 1 node: 2 running, 3 waiting>"
-        assert repr(client) == "<Client 'farm', 1 node: 0 calls under way>"
+        assert repr(executor) == "<RaftExecutor 'farm', 1 node: 2 running, 3 pending>"
+        assert repr(client) == "<Client 'farm', 1 node: 0 calls in flight>"
         first = next(future for future in futures if future.running())
         gate.set()
         assert first.result(DEADLINE_S) in range(5)
         assert repr(first) == f"<Future of {first.task_id} state=finished returned int>"
     assert repr(client) == "<Client 'farm', 1 node: closed>"
-    assert repr(executor) == "<RaftExecutor 'farm', 1 node: 0 running, 0 waiting, shut down>"
+    assert repr(executor) == "<RaftExecutor 'farm', 1 node: 0 running, 0 pending, shut down>"
     assert cluster.token not in repr(client) + repr(executor)
 
 
@@ -291,7 +291,7 @@ def test_ctrl_c_says_if_the_cluster_has_not_cancelled_the_calls_yet(
         raise KeyboardInterrupt
     assert future.cancelled()
     assert caplog.messages == [
-        "the cluster has not confirmed yet which calls it has cancelled\ntry: raftctl -c farm task list"
+        "the cluster has not confirmed the cancellations yet\ntry: raftctl -c farm task list"
     ]
     wait_until(lambda: str(cluster.tasks["t1"].state) == "5", DEADLINE_S, "it is cancelled")
 
@@ -399,7 +399,7 @@ next(changes)
 if (child := os.fork()) != 0:
     _, status = os.waitpid(child, 0)
     print("ended with", os.waitstatus_to_exitcode(status), flush=True)
-    os._exit(0)  # the call is still under way
+    os._exit(0)  # the call is still in flight
 signal.alarm(20)  # should it wait for ever
 for ask in (client.status, lambda: client.call(abs, -1), lambda: executor.submit(abs, -1)):
     try:

@@ -45,7 +45,7 @@ def test_a_file_that_is_deleted_or_replaced_is_refused_but_a_result_is_copied(tm
     array = np.memmap(file, mode="w+", shape=2)
     call = serialize(array)
     file.unlink()
-    with pytest.raises(InvalidArguments, match="its file is deleted"):
+    with pytest.raises(InvalidArguments, match="its file was deleted"):
         serialize(array)
     assert pickle.loads(dump_result(memmaps.joblib_batch(lambda: array, True))).tolist() == [0, 0]
     file.write_bytes(b"ab")

@@ -232,7 +232,7 @@ def test_a_warning_names_the_function_with_large_calls(
         client.gather(client.map(pick, [TABLE] * 3, range(3)), timeout_s=DEADLINE_S)
         client.call(len, bytes(900_000)).result(DEADLINE_S)
     (message,) = caplog.messages
-    assert "a call of pick has 2.0 MB" in message
+    assert "a call to pick is 2.0 MB" in message
 
 
 def test_a_task_needs_no_blake3_because_the_environment_of_its_project_may_lack_it() -> None:

@@ -155,8 +155,8 @@ def test_nodes_with_different_states_are_errors(shell: Shell, cluster: ThreadedC
     cluster.stop("n3")
     ran = shell("doctor")
     assert ran.code == ExitCode.ERROR
-    assert "error    the states of n2 and the leader differ, and no majority agrees" in ran.out
-    assert "error    n3 has ended, because its state differed from that of a majority" in ran.out
+    assert "error    n2 has diverged from the leader" in ran.out
+    assert "error    n3 exited because its state diverged from the majority" in ran.out
     assert "n3 is unreachable" not in ran.out
 
 

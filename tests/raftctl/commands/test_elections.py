@@ -42,8 +42,8 @@ def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
         "n1 leads in term 2",
     ]
     silent, known = ran.err.splitlines()
-    assert silent == "note: n3 cannot be reached"
-    assert known.startswith("note: the events of n2 are known from ")
+    assert silent == "note: n3 is unreachable"
+    assert known.startswith("note: n2 has no event history before ")
 
     (last,) = shell("raft", "timeline", "-n", "1", "-o", "json").value
     assert last["at"] == "2023-11-14T22:13:20.002000Z"
@@ -120,4 +120,4 @@ def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: ThreadedC
     assert one["logs"][0]["entries"][2] == {"index": 3, "term": 2, "content": "submit"}
     assert one["logs"][0]["commit_index"] == 2
     cluster.stop("n1")
-    assert shell("raft", "log").out.endswith("no answer: n1\n")
+    assert shell("raft", "log").out.endswith("unreachable: n1\n")

@@ -41,7 +41,7 @@ def test_quiet_prints_only_names(shell: Shell) -> None:
 
 
 def test_a_snapshot_is_taken(shell: Shell, cluster: ThreadedCluster) -> None:
-    assert shell("raft", "snapshot").out.startswith("n1: snapshot of the entries up to ")
+    assert shell("raft", "snapshot").out.startswith("n1: snapshot at index ")
     value = shell("raft", "snapshot", "n3", "-o", "json").value
     assert value.keys() == {"cluster", "node", "index", "term", "size_bytes", "first_index"}
     assert value["node"] == "n3"
@@ -86,9 +86,7 @@ def test_commands_that_need_the_leader_say_why_there_is_none(
     for words in ("raft snapshot", "node info leader", "node remove leader", "node promote leader"):
         ran = shell(*words.split())
         assert ran.code == ExitCode.UNAVAILABLE
-        assert ran.err == (
-            "error: no leader: 3 of 3 voters are up, but they have not elected one\ntry: raftctl heal\n"
-        )
+        assert ran.err == ("error: no leader elected, although 3 of 3 voters are up\ntry: raftctl heal\n")
 
 
 def test_a_node_that_cannot_lead_is_refused_with_the_reason(shell: Shell, cluster: ThreadedCluster) -> None:
@@ -123,5 +121,5 @@ def test_an_error_from_one_node_says_that_only_it_was_asked(
     assert run(["--address", address, "--timeout", "300ms", "submit", "noop"]) == ExitCode.UNAVAILABLE
     what, try_ = capsys.readouterr().err.splitlines()
     others = ",".join(cluster.nodes[name].address for name in ("n1", "n3"))
-    assert what == "error: n2 knows no leader; no other node was asked"
+    assert what == "error: no leader known to n2; no other node was queried"
     assert try_.startswith(f"try: --address {address},{others}, then run it again with --request-id ")

@@ -586,7 +586,7 @@ def test_last_is_never_a_task_of_another_user(
     shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     missing = shell("task", "cancel", "last")
-    assert (missing.code, missing.err.splitlines()[0]) == (3, "error: you have no task in this cluster")
+    assert (missing.code, missing.err.splitlines()[0]) == (3, "error: you have no tasks in this cluster")
     shell("submit", "noop", "--array", "0-1")
     cluster.submit(array=ArraySpec(0, 1), owner="somebody else")
     monkeypatch.setenv(

@@ -13,72 +13,72 @@ from raftd.monitoring.raft_events import RaftEventKind
 
 SENTENCES = {
     "killed_leader": """
-        n2, n3, n4 and n5 notice that the process of n1 has ended.
-        n5 asks whether the others would vote for it in term 3.
+        n2, n3, n4 and n5 detect that n1 has exited.
+        n5 requests pre-votes for term 3.
         n2, n3 and n4 would vote for n5.
-        n5 asks for votes in term 3, and votes for itself.
+        n5 requests votes for term 3, and votes for itself.
         n2, n3 and n4 vote for n5.
-        n5 leads in term 3.
+        n5 becomes the leader for term 3.
         n2, n3 and n4 follow n5.
-        n5 has committed the first entry of term 3.
+        n5 commits the first entry of term 3.
     """,
     "cut_off_leader": """
-        n5 is cut off from n1, n2, n3 and n4.
-        n1 no longer hears the leader n5.
-        n1 asks whether the others would vote for it in term 4.
+        n5 is partitioned from n1, n2, n3 and n4.
+        n1 no longer hears from leader n5.
+        n1 requests pre-votes for term 4.
         n2, n3 and n4 would vote for n1.
-        n1 asks for votes in term 4, and votes for itself.
+        n1 requests votes for term 4, and votes for itself.
         n2, n3 and n4 vote for n1.
-        n1 leads in term 4.
+        n1 becomes the leader for term 4.
         n2, n3 and n4 follow n1.
-        n1 has committed the first entry of term 4.
-        n5 stops leading, because it does not hear from a majority.
+        n1 commits the first entry of term 4.
+        n5 steps down after losing contact with the majority.
         n5 follows n1.
     """,
     "split_vote": """
-        n1 and n3 notice that the process of n2 has ended.
-        n1 and n3 ask whether the others would vote for them in term 3.
+        n1 and n3 detect that n2 has exited.
+        n1 and n3 request pre-votes for term 3.
         n3 would vote for n1.
         n1 would vote for n3.
-        n1 and n3 ask for votes in term 3, and each votes for itself.
+        n1 and n3 request votes for term 3, and each votes for itself.
         n3 does not vote for n1.
         n1 does not vote for n3.
-        n1 asks whether the others would vote for it in term 4.
+        n1 requests pre-votes for term 4.
         n3 would vote for n1.
-        n1 asks for votes in term 4, and votes for itself.
+        n1 requests votes for term 4, and votes for itself.
         n3 votes for n1.
-        n1 leads in term 4.
+        n1 becomes the leader for term 4.
         n3 follows n1.
-        n1 has committed the first entry of term 4.
+        n1 commits the first entry of term 4.
     """,
     "transfer": """
-        n1 hands the leadership over to n3.
-        n3 asks for votes in term 3, and votes for itself.
-        n1 stops leading, because it has heard of term 3.
+        n1 transfers leadership to n3.
+        n3 requests votes for term 3, and votes for itself.
+        n1 steps down after seeing term 3.
         n1 and n2 vote for n3.
-        n3 leads in term 3.
+        n3 becomes the leader for term 3.
         n1 and n2 follow n3.
-        n3 has committed the first entry of term 3.
+        n3 commits the first entry of term 3.
     """,
     "later_term": """
-        n1 asks whether the others would vote for it in term 5.
-        n3 is connected to n1 again.
-        n1 asks whether the others would vote for it in term 5.
-        n3 stops leading, because it has heard of term 4.
+        n1 requests pre-votes for term 5.
+        n3 reconnects to n1.
+        n1 requests pre-votes for term 5.
+        n3 steps down after seeing term 4.
         n3 would not vote for n1.
-        n2 no longer hears the leader n3.
-        n2 asks whether the others would vote for it in term 4.
+        n2 no longer hears from leader n3.
+        n2 requests pre-votes for term 4.
         n1 would not vote for n2.
         n3 would vote for n2.
-        n3 asks whether the others would vote for it in term 5.
+        n3 requests pre-votes for term 5.
         n1 and n2 would vote for n3.
-        n3 asks for votes in term 5, and votes for itself.
+        n3 requests votes for term 5, and votes for itself.
         n3 would not vote for n1.
         n2 would not vote for n1.
         n1 and n2 vote for n3.
-        n3 leads in term 5.
+        n3 becomes the leader for term 5.
         n1 and n2 follow n3.
-        n3 has committed the first entry of term 5.
+        n3 commits the first entry of term 5.
     """,
 }
 """The expected explanation of the last election in each recording under ``elections``."""

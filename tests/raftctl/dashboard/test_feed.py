@@ -224,4 +224,4 @@ async def test_pages_say_that_no_node_answers(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, open_page):
         cluster.stop("n1")
         page = open_page()
-        await page.read_until(lambda: "does not answer" in page.problem, "the problem")
+        await page.read_until(lambda: "unreachable" in page.problem, "the problem")

@@ -178,7 +178,7 @@ async def test_output_that_cannot_be_read_ends_with_the_reason(cluster: Threaded
     async with open_browser(cluster) as (browser, _):
         answer = await browser.get("/tasks/t1/output")
         assert answer.status == 200
-        assert answer.body == b"epoch 1\n[the rest cannot be read: n2 has lost it]\n"
+        assert answer.body == b"epoch 1\n[cannot read the remaining output: n2 has lost it]\n"
 
 
 async def test_pages_show_why_a_request_has_failed(cluster: ThreadedCluster) -> None:

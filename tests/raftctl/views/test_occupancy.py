@@ -64,7 +64,7 @@ def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: s
 def test_a_silent_node_is_shown_with_its_tasks_and_when_they_are_placed_again() -> None:
     seen = unhealthy_view("cut off", "executing")
     text = render_text(status.render_nodes(seen, seen.status.nodes, age_ms=1_000), 80)
-    assert "n2    cut off     -  t9 starts again in 3 s" in text
+    assert "n2    partitioned     -  t9 restarts in 3 s" in text
     assert "down" in render_text(status.render_status(unhealthy_view("down", "free"), "default", NOW))
 
 
@@ -80,9 +80,9 @@ def test_limits_of_a_working_node_are_shown() -> None:
     ("cuts", "said"),
     [
         ((), None),
-        ([(a, b) for a, b in product(("n1", "n2"), ("n3", "n4", "n5"))], "cut: n1 n2 | n3 n4 n5"),
-        ([("n1", "n2")], "cut: n1 -> n2"),
-        ([("n1", name) for name in ("n2", "n3", "n4", "n5")], "cut: n1 | n2 n3 n4 n5"),
+        ([(a, b) for a, b in product(("n1", "n2"), ("n3", "n4", "n5"))], "partition: n1 n2 | n3 n4 n5"),
+        ([("n1", "n2")], "partition: n1 -> n2"),
+        ([("n1", name) for name in ("n2", "n3", "n4", "n5")], "partition: n1 | n2 n3 n4 n5"),
     ],
 )
 def test_a_partition_is_at_the_top(cuts: list[tuple[str, str]], said: str | None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import permutations, product
 
 import pytest
@@ -91,8 +92,8 @@ def test_rows_and_parts_that_do_not_fit_are_mentioned() -> None:
     text = "".join(render_lines(make_view(executing=running)))
     assert "and 12 more" in text
     assert "and 5 more" in text, "the status has only two of seven jobs"
-    assert "no room for Log" in render_lines(view(), (80, 18))[-1]
-    assert "no room for Jobs and Log" in render_lines(view(), (80, 10))[1]
+    assert "─ Log hidden" in render_lines(view(), (80, 18))[-1]
+    assert "Jobs and Log hidden" in render_lines(view(), (80, 10))[1]
 
 
 def test_the_only_owner_is_shown_to_others_and_the_columns_stay() -> None:
@@ -110,38 +111,40 @@ def test_the_only_owner_is_shown_to_others_and_the_columns_stay() -> None:
 
 def test_the_sentence_names_the_trouble() -> None:
     assert render_lines(replace(view(), absent={"n5": "down"}))[0].startswith(
-        "n5 is down. n3 leads, and the work goes on."
+        "n5 is down. n3 is the leader; tasks keep running."
     )
     side = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
     old = replace(view(stale=True), infos={name: node_info(name) for name in side}, problem=NoLeader("none"))
     old = replace(old, status=replace(old.status, nodes=tuple(map(node_row, side))))
-    assert build_headline(old)[1] == "The nodes choose a new leader. The tables are old."
-    assert "none gets a majority" in build_headline(old, leaderless_ms=60_000)[0]
+    assert build_headline(old)[1] == "Electing a new leader. Data is stale."
+    assert "cannot elect a leader" in build_headline(old, leaderless_ms=60_000)[0]
     cut = replace(old, cuts=tuple((a, b) for a, b in permutations(side, 2) if side[a] != side[b]))
     assert (
         render_lines(cut)[0].strip()
-        == "No majority: n1+n2, n3+n4 and n5 cannot reach each other. The tables are old."
+        == "No quorum: n1+n2, n3+n4 and n5 cannot reach each other. Data is stale."
     )
-    assert render_lines(cut, (50, 24))[0].endswith("The tables are old.")
+    assert render_lines(cut, (50, 24))[0].endswith("Data is stale.")
     three = {name: node_info(name) for name in ("n1", "n2", "n3")}
     one_way = replace(old, infos=three, cuts=(("n1", "n2"), ("n1", "n3")))
-    assert build_headline(one_way)[0].plain == "No majority: n1 cannot reach n2 and n3; n4 and n5 are silent."
+    assert (
+        build_headline(one_way)[0].plain == "No quorum: n1 cannot reach n2 and n3; n4 and n5 are unreachable."
+    )
 
 
 def test_old_tables_name_no_leader_and_no_time_left() -> None:
     assert " left" in "".join(render_lines(view()))
     assert " left" not in "".join(render_lines(replace(view(stale=True), problem=NoLeader("none"))))
     lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, problem="no node answers")
-    assert [line.plain.split()[2] for line in lines[2:7]] == ["silent"] * 4 + ["lost"]
-    assert not any(" left" in line or " again in " in line for line in lines)
+    assert [line.plain.split()[2] for line in lines[2:7]] == ["unreachable"] * 4 + ["lost"]
+    assert not any(" left" in line or re.search("restarts? in ", line) for line in lines)
 
 
 def test_times_advance_only_while_the_cluster_answers() -> None:
     for problem, time in ((None, " 7 s "), ("no node answers", " 4 s ")):
         lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, age_ms=3_000, problem=problem)
         assert time in lines[10]
-        assert ("silent" if problem else "leader") in lines[4]
-        assert ("has not answered for 3 s" in lines[0]) == bool(problem)
+        assert ("unreachable" if problem else "leader") in lines[4]
+        assert ("unreachable for 3 s" in lines[0]) == bool(problem)
 
 
 def test_a_lane_shows_work_failures_and_trouble() -> None:
@@ -165,6 +168,6 @@ def test_failures_and_elections_stay_in_the_log_for_a_while() -> None:
         ("499", "Occupy", "t499 on n2"),
         ("489", "Vacate", "t489 on n2: succeeded"),
         ("1", "Vacate", "t1 on n2: failed: boom"),
-        ("", "term 4", "n3 leads, with the votes of n1, n2 and n4"),
+        ("", "term 4", "n3 elected with votes from n1, n2 and n4"),
     ]
     assert [line.log_index for line in history.select_lines(2, NOW + PIN_MS)[0]] == ["499", "498"]

@@ -15,7 +15,7 @@ from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, rende
 
 ENDED = format_time(NOW - 58_000)
 PAGE = f"""\
-n5 is lost. n3 leads, and the work goes on.
+n5 is lost. n3 is the leader; tasks keep running.
 default  leader n3  term 4  quorum 4/5  queue 14 pending 2 running  commit 1204
 
 Nodes
@@ -40,10 +40,10 @@ n3        1
 n4        1
 
 Jobs  and 5 more
-ID      TASK              DONE        ENDED    FAILED  NOTE
-───────────────────────────────────────────────────────────────────────
-j3      train             ━━━━────   52/100  5 failed  about 4 min left
-j4      shell convert {{}}  ────────      0/9
+ID      TASK              DONE      FINISHED    FAILED  NOTE
+────────────────────────────────────────────────────────────────────────
+j3      train             ━━━━────    52/100  5 failed  about 4 min left
+j4      shell convert {{}}  ────────       0/9
 
 Failed
 ID      NODE  AT        FAILED TASK     REASON
@@ -163,8 +163,8 @@ def test_a_change_is_one_line() -> None:
 def test_the_table_of_raft_status() -> None:
     seen = view()
     text = render_text(raft.render_status(seen.infos, ["n5"], "default"))
-    assert "n3    leader       4  n3        1204     1204  1-1204         -" in text
-    assert "n5    silent" in text
+    assert "n3    leader          4  n3        1204     1204  1-1204         -" in text
+    assert "n5    unreachable" in text
     assert "Replication  according to n3" in text
 
 
@@ -197,9 +197,9 @@ def test_a_full_disk_stops_submissions_only_if_a_majority_or_the_leader_is_affec
         }
         return render_text(raft.render_status(infos, (), "default"))
 
-    assert "disk full: n3; the other nodes continue, and submissions are accepted" in said("n3")
-    assert "disk full: n1; submissions are refused until there is free disk space" in said("n1")
-    assert "disk full: n2, n3; submissions are refused until there is free disk space" in said("n2", "n3")
+    assert "disk full: n3; the other nodes still accept submissions" in said("n3")
+    assert "disk full: n1; submissions are rejected until space is freed" in said("n1")
+    assert "disk full: n2, n3; submissions are rejected until space is freed" in said("n2", "n3")
 
 
 def test_the_table_of_members() -> None:
@@ -218,10 +218,10 @@ def test_the_table_of_members() -> None:
         leads=True,
     )
     text = render_text(raft.render_members(found, "default"))
-    assert "default  leader n1  a change is in progress: old and new voters must agree" in text
-    assert "Members  1 voter, 3 learning" in text
-    assert "n2    leaving  127.0.0.1:40001  00000000000000a1  leaves with this change" in text
-    assert "n4    learner  127.0.0.1:40001  00000000000000a1  votes when caught up" in text
+    assert "default  leader n1  joint configuration: membership change in progress" in text
+    assert "Members  1 voter, 3 learners" in text
+    assert "n2    leaving  127.0.0.1:40001  00000000000000a1  being removed" in text
+    assert "n4    learner  127.0.0.1:40001  00000000000000a1  promoted when caught up" in text
     assert "n5    learner  127.0.0.1:40001  00000000000000a1  replaces n1 when caught up" in text
     assert "removed stores: 00000000000000b1" in text
     stale = render_text(

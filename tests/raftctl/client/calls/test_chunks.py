@@ -122,7 +122,7 @@ def test_a_chunk_of_a_chosen_size_is_one_call(cluster: ThreadedCluster) -> None:
         with pytest.raises(KeyError):
             next(results)
         assert [task.name for task in cluster.tasks.values()] == ["misbehave"] * 2
-        with pytest.raises(errors.InvalidArguments, match="a future inside"):
+        with pytest.raises(errors.InvalidArguments, match="a future nested"):
             next(executor.map(abs, [executor.submit(int)], chunksize=2))
 
 
@@ -273,5 +273,5 @@ def test_all_calls_fail_when_the_cluster_is_lost(cluster: ThreadedCluster) -> No
             results = executor.map(abs, range(1000))
         return next(results)
 
-    with pytest.raises(errors.ClusterLost, match="accepted go on"):
+    with pytest.raises(errors.ClusterLost, match="Accepted calls keep running"):
         first_result()

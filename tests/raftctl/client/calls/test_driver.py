@@ -150,13 +150,13 @@ def test_unknown_options_of_a_call_are_refused(client: Client) -> None:
 )
 def test_an_option_that_cannot_be_sent_is_refused_at_once(client: Client, option: dict[str, Any]) -> None:
     with pytest.raises(
-        errors.InvalidRequest, match=f"^{next(iter(option))} (cannot be|contains text that is not UTF-8)"
+        errors.InvalidRequest, match=f"^(invalid {min(option)} |{min(option)} is not valid UTF-8)"
     ):
         client.with_options(**option)
 
 
 def test_only_callables_can_be_called(client: Client) -> None:
-    with pytest.raises(TypeError, match="cannot be called"):
+    with pytest.raises(TypeError, match="not callable"):
         client.call(3)  # type: ignore[arg-type]  # invalid on purpose
 
 
@@ -168,7 +168,7 @@ def test_an_argument_of_a_wrong_type_is_refused_with_the_right_call(client: Clie
         (lambda: untyped.submit("shell", "ls", "-l"), "try: submit(Submission('shell', ('ls', '-l')))"),
         (lambda: untyped.submit_many(["noop"]), "must be a list of Submission, but it contains str"),
         (lambda: untyped.submit(pow, 2, 3), "try: call(pow, 2, 3)"),
-        (lambda: untyped.submit(Submission("noop"), 1), "submit needs one Submission"),
+        (lambda: untyped.submit(Submission("noop"), 1), "submit requires one Submission"),
         (lambda: untyped.call("noop"), "try: Client().submit(Submission("),
         (lambda: untyped.wait(accepted), "try: its task_id"),
         (lambda: untyped.result(accepted), "try: its task_id"),
@@ -246,7 +246,7 @@ def test_closing_fails_calls_that_wait_for_an_argument(cluster: ThreadedCluster)
 
 
 def test_a_future_inside_another_object_is_refused(client: Client) -> None:
-    with pytest.raises(errors.InvalidArguments, match="cannot be sent") as caught:
+    with pytest.raises(errors.InvalidArguments, match="cannot send a future") as caught:
         client.call(add_all, [client.call(add_values, 1, 2)]).result(DEADLINE_S)
     assert "future.result()" in caught.value.try_
 
@@ -584,7 +584,7 @@ def test_a_call_whose_record_was_deleted_fails(cluster: ThreadedCluster, client:
     cluster.propose(Purge(task_ids=(1,)))
     cluster.lead("n2")
     cluster.stop("n1")
-    with pytest.raises(errors.TaskNotFound, match="the record of t1 has been deleted"):
+    with pytest.raises(errors.TaskNotFound, match="t1 was evicted"):
         future.result(DEADLINE_S)
 
 

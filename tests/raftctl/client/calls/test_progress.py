@@ -98,5 +98,7 @@ def test_calls_do_not_count_as_failed_when_the_client_gives_up() -> None:
     futures[0].set_result(1)
     futures[1].set_exception(ClusterLost("no node has answered"))
     assert (
-        progress.refresh().__rich__().plain.endswith("1/2, 0 failed; no connection, but accepted calls go on")
+        progress.refresh()
+        .__rich__()
+        .plain.endswith("1/2, 0 failed; disconnected, accepted calls keep running")
     )

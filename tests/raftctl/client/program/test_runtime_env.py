@@ -71,7 +71,7 @@ def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
         b"NEW": b"",
     }
     for name in ("SECRETS", "RAFTCTL_TOKEN"):
-        with pytest.raises(InvalidRequest, match=f"no environment variable has the name {name}"):
+        with pytest.raises(InvalidRequest, match=f"no environment variable matches {name}"):
             capture_env(inherit_env=[name])
 
 
@@ -113,7 +113,7 @@ def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
     found = decode_runtime_env(message.env[SURROUNDINGS_VARIABLE], blobs[message.files[SURROUNDINGS]])
     assert found == Surroundings(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
     for option in ({"cwd": "/"}, {"inherit_env": ("HOME",)}):
-        with pytest.raises(InvalidRequest, match="own tasks do not get the directory or the environment"):
+        with pytest.raises(InvalidRequest, match="own tasks do not inherit"):
             attach_env(surroundings, message, Submission("own", **option))
 
 
@@ -121,7 +121,7 @@ def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
     "env", [{"A": 1}, {1: "A"}, {"": "x"}, {"A=B": "x"}, {"A": "tiger\0"}, {"\udc80": "x"}]
 )
 def test_impossible_variables_are_refused_without_showing_their_value(env: dict[Any, Any]) -> None:
-    with pytest.raises((InvalidRequest, TypeError), match=r"env (cannot be sent|must be)") as raised:
+    with pytest.raises((InvalidRequest, TypeError), match=r"invalid env variable|env must be") as raised:
         capture_env(env=env)
     assert "tiger" not in str(raised.value)
 
@@ -134,7 +134,7 @@ def test_a_directory_is_sent_if_the_user_names_it_or_if_it_is_on_a_network_file_
     assert (found.cwd, found.cwd_inode, found.cwd_required) == (str(tmp_path), 0, True)
     with pytest.raises(InvalidRequest, match="nowhere"):
         capture_env(cwd=str(tmp_path / "nowhere"))
-    with pytest.raises(InvalidRequest, match=r"runs in its own directory, not in /"):
+    with pytest.raises(InvalidRequest, match=r"runs in a private directory, not in /"):
         capture_env(cwd="/", files={"data": "0" * 64})
     status = tmp_path.stat()
     own = file_system_type(Path("/proc/self/mountinfo").read_text().splitlines(), status.st_dev)
@@ -236,7 +236,7 @@ def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: py
     monkeypatch.setattr(program_module, "MAX_MODULES_BYTES", 10)
     surroundings = RuntimeEnv(None, "")
     for _ in range(2):
-        with pytest.raises(InvalidRequest, match="the modules of this program") as raised:
+        with pytest.raises(InvalidRequest, match="local modules") as raised:
             surroundings.pack()
         assert "--project ." in raised.value.try_
     assert SURROUNDINGS in surroundings.with_options(send_modules=False).pack().files

@@ -48,7 +48,7 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedClust
             ("n2", "second"),
             ("n1", "third"),
         ]
-        assert update.silent == {"n3": "n3 cannot be reached"}
+        assert update.silent == {"n3": "n3 is unreachable"}
         assert update.known_since_ms.keys() == {"n2"}, "the others have lost nothing"
 
 
@@ -88,5 +88,5 @@ async def test_each_event_arrives_once_although_a_connection_begins_with_old_one
 async def test_without_any_answer_the_reason_is_raised(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
     async with make_client(cluster) as client:
-        with pytest.raises(errors.NodeUnreachable, match="no node answers"):
+        with pytest.raises(errors.NodeUnreachable, match="no node is reachable"):
             await anext(client.admin.watch_raft())

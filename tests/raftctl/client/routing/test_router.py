@@ -337,8 +337,8 @@ async def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Threaded
 @pytest.mark.parametrize(
     ("full", "message"),
     [
-        (("n2",), "no leader: 3 of 3 voters are up, but they have not elected one"),
-        (("n1", "n3"), "the disks of n1, n3 are full: 1 of 3 voters can write"),
+        (("n2",), "no leader elected, although 3 of 3 voters are up"),
+        (("n1", "n3"), "disk full on n1, n3: 1 of 3 voters can write"),
     ],
 )
 @pytest.mark.cluster(3)
@@ -371,7 +371,7 @@ async def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: T
     async with make_client(cluster, timeout_s=0.3) as client:
         with pytest.raises(errors.NodeUnreachable) as raised:
             await client.submit(NOOP)
-        assert raised.value.message == "no node answers (2 asked)"
+        assert raised.value.message == "no node is reachable (tried 2)"
         assert raised.value.try_ == "raftctl cluster start"
 
 
@@ -505,7 +505,7 @@ async def test_without_a_quorum_no_lost_node_is_suggested(cluster: ThreadedClust
 
     assert (await problem(n2=NO_FILES, n3="down")).try_ == "raftctl node start n3"
     lost = await problem(n2=NO_FILES, n3=NO_FILES)
-    assert "the files of n2, n3 are lost, and a lost majority cannot be replaced" in lost.message
+    assert "data lost on n2, n3, and a lost majority cannot be replaced" in lost.message
     assert "raftctl cluster recover farm --into FILE" in lost.try_
 
 
@@ -516,9 +516,7 @@ async def test_an_unknown_outcome_also_names_what_is_missing(cluster: ThreadedCl
     async with make_client(cluster) as client:
         found = await diagnosis.explain(client._router, errors.OutcomeUnknown("leadership was lost"))
         assert isinstance(found, errors.OutcomeUnknown)
-        assert found.message == (
-            "no quorum: 1 of 3 voters are up; it is unknown whether the request was accepted"
-        )
+        assert found.message == ("no quorum: 1 of 3 voters are up; the request may have been accepted")
         assert found.try_ == "raftctl node start n2"
 
 

@@ -26,7 +26,7 @@ def test_a_port_in_use_is_reported(shell: Shell) -> None:
         port = other.getsockname()[1]
         ran = shell("dashboard", "--port", str(port))
     assert ran.code == ExitCode.ERROR
-    assert f"cannot use port {port}: Address already in use" in ran.err
+    assert f"cannot listen on port {port}: Address already in use" in ran.err
     assert ran.out == ""
 
 

@@ -58,7 +58,7 @@ def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", peers=[PeerProgress(name="n3", progress="lost")])
-    advice = "n3 has lost log entries that it had acknowledged; try: raftctl node replace n3"
+    advice = "n3 lost acknowledged log entries; try: raftctl node replace n3"
     ran = shell("status", "--check")
     assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
     assert advice in shell("raft", "status").out
@@ -69,11 +69,11 @@ def test_nodes_with_different_states_are_named_with_what_to_do(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", other_states=["n3"])
-    advice = "the states of n3 and the leader differ, and no majority agrees; try: compare what they show"
+    advice = "n3 has diverged from the leader, and neither state has a majority; try: compare"
     ran = shell("status", "--check")
     assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
     cluster.stop("n3")
-    advice = "n3 has ended, because its state differed from that of a majority; try: raftctl node replace n3"
+    advice = "n3 exited because its state diverged from the majority; try: raftctl node replace n3"
     assert advice in shell("status").out
 
 
@@ -140,7 +140,7 @@ def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: ThreadedCl
     cluster.stop(*cluster.nodes)
     ran = shell("status", "--timeout", "300ms")
     assert (ran.code, ran.out) == (ExitCode.UNAVAILABLE, "")
-    assert ran.err.splitlines()[1] == "try: check the address, and whether raftd runs there"
+    assert ran.err.splitlines()[1] == "try: check the address and that raftd is running"
 
 
 @pytest.fixture
@@ -156,7 +156,7 @@ def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: ThreadedCluste
     ran = shell("status")
     assert (ran.code, ran.out.splitlines()[2]) == (
         0,
-        f"STALE: no node leads; according to n1, index {cluster.index}",
+        f"STALE: no leader; according to n1, index {cluster.index}",
     )
     cluster.stop(*cluster.nodes)
     assert shell("status").code == ExitCode.UNAVAILABLE
@@ -190,7 +190,7 @@ def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: 
     cluster.nodes["n1"].override_response("NodeInfo", cuts=cuts[:1])
     cluster.nodes["n2"].override_response("NodeInfo", cuts=cuts)
     ran = shell("status")
-    assert ran.out.splitlines()[2] == "cut: n1 n3 | n2"
+    assert ran.out.splitlines()[2] == "partition: n1 n3 | n2"
     shown = shell("status", "-o", "json").value["cuts"]
     assert len(shown) == 4
     assert {"from": "n2", "to": "n3"} in shown
@@ -207,7 +207,7 @@ def test_raft_status_asks_each_node(shell: Shell, cluster: ThreadedCluster) -> N
     assert value["silent"] == ["n3"]
     text = shell("raft", "status").out
     assert "Replication" in text
-    assert "silent" in text
+    assert "unreachable" in text
 
 
 @pytest.mark.cluster(3)
@@ -291,4 +291,4 @@ def test_status_says_why_work_does_not_move(shell: Shell) -> None:
     lines = shell("status").out.splitlines()
     reasons = [line.split("0/12")[1].strip() for line in lines if "0/12" in line]
     assert reasons == ["nodes are cordoned", "no node fits", "delayed for 5 h", "after j2", "paused"]
-    assert "1 single task waits: after j3" in lines
+    assert "1 standalone task pending: after j3" in lines

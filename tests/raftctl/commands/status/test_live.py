@@ -28,7 +28,7 @@ def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: 
         assert "t1     submitted" in watching.line("t1 ")
         cluster.lead("n2")
         cluster.stop("n1")
-        assert "n2 leads after n1, term 3" in watching.line(" leads after ")
+        assert "n2 is the leader after n1, term 3" in watching.line(" is the leader after ")
         assert "2 of 3 voters are up" in watching.line(" voters ")
         cluster.end("t1")
         assert "t1     succeeded" in watching.line("succeeded")
@@ -40,9 +40,9 @@ def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: 
 def test_a_small_terminal_shows_the_leader_above_a_long_queue(cluster: ThreadedCluster) -> None:
     cluster.submit(count=40)
     with spawn_command(cluster, "status", "--watch", terminal=(24, 80)) as watching:
-        watching.line("n1 leads")
+        watching.line("n1 is the leader")
         cluster.lead("n2")
-        watching.line("n2 leads")
+        watching.line("n2 is the leader")
         cluster.stop("n1")
         watching.line("n1 is ")
         assert watching.interrupt() == ExitCode.INTERRUPTED
@@ -72,9 +72,9 @@ def test_a_new_leader_is_shown_with_the_previous_one(cluster: ThreadedCluster) -
     with spawn_command(cluster, "status", "--watch") as watching:
         watching.line("leader n1")
         cluster.no_leader()
-        assert "n1 no longer leads, and there is no new leader yet" in watching.line(" no longer ")
+        assert "n1 is no longer the leader; none elected yet" in watching.line(" no longer ")
         cluster.lead("n2")
-        assert "n2 leads after n1, term 4" in watching.line(" leads after ")
+        assert "n2 is the leader after n1, term 4" in watching.line(" is the leader after ")
         watching.interrupt()
         assert not any(" voters " in line for line in watching.out)  # shown only if their number changes
 

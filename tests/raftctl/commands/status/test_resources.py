@@ -38,7 +38,7 @@ def test_the_note_for_a_task_that_is_too_large_names_the_largest_node(shell: She
     assert "1 GPU" in shell("node", "label", "n3", "gpus=3").out
     shell("node", "label", "n3", "gpus=0,1,2")
     said = shell("submit", "noop", "--mem", "32G").err
-    assert "it needs 32G of memory; the largest node, n2, has 16G" in said
+    assert "it requests 32G of memory; the largest node, n2, has 16G" in said
     assert "raftctl cluster up -n 1" in said
     assert "n3, has 3 GPUs" in shell("submit", "noop", "--gpus", "4").err
     assert "n2, has 16G of memory and 2 GPUs" in shell("submit", "noop", "--mem", "16G", "--gpus", "3").err

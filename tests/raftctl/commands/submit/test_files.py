@@ -107,12 +107,15 @@ def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: Threaded
     [
         (("--in", "missing", "noop"), "missing: No such file or directory"),
         (("--in", "*.txt", "noop"), "*.txt: no file matches this pattern"),
-        (("--in", "train.py", "--in", "data/../data/deep/../../../x/train.py", "noop"), "two input files"),
+        (
+            ("--in", "train.py", "--in", "data/../data/deep/../../../x/train.py", "noop"),
+            "duplicate input file",
+        ),
         (("--in", "a 1.csv", "b.csv", "shell", "--", "true"), "b.csv is a file, not a kind of task"),
         (("--in", "b.csv", "shell", "--", "./train.py"), "./train.py is not among the input files"),
         (
             ("--in", "b.csv", "--cwd", "/tmp", "shell", "--", "true"),
-            "a task with input or output files runs in its own directory, not in /tmp",
+            "a task with input or output files runs in a private directory, not in /tmp",
         ),
         (("--out", "../x", "noop"), "'../x' cannot name output files"),
     ],
@@ -226,13 +229,9 @@ def test_a_program_gets_variables_and_a_directory_from_another_machine(
         assert "tiger" not in info
 
     ran = shell("submit", "--inherit-env", "SECRETS", "shell", "--", "true")
-    assert ran.err == (
-        "error: no environment variable has the name SECRETS\ntry: set the variable first, for example with export\n"
-    )
+    assert ran.err == ("error: no environment variable matches SECRETS\ntry: export it first\n")
     ran = shell("submit", "--inherit-env", "SECRET", "noop")
-    assert ran.err.startswith(
-        "error: noop tasks do not get the directory or the environment of their submitter"
-    )
+    assert ran.err.startswith("error: noop tasks do not inherit a working directory or environment")
     assert ran.code == ExitCode.USAGE
 
 

@@ -75,7 +75,7 @@ def test_after_and_in_take_every_way_to_name_work(shell: Shell, sent: list[Submi
     assert sent[-1].inputs == ("j1:*.csv", "t3:c", "t1", "t3")
     for option in ("--after=mpa", "--in=mpa:*.csv"):
         ran = shell("run", "-d", option, "true")
-        assert (ran.code, ran.err.splitlines()[0]) == (3, "error: there is no task, job or name 'mpa'")
+        assert (ran.code, ran.err.splitlines()[0]) == (3, "error: task or job 'mpa' not found")
 
 
 def test_a_file_can_name_earlier_work(shell: Shell, sent: list[Submission]) -> None:
@@ -88,5 +88,5 @@ def test_a_file_can_name_earlier_work(shell: Shell, sent: list[Submission]) -> N
         {"id": "second", "kind": "noop", "after": ["frist"]},
     ]
     Path("graph.json").write_text(json.dumps({"tasks": tasks}))
-    error = "error: graph.json, task 'second': there is no task, job or name 'frist'\n"
+    error = "error: graph.json, task 'second': task or job 'frist' not found\n"
     assert shell("submit", "--file", "graph.json").err.startswith(error)

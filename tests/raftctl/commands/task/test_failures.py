@@ -104,7 +104,7 @@ def test_a_name_means_the_newest_task_or_job_with_it(
     ran = shell("logs", "exp2")
     assert (ran.code, ran.err.splitlines()[0]) == (
         ExitCode.NOT_FOUND,
-        "error: there is no task, job or name 'exp2'",
+        "error: task or job 'exp2' not found",
     )
 
 
