@@ -27,16 +27,16 @@ class CliError(RaftdError):
 
     details: tuple[str, ...] = ()
 
-    def __init__(self, message: str, try_: str = "", exit_code: ExitCode = ExitCode.ERROR) -> None:
-        super().__init__(message, try_)
+    def __init__(self, message: str, hint: str = "", exit_code: ExitCode = ExitCode.ERROR) -> None:
+        super().__init__(message, hint)
         self.exit_code = exit_code
 
 
 class UsageError(CliError):
     """The command line is invalid (exit code 2)."""
 
-    def __init__(self, message: str, try_: str = "") -> None:
-        super().__init__(message, try_, ExitCode.USAGE)
+    def __init__(self, message: str, hint: str = "") -> None:
+        super().__init__(message, hint, ExitCode.USAGE)
 
 
 # --- OS errors --------------------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ def parse_duration_ms(text: str) -> int:
     try:
         return durations.parse_duration_ms(text)
     except ConfigError as error:
-        raise UsageError(error.message, error.try_) from None
+        raise UsageError(error.message, error.hint) from None
 
 
 def format_elapsed(ms: int) -> str:

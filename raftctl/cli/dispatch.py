@@ -66,7 +66,7 @@ def _invoke(argv: Sequence[str], options: GlobalOptions) -> int:
 def _report_error(error: Exception, options: GlobalOptions) -> int:
     """Print an error to stderr, with a traceback if ``-v`` is set, and return its exit code."""
     if isinstance(error, RaftdError):
-        message, hint, code = error.message, error.try_, int(error.exit_code)
+        message, hint, code = error.message, error.hint, int(error.exit_code)
     elif (format_message := getattr(error, "format_message", None)) is not None:
         # A typer usage error.
         message, hint, code = _describe_usage_error(error, format_message(), options)

@@ -511,7 +511,7 @@ class _Pool:
                 log.warning(
                     "executor processes may not have closed their files: %s\ntry: %s",
                     error.message,
-                    error.try_ or self._endpoints.command("status"),
+                    error.hint or self._endpoints.command("status"),
                 )
 
     def _close(self, cancel_ids: Sequence[str] = ()) -> threading.Thread:

@@ -313,7 +313,7 @@ class SshBackend:
                 await action(name)
             except ssh.HostError as error:
                 self._directory.remote_status[name] = NodeStatus(ProcessState.UNKNOWN, "unreachable")
-                return HostFailed(name, f"{name}: {error.message}", (), error.try_)
+                return HostFailed(name, f"{name}: {error.message}", (), error.hint)
             except StartFailed as failure:
                 return failure
             return None

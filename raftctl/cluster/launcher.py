@@ -368,7 +368,7 @@ class Launcher:
                 await backend.delete(names)
             except HostsFailed as error:
                 if not purge:
-                    error.try_ += (
+                    error.hint += (
                         f"; if a host is gone for good: raftctl cluster down {directory.name} --purge"
                     )
                     raise
@@ -377,7 +377,7 @@ class Launcher:
                 )
                 directory.remove()
                 remote_path = f"~/.local/state/raftd/{directory.name}-{record.cluster_id if record else 'ID'}"
-                error.try_ = f"all else is deleted; there, stop raftd and delete {remote_path}"
+                error.hint = f"all else is deleted; there, stop raftd and delete {remote_path}"
                 raise
         self._warn_mount_points(directory.remove())
 
@@ -540,9 +540,9 @@ class Launcher:
 def _set_retry_hint(failure: BaseException) -> None:
     """Replace the hint for a rolled-back node, which has no log and cannot be restarted."""
     if isinstance(failure, NotReady):
-        failure.try_ = "run the same command again, with a longer --timeout"
+        failure.hint = "run the same command again, with a longer --timeout"
     elif isinstance(failure, StartFailed):
-        failure.try_ = hint_for_message(failure.message) or RETRY_HINT
+        failure.hint = hint_for_message(failure.message) or RETRY_HINT
 
 
 def _parse_new_host(record: ClusterRecord, host: str, worker: bool) -> NodeRecord | None:

@@ -103,7 +103,7 @@ def _detect_total(configured: Mapping[str, str], directory: ClusterDirectory, re
         resources.check_labels(labels.items())
     except InvalidRequest as error:
         raise InvalidRequest(
-            f"{error.message} (in {directory.config_file}, the copy of --config)", error.try_
+            f"{error.message} (in {directory.config_file}, the copy of --config)", error.hint
         ) from None
     memory_mib = resources.parse_memory_mib(labels[MEMORY_LABEL])
     return Share(memory_mib, resources.parse_gpus(labels.get(GPUS_LABEL, "")))

@@ -27,9 +27,9 @@ class StartFailed(CliError):
     """A node failed to start. `log_lines` holds its log tail."""
 
     def __init__(
-        self, node: str, message: str, log_lines: Sequence[str], try_: str = "", remedy: Remedy = Remedy.NONE
+        self, node: str, message: str, log_lines: Sequence[str], hint: str = "", remedy: Remedy = Remedy.NONE
     ) -> None:
-        super().__init__(message, try_ or f"raftctl node logs {node}, then raftctl node start {node}")
+        super().__init__(message, hint or f"raftctl node logs {node}, then raftctl node start {node}")
         self.node, self.remedy = node, remedy
         self.log_lines = tuple(log_lines)
 
@@ -47,7 +47,7 @@ class NodesFailed(StartFailed):
     """One or more nodes failed to start."""
 
     def __init__(self, failures: Sequence[StartFailed]) -> None:
-        hint = "; ".join(dict.fromkeys(error.try_ for error in failures if not isinstance(error, HostFailed)))
+        hint = "; ".join(dict.fromkeys(error.hint for error in failures if not isinstance(error, HostFailed)))
         super().__init__(failures[0].node, _summarize(failures), failures[0].log_lines, hint or RETRY_HINT)
         self._failures, self.details = tuple(failures), _format_host_errors(failures)
 
@@ -72,11 +72,11 @@ class NotReady(NodesFailed):
         self.message = f"not ready in time: {format_reasons(reasons)}"
         self.message += f"; {_summarize(failures)}" if failures else ""
         self.exit_code = ExitCode.WAIT_TIMED_OUT
-        self.try_ = "run the same command again, with a longer --timeout"
+        self.hint = "run the same command again, with a longer --timeout"
         if unreachable := [name for name, reason in reasons.items() if reason == UNREACHABLE]:
-            self.try_ += f", or raftctl node restart {' '.join(unreachable)}"
+            self.hint += f", or raftctl node restart {' '.join(unreachable)}"
             if directory.ssh_nodes():
-                self.try_ += "; a firewall must let the port of each node through, and the next one"
+                self.hint += "; a firewall must let the port of each node through, and the next one"
 
 
 class Degraded(NodesFailed):
@@ -95,9 +95,9 @@ class Degraded(NodesFailed):
         # `node replace` needs a quorum (unlike --moved), so suggest recovery instead.
         remedies = {error.remedy for error in failures}
         if Remedy.RECOVER in remedies:
-            self.try_ = failed_entry_hint(record.name)
+            self.hint = failed_entry_hint(record.name)
         elif Remedy.REPLACE in remedies:
-            self.try_ = lost_majority_hint(record.name)
+            self.hint = lost_majority_hint(record.name)
 
 
 class HostsFailed(CliError):
@@ -116,7 +116,7 @@ def _summarize(failures: Sequence[StartFailed]) -> str:
 
 
 def _format_host_errors(failures: Sequence[StartFailed]) -> tuple[str, ...]:
-    return tuple(f"{error.message}; try: {error.try_}" for error in failures if isinstance(error, HostFailed))
+    return tuple(f"{error.message}; try: {error.hint}" for error in failures if isinstance(error, HostFailed))
 
 
 def read_log_tail(directory: ClusterDirectory, node: str, count: int = 8) -> tuple[str, ...]:
@@ -146,11 +146,11 @@ def early_exit_error(directory: ClusterDirectory, node: str, exit_code: int | No
     if error is None:
         return StartFailed(node, message, log_lines)
     # Omit raftd's generic hint in favour of ours, which names the node.
-    lines = [line for line in log_lines if line != f"try: {error.try_}"]
+    lines = [line for line in log_lines if line != f"try: {error.hint}"]
     if error.remedy is not Remedy.NONE:
         return StartFailed(node, message, lines, *_resolve_remedy(directory, node, error.remedy))
-    is_storage_error = error.try_ and exit_code in (None, _STORAGE_EXIT_CODE)
-    hint = f"{error.try_}: raftctl node start {node}" if is_storage_error else ""
+    is_storage_error = error.hint and exit_code in (None, _STORAGE_EXIT_CODE)
+    hint = f"{error.hint}: raftctl node start {node}" if is_storage_error else ""
     return StartFailed(node, message, lines, hint)
 
 

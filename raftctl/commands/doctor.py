@@ -76,11 +76,11 @@ async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
     with output.progress(options) as show_progress:
         show_progress("checking")
         results = await _run_checks(options, client)
-    findings = [replace(item, try_=qualify(item.try_)) for item in results]
+    findings = [replace(item, hint=qualify(item.hint)) for item in results]
     output.emit(
         options,
         [
-            {"level": item.level, "message": item.message, "try": item.try_ or None, "see": item.see or None}
+            {"level": item.level, "message": item.message, "try": item.hint or None, "see": item.see or None}
             for item in findings
         ],
         [item.message for item in findings if item.level != "ok"],
@@ -99,11 +99,11 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
         try:
             findings += check_files(directory, directory.require())
         except LegacyCluster as error:
-            return [*findings, Finding(ERROR, error.message, error.try_)]
+            return [*findings, Finding(ERROR, error.message, error.hint)]
         except RaftdError as error:
             if options.target.cluster is None:
-                return [*findings, Finding(OK, error.message, error.try_)]
-            return [*findings, Finding(ERROR, error.message, error.try_, Runbook.RESTORE)]
+                return [*findings, Finding(OK, error.message, error.hint)]
+            return [*findings, Finding(ERROR, error.message, error.hint, Runbook.RESTORE)]
     try:
         view = await wait_for_repairs(lambda: client.cluster_view(recent_count=0))
         if view.stale:
@@ -126,8 +126,8 @@ def _render_findings(findings: list[Finding]) -> Any:
                 finding.message, style="default"
             )
         )
-        if finding.try_:
-            lines.append(Text(f"         try: {finding.try_}", style="dim"))
+        if finding.hint:
+            lines.append(Text(f"         try: {finding.hint}", style="dim"))
         if finding.see:
             lines.append(Text(f"         see: {finding.see}", style="dim"))
     return Group(*lines)
@@ -168,13 +168,13 @@ class Finding:
 
     Attributes:
         level: OK, WARNING or ERROR.
-        try_: the suggested fix.
+        hint: the suggested fix.
         runbook: the relevant runbook entry, if any.
     """
 
     level: str
     message: str
-    try_: str = ""
+    hint: str = ""
     runbook: Runbook | None = None
 
     @property
@@ -273,7 +273,7 @@ def check_orphans() -> Iterator[Finding]:
         try:
             record = directory.read()
         except CorruptState as error:
-            yield Finding(ERROR, error.message, error.try_)
+            yield Finding(ERROR, error.message, error.hint)
             return  # without the record, live nodes' processes would look like orphans
         if record is not None:
             alive = [node for node in record.names if directory.state(node) is not ProcessState.GONE]
@@ -327,7 +327,7 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
     yield _check_leader(view)
     diverged = view.different_states
     for error in diverged.values():
-        yield Finding(ERROR, error.message, error.try_, Runbook.DISK_LOST)
+        yield Finding(ERROR, error.message, error.hint, Runbook.DISK_LOST)
     is_all_cordoned = all_cordoned(view.status.nodes)
     if is_all_cordoned:
         yield Finding(WARNING, "all nodes are cordoned", "raftctl node uncordon --all", Runbook.RESTORE)
@@ -372,7 +372,7 @@ def _diagnose_error(error: RaftdError) -> Finding:
         errors.NodeUnreachable: Runbook.NODE_DOWN,
     }
     runbook = Runbook.FAILED_ENTRY if error.remedy is Remedy.RECOVER else runbooks.get(type(error))
-    return Finding(ERROR, error.message, error.try_, runbook)
+    return Finding(ERROR, error.message, error.hint, runbook)
 
 
 def _diagnose_unreachable(view: ClusterView, node: NodeRow, endpoints: Endpoints) -> Finding:
@@ -463,7 +463,7 @@ async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
     try:
         lost = [] if view.stale else [stat for stat in await client.blobs(lacking=True) if not stat.holders]
     except RaftdError as error:
-        return [*findings, Finding(WARNING, f"cannot list lost blobs: {error.message}", error.try_)]
+        return [*findings, Finding(WARNING, f"cannot list lost blobs: {error.message}", error.hint)]
     for stat in lost[:MAX_LISTED_BLOBS]:
         references = sanitize(", ".join((*map(repr, stat.names), *stat.task_ids)))
         purge = f"raftctl task purge {' '.join(stat.task_ids)}, then " if stat.task_ids else ""

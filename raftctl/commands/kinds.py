@@ -103,7 +103,7 @@ def describe_kind(kind: TaskKind) -> str:
         kind.check(())
     except InvalidArguments as error:
         return f"{text}\n\nArguments: {error.message}" + (
-            f"\n\nExample:\n  {error.try_}" if error.try_ else ""
+            f"\n\nExample:\n  {error.hint}" if error.hint else ""
         )
     return text
 

@@ -222,7 +222,7 @@ async def _handle_error(qualify: Callable[[str], str], _: Request, error: Except
     """Convert a RaftdError to a JSON error response."""
     assert isinstance(error, RaftdError)
     status_code = 503 if isinstance(error, Unavailable) else 400
-    return JSONResponse({"message": error.message, "try": qualify(error.try_)}, status_code)
+    return JSONResponse({"message": error.message, "try": qualify(error.hint)}, status_code)
 
 
 def create_replay_app(html: str, port: int, token: str) -> AccessMiddleware:

@@ -398,7 +398,7 @@ def _format_overflow(count: int) -> str:
 
 def render_warnings(view: ClusterView) -> list[Text]:
     """Render one line per cluster-wide problem, most severe first."""
-    errors = [f"{error.message}; try: {error.try_}" for error in view.different_states.values()]
+    errors = [f"{error.message}; try: {error.hint}" for error in view.different_states.values()]
     errors += [f"{view.lacking_blobs}; try: raftctl doctor"] * bool(view.lacking_blobs)
     warnings = [format_partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
     return [

@@ -49,12 +49,12 @@ def open_member(
     if config.name != join_file.name:
         raise ConfigError(
             f"{config.join_file} is the join file of {join_file.name}, not of {config.name}",
-            try_="leave out --name: only workers can choose their names",
+            hint="leave out --name: only workers can choose their names",
         )
     if config.idle_timeout or config.time_limit:
         raise ConfigError(
             f"{join_file.name} is a member, and only workers can end by themselves",
-            try_="leave out --idle-timeout and --time-limit",
+            hint="leave out --idle-timeout and --time-limit",
         )
     is_initial = not join_file.address
     if not has_store(path):

@@ -83,8 +83,8 @@ def exit_code(error: RaftdError) -> int:
 def print_error(error: RaftdError) -> None:
     """Print an error and its hint to stderr."""
     print(f"error: {error.message}", file=sys.stderr)
-    if error.try_:
-        print(f"try: {error.try_}", file=sys.stderr)
+    if error.hint:
+        print(f"try: {error.hint}", file=sys.stderr)
 
 
 class _RunCommand(TyperCommand):
@@ -147,7 +147,7 @@ def run(
         return
     try:
         if join_file is None:
-            raise ConfigError("a node needs its join file", try_=JOIN_HINT)
+            raise ConfigError("a node needs its join file", hint=JOIN_HINT)
         join = read(join_file, verify=True)
         settings = load(context.obj, os.environ, config, join.node_settings(join_file), join.nodes_dir)
         from raftd.app.process import serve

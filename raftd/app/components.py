@@ -183,7 +183,7 @@ class NodeComponents:
                 raise
             # Retrying is safe even after a failed fsync, because each call writes and syncs a new file.
             raise DiskFull(
-                error.message, try_="free some space; the node then continues by itself"
+                error.message, hint="free some space; the node then continues by itself"
             ) from error
 
     async def mark_stopped(self) -> None:

@@ -83,7 +83,7 @@ def reload_join_file(config: NodeConfig, cluster_id: int) -> JoinFile:
     if not join_file.signer.belongs_to(cluster_id):
         raise WrongIdentity(
             f"{config.join_file} does not contain the keys of cluster {hex_id(cluster_id)}",
-            try_="start this node with its own join file",
+            hint="start this node with its own join file",
         )
     return join_file
 
@@ -136,7 +136,7 @@ async def _join(data_dir: str, pem: bytes, invitation: JoinFile, tls: TlsConfig)
             return
     raise Unavailable(
         f"none of {', '.join(addresses)} answers: {reason}",
-        try_="start a member first. If the members have moved: raftctl cluster invite NAME --role worker",
+        hint="start a member first. If the members have moved: raftctl cluster invite NAME --role worker",
     )
 
 

@@ -139,7 +139,7 @@ def _with_default_labels(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
     try:
         check_labels(labels.items())
     except InvalidRequest as error:
-        raise ConfigError(error.message, try_=error.try_) from None
+        raise ConfigError(error.message, hint=error.hint) from None
     return replace(config, labels={PYTHON_LABEL: PYTHON_VERSION} | labels)
 
 
@@ -238,9 +238,9 @@ def abort_process(error_file: Path | None, error: BaseException) -> None:
     log.critical("the node cannot continue: %s", error, exc_info=error if is_bug else None)
     message = error.message if isinstance(error, RaftdError) else f"{type(error).__name__}: {error}"
     print(f"error: the node cannot continue: {message}", file=sys.stderr)
-    if isinstance(error, RaftdError) and error.try_:
-        log.critical("try: %s", error.try_)
-        print(f"try: {error.try_}", file=sys.stderr)
+    if isinstance(error, RaftdError) and error.hint:
+        log.critical("try: %s", error.hint)
+        print(f"try: {error.hint}", file=sys.stderr)
     logging.shutdown()
     sys.stderr.flush()
     unusable = isinstance(

@@ -66,7 +66,7 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
         raise UnconfirmedCopy(
             f"the data directory of {identity.name} is a copy, and some members have not confirmed that it is "
             f"complete: {details}",
-            try_=f"start all other members, then {MOVED_HINT} again. If one of them is lost for good, replace that "
+            hint=f"start all other members, then {MOVED_HINT} again. If one of them is lost for good, replace that "
             "one first: raftctl node replace NODE. If too few members can start for that: raftd recover",
             remedy=Remedy.MOVE,
         ) from None
@@ -79,7 +79,7 @@ def _check_not_stale(directory: DataDirectory, remote: RemoteNode, start: Start)
             f"{directory.path} is an old copy of the data directory of {directory.identity.name}: the copy was made "
             f"after start {directory.incarnation} of this store, and lacks a start that {remote.name} knows. So votes "
             "and entries may be missing in it",
-            try_="start the node in the original directory. If that is gone, replace the node: "
+            hint="start the node in the original directory. If that is gone, replace the node: "
             "raftctl node replace NODE",
             remedy=Remedy.REPLACE,
         )

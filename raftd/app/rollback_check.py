@@ -65,7 +65,7 @@ async def poll_members(
         missing = ", ".join(peer.name for store, peer in peers.items() if store not in confirmed | removed)
         return WaitsForMembers(
             f"{local.name} {reason}; missing: {missing or 'none'}",
-            try_=f"start {missing or 'them'}, and check that the members can reach each other's ports",
+            hint=f"start {missing or 'them'}, and check that the members can reach each other's ports",
         )
 
     faults = FaultTable(local.name, config.cuts_file)

@@ -36,7 +36,7 @@ async def retry_until(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
             if boottime_ms() >= until_ms:
                 raise
             if error.message != reason:
-                log.warning("%s; retrying. If this persists, %s", error.message, error.try_)
+                log.warning("%s; retrying. If this persists, %s", error.message, error.hint)
             reason = error.message
         await asyncio.sleep(RETRY_DELAY_S)
 
@@ -68,7 +68,7 @@ def _check_local(address: str) -> None:
                     continue
             return
     raise Unavailable(
-        f"{host} is not a name or an address of this machine", try_="correct --listen or --metrics"
+        f"{host} is not a name or an address of this machine", hint="correct --listen or --metrics"
     )
 
 
@@ -87,5 +87,5 @@ def _source_address(addresses: Sequence[str]) -> str:
                     return f"[{ip}]" if ":" in ip else ip
     raise Unavailable(
         f"this machine has no way to {', '.join(addresses)}",
-        try_="check the names and the network of this machine",
+        hint="check the names and the network of this machine",
     )

@@ -73,7 +73,7 @@ def _temporary_directory() -> Iterator[Path]:
             stack.callback(acquire_lock(RealFileSystem(), str(directory)).release)
         except OSError as error:
             raise StorageError(
-                f"cannot create a temporary directory: {error}", try_="set TMPDIR, or add --data-dir"
+                f"cannot create a temporary directory: {error}", hint="set TMPDIR, or add --data-dir"
             ) from None
         yield directory
 

@@ -256,8 +256,8 @@ def check_backup(path: Path) -> Checked:
     return Checked(manifest, size_bytes, blob_count, missing_count, one_machine, read_checksum(path))
 
 
-def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
-    """Raise ``Rejected`` with the hint ``try_`` if the path exists and is not a backup of this cluster.
+def check_replaceable(path: Path, cluster_id: str, hint: str) -> None:
+    """Raise ``Rejected`` with the hint ``hint`` if the path exists and is not a backup of this cluster.
 
     Args:
         cluster_id: 16 hex digits.
@@ -270,7 +270,7 @@ def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
             if decode_manifest(path, next(members)).cluster_id == cluster_id:
                 return
             problem = "is a backup of another cluster"
-    raise Rejected(f"{path} exists already, and {problem}", try_=try_)
+    raise Rejected(f"{path} exists already, and {problem}", hint=hint)
 
 
 @contextmanager
@@ -303,7 +303,7 @@ def read_checksum(path: Path) -> str:
 def corrupt_error(path: Path, detail: str) -> StorageError:
     """Return the error for a corrupt or truncated backup."""
     return StorageError(
-        f"{path} is not a complete backup: {detail}", try_="copy the file again, or use another backup"
+        f"{path} is not a complete backup: {detail}", hint="copy the file again, or use another backup"
     )
 
 
@@ -354,8 +354,8 @@ class RestoreSource:
         try:
             if read_checksum(self.path) != self.checksum:
                 raise StorageError(
-                    f"{self.path} is not the backup from which this cluster is made", try_=hint
+                    f"{self.path} is not the backup from which this cluster is made", hint=hint
                 )
             yield from read_backup(self.path)
         except OSError as error:
-            raise StorageError(f"cannot read the backup {self.path}: {error.strerror}", try_=hint) from None
+            raise StorageError(f"cannot read the backup {self.path}: {error.strerror}", hint=hint) from None

@@ -117,7 +117,7 @@ class BackupCreator:
             raise BlobNotFound(
                 f"no node can send {len(absent)} inputs or results now, for example blob {absent[0].ref.digest[:12]}"
                 + (f" ({lost_count} lost)" if lost_count else ""),
-                try_="add --allow-missing for a backup without them; to get them back: raftctl doctor",
+                hint="add --allow-missing for a backup without them; to get them back: raftctl doctor",
             )
         yield archive.encode_member(archive.MISSING, "".join(f"{digest}\n" for digest in missing).encode())
 

@@ -232,12 +232,12 @@ def _check_identities(identities: Mapping[str, Identity]) -> None:
             raise WrongIdentity(
                 f"{first[0]} and {path} belong to different clusters, {first[1].cluster_id:016x} and "
                 f"{identity.cluster_id:016x}",
-                try_="name only directories of one cluster",
+                hint="name only directories of one cluster",
             )
         if identity.store_id in seen:
             raise WrongIdentity(
                 f"{seen[identity.store_id]} and {path} are copies of the same directory, that of {identity.name}",
-                try_="name only the newer one",
+                hint="name only the newer one",
             )
         seen[identity.store_id] = path
 
@@ -252,7 +252,7 @@ def _merge(stores: list[SalvagedStore], accept_loss: bool) -> MergedLog:
     if not accept_loss:
         raise StorageError(
             f"only {diverged[0].identity.name} has a snapshot, and this node has ended because its state was wrong",
-            try_="find another copy of a data directory; or add --accept-loss to use this snapshot",
+            hint="find another copy of a data directory; or add --accept-loss to use this snapshot",
         )
     return merge_logs(logs, [key for store in stores for key in store.snapshots])
 
@@ -297,7 +297,7 @@ def _check_majority(stores: Sequence[SalvagedStore], unusable: Container[str], c
     if has_quorum(config, usable):
         raise StorageError(
             f"nothing has to be recovered: {', '.join(sorted(usable.values()))} are intact, and a majority",
-            try_="start these nodes, then replace the others: raftctl node replace NODE. If they do not start: add "
+            hint="start these nodes, then replace the others: raftctl node replace NODE. If they do not start: add "
             "--force",
         )
 
@@ -307,14 +307,14 @@ def _check_loss(stores: Sequence[SalvagedStore], merged: MergedLog, failure: Ent
     if failure is not None:
         raise StorageError(
             f"{failure.message}. So entries {failure.index:,} to {merged.end_index:,} cannot be recovered",
-            try_="add --accept-loss to write everything before them to a backup, and to see what they contain",
+            hint="add --accept-loss to write everything before them to a backup, and to see what they contain",
         )
-    try_ = "find another copy of a data directory; or add --accept-loss"
+    hint = "find another copy of a data directory; or add --accept-loss"
     if merged.lost_index:
         raise StorageError(
             f"it is not certain which entry {merged.lost_index:,} is valid, because these disks are damaged. So "
             f"entries {merged.last.index + 1:,} to {merged.end_index:,} are lost",
-            try_=try_,
+            hint=hint,
         )
     for store in stores:
         if store.log.is_truncated:
@@ -322,7 +322,7 @@ def _check_loss(stores: Sequence[SalvagedStore], merged: MergedLog, failure: Ent
                 f"the end of the log of {store.identity.name} is damaged or missing. Entries after "
                 f"{store.log.last.index:,} may be lost if no other of these logs has them. Everything up to "
                 f"{merged.last.index:,} can be recovered",
-                try_=try_,
+                hint=hint,
             )
 
 
@@ -414,7 +414,7 @@ async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -
                 return finish_backup(file)
         except OSError as error:
             raise StorageError(
-                f"{into} cannot be written: {error.strerror}", try_="name another file with --into"
+                f"{into} cannot be written: {error.strerror}", hint="name another file with --into"
             ) from error
 
 

@@ -90,7 +90,7 @@ def _check_loss(source: RestoreSource, lost_count: int) -> None:
         raise StorageError(
             f"{source.path} is corrupt: it has lost {lost_count} of its tasks to duplicate ids or invalid records "
             "(a bug in backups of a busy 0.4.0 cluster)",
-            try_="use another backup, or restore the remaining tasks: "
+            hint="use another backup, or restore the remaining tasks: "
             f"raftctl cluster up NAME --from {shlex.quote(str(source.path))} --accept-loss",
         )
 

@@ -30,7 +30,7 @@ def split_address(address: str) -> tuple[str, int]:
     if match is None or int(match["port"]) > MAX_PORT:
         raise ConfigError(
             f"not a host:port address: {address[:MAX_TEXT_CHARS]!r}",
-            try_="write it like 127.0.0.1:7411 or [::1]:7411",
+            hint="write it like 127.0.0.1:7411 or [::1]:7411",
         )
     return match["v6"] or match["host"], int(match["port"])
 

@@ -334,7 +334,7 @@ def split_reachable_address(source: str, address: str) -> tuple[str, int]:
     if not port or node_port(port) > MAX_PORT:
         raise ConfigError(
             f"{source} = {address}: a node needs a fixed port, and also the next one",
-            try_=f"use a port from 1 to {MAX_PORT - node_port(0)}",
+            hint=f"use a port from 1 to {MAX_PORT - node_port(0)}",
         )
     return host, port
 
@@ -352,7 +352,7 @@ def parse_member(source: str, text: str) -> tuple[str, int, str]:
     if _is_wildcard(host):
         raise ConfigError(
             f"{source} {text} does not tell other nodes which address to call",
-            try_=f"replace {host} by the name or an address of the machine of {match['name']}",
+            hint=f"replace {host} by the name or an address of the machine of {match['name']}",
         )
     return match["name"], parse_hex_id("store id", match["store"]), match["address"]
 
@@ -406,7 +406,7 @@ def load(
     if file is not None:
         for key, value in _read_file(file).items():
             if key not in SETTINGS:
-                raise ConfigError(f"{file}: unknown setting {key!r}", try_=_suggest(key))
+                raise ConfigError(f"{file}: unknown setting {key!r}", hint=_suggest(key))
             override(key, value, f"{file}: {key}")
     for key in SETTINGS:
         variable = ENVIRONMENT_PREFIX + key.upper()
@@ -459,7 +459,7 @@ def _validate_addresses(config: NodeConfig, sources: Mapping[str, str]) -> None:
         raise ConfigError(
             f"{sources['advertise' if config.advertise else 'listen']} = {config.address} does not tell other nodes "
             "which address to call",
-            try_=f"add --advertise HOST:{port}, with the name or an address of this machine",
+            hint=f"add --advertise HOST:{port}, with the name or an address of this machine",
         )
 
 
@@ -489,4 +489,4 @@ def _validate(config: NodeConfig, sources: Mapping[str, str]) -> None:
         raise ConfigError(f"{sources['metrics']} = {config.metrics} needs a fixed port")
     for key in LINUX_ONLY:
         if getattr(config, key) and not sys.platform.startswith("linux"):
-            raise ConfigError(f"{sources[key]}: this limit works only on Linux", try_="remove this setting")
+            raise ConfigError(f"{sources[key]}: this limit works only on Linux", hint="remove this setting")

@@ -48,11 +48,11 @@ def check_format(subject: str, format_version: int, version: str) -> None:
     if format_version < BASE_FORMAT:
         writer = f"raftd {version}" if version else "an earlier version"
         raise UnknownFormat(
-            f"{subject} is from {writer}, and too old for raftd {__version__}", try_=TOO_OLD_HINT
+            f"{subject} is from {writer}, and too old for raftd {__version__}", hint=TOO_OLD_HINT
         )
     if format_version > FORMAT:
         raise UnknownFormat(
             f"{subject} has format {format_version} of raftd {version or '(unknown version)'}; "
             f"this is raftd {__version__}, which knows the formats up to {FORMAT}",
-            try_=f"install raftd {version or 'in the version of the other nodes'} on this node",
+            hint=f"install raftd {version or 'in the version of the other nodes'} on this node",
         )

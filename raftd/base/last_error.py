@@ -16,7 +16,7 @@ class LastError(msgspec.Struct, frozen=True):
     """A fatal ``RaftdError`` in serialized form."""
 
     message: str
-    try_: str = msgspec.field(default="", name="try")
+    hint: str = msgspec.field(default="", name="try")
     remedy: Remedy = Remedy.NONE
 
 
@@ -25,8 +25,8 @@ def encode(error: BaseException) -> bytes:
     if not isinstance(error, RaftdError):
         error = RaftdError(f"{type(error).__name__}: {error}")
     # Messages may contain paths that are not valid UTF-8.
-    message, try_ = (text.encode(errors="backslashreplace").decode() for text in (error.message, error.try_))
-    return msgspec.json.encode(LastError(message, try_, error.remedy))
+    message, hint = (text.encode(errors="backslashreplace").decode() for text in (error.message, error.hint))
+    return msgspec.json.encode(LastError(message, hint, error.remedy))
 
 
 def write(path: Path | None, error: BaseException) -> None:

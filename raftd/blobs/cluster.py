@@ -309,7 +309,7 @@ class ClusterBlobs:
         if has_majority(holders, voters):
             return tuple(sorted(holders))
         if write.full and not has_majority(set(voters) - write.full, voters):
-            raise DiskFull(f"too many disks are full: {', '.join(sorted(write.full))}", try_=DISK_FULL_HINT)
+            raise DiskFull(f"too many disks are full: {', '.join(sorted(write.full))}", hint=DISK_FULL_HINT)
         voter_holders = tuple(sorted(holders.intersection(voters)))
         raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), voter_holders, write.failures)
 
@@ -563,7 +563,7 @@ class ClusterBlobs:
         if (latest := await self.directory.latest_record(digest)) is None:
             raise BlobNotFound(f"there is no blob {digest[:12]} in this cluster")
         if not latest.holders:
-            raise BlobNotFound(f"blob {digest[:12]} is lost: no member has a copy", try_=LOST_BLOB_HINT)
+            raise BlobNotFound(f"blob {digest[:12]} is lost: no member has a copy", hint=LOST_BLOB_HINT)
         await self._fetch_replica(latest)
 
     async def _fetch_replica(self, record: BlobRecord) -> None:
@@ -577,7 +577,7 @@ class ClusterBlobs:
 def _fetch_error(ref: BlobRef, failures: dict[str, RaftdError]) -> RaftdError:
     reasons = "; ".join(f"{node}: {error}" for node, error in failures.items()) or "no other node has a copy"
     cls = PeerUnreachable if any(error.retryable for error in failures.values()) else BlobNotFound
-    return cls(f"blob {ref.digest[:12]} cannot be copied to this node ({reasons})", try_="raftctl doctor")
+    return cls(f"blob {ref.digest[:12]} cannot be copied to this node ({reasons})", hint="raftctl doctor")
 
 
 async def _read_frames(file: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:

@@ -112,17 +112,17 @@ def storage_error(action: str, error: OSError) -> StorageError | Unavailable:
     if is_exhausted(error):
         return Unavailable(
             f"{action} failed: {error.strerror}",
-            try_="wait until connections or files have been closed, and repeat this",
+            hint="wait until connections or files have been closed, and repeat this",
         )
     return StorageError(
-        f"{action} failed: {error.strerror or error}", try_=DISK_FULL_HINT if _is_disk_full(error) else ""
+        f"{action} failed: {error.strerror or error}", hint=DISK_FULL_HINT if _is_disk_full(error) else ""
     )
 
 
 def write_error(action: str, error: OSError) -> StorageError | Unavailable:
     """Like ``storage_error``, but return ``DiskFull`` for a full disk, so that the caller can try another node."""
     if _is_disk_full(error):
-        return DiskFull(f"{action} failed: {error.strerror}", try_=DISK_FULL_HINT)
+        return DiskFull(f"{action} failed: {error.strerror}", hint=DISK_FULL_HINT)
     return storage_error(action, error)
 
 
@@ -320,7 +320,7 @@ class DiskBlobs:
                 self._evict(self.cached_bytes - missing_bytes)
             if needed_bytes > self._free_bytes(self._temp_dir):
                 raise DiskFull(
-                    f"there is no space for a blob of {size_bytes or write_bytes} bytes", try_=DISK_FULL_HINT
+                    f"there is no space for a blob of {size_bytes or write_bytes} bytes", hint=DISK_FULL_HINT
                 )
         except OSError as error:
             raise storage_error("making room for a blob", error) from error

@@ -290,7 +290,7 @@ class PackStore:
             data += blob
         data += bytes(-len(data) % SECTOR_BYTES)
         if self._fs.available_bytes(self._directory) < len(data) + headroom_bytes:
-            raise DiskFull(f"there is no space for {len(blobs)} small blobs", try_=DISK_FULL_HINT)
+            raise DiskFull(f"there is no space for {len(blobs)} small blobs", hint=DISK_FULL_HINT)
         try:
             is_new = self._file is None
             file = self._file or self._create_pack()

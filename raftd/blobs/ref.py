@@ -29,7 +29,7 @@ class BadDigest(InvalidArguments):
 
     def __init__(self, digest: str) -> None:
         super().__init__(
-            f"{digest[:80]!r} is not a blob digest", try_="give the BLAKE3 as 64 lower-case hex digits"
+            f"{digest[:80]!r} is not a blob digest", hint="give the BLAKE3 as 64 lower-case hex digits"
         )
 
 
@@ -59,7 +59,7 @@ class BlobUnreadable(BlobNotFound):
     def __init__(self, digest: str) -> None:
         super().__init__(
             f"blob {digest[:12]} {UNREADABLE}",
-            try_="check the node's disk; the node's log has the read error",
+            hint="check the node's disk; the node's log has the read error",
         )
 
 
@@ -76,7 +76,7 @@ class NotEnoughReplicas(Unavailable):
         super().__init__(
             f"blob {digest[:12]} is on {len(holders)} of the {needed} nodes that must hold it"
             + (f" ({reasons})" if reasons else ""),
-            try_="start or reconnect the missing nodes",
+            hint="start or reconnect the missing nodes",
         )
         self.holders = holders
         self.failures = failures

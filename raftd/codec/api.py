@@ -76,7 +76,7 @@ _BACKOFF = ProtoMapper(Backoff, pb.Backoff)
 _DEFAULT_BACKOFF = pb.Backoff(first_ms=Backoff().first_ms, max_ms=Backoff().max_ms)
 _NEEDS = ProtoMapper(Needs, pb.Needs)
 _EDGE = ProtoMapper(GraphEdge, pb.GraphEdge)
-_REJECTION = ProtoMapper(Rejection, pb.Refusal)
+_REJECTION = ProtoMapper(Rejection, pb.Refusal, names={"hint": "try"})
 _JOB = ProtoMapper(
     Job,
     pb.Job,
@@ -276,7 +276,7 @@ def decode_states(values: Iterable[int]) -> frozenset[TaskState]:
 
 def _decode_spec(submission: pb.Submission) -> TaskSpec:
     if not submission.kind:
-        raise InvalidRequest("a submission needs a task kind", try_="raftctl submit KIND [ARGS...]")
+        raise InvalidRequest("a submission needs a task kind", hint="raftctl submit KIND [ARGS...]")
     return _SUBMISSION.from_message(submission)
 
 

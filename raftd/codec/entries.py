@@ -35,7 +35,7 @@ class UndecodableEntry(UnknownFormat):
     def __init__(self, subject: str) -> None:
         super().__init__(
             f"raftd {__version__} cannot read {subject}",
-            try_="upgrade this node to the version that the rest of the cluster runs",
+            hint="upgrade this node to the version that the rest of the cluster runs",
         )
 
 

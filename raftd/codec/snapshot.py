@@ -280,5 +280,5 @@ def _split_frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
 def _corruption_error(detail: str) -> StorageError:
     return StorageError(
         f"the snapshot is damaged: {detail}",
-        try_="delete the snapshot; the node then gets a new one from the leader",
+        hint="delete the snapshot; the node then gets a new one from the leader",
     )

@@ -54,9 +54,11 @@ else from the project.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import functools
+import warnings
+from collections.abc import Callable, Iterator
 from enum import IntEnum, StrEnum
-from typing import ClassVar
+from typing import Any, ClassVar, TypeVar, cast
 
 REPLACE_STORE = (
     "do not start a node on this directory again: its state may be wrong, or a vote may be missing. Keep a copy of it, "
@@ -94,16 +96,36 @@ class Remedy(StrEnum):
     RECOVER = "recover"  # unappliable entry: recover the cluster, or replace the node if a quorum remains
 
 
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+
+def _warn_try() -> None:
+    warnings.warn("try_ is deprecated; use hint", DeprecationWarning, stacklevel=3)
+
+
+def _accept_try(function: _Function) -> _Function:
+    """Accept the deprecated keyword ``try_`` for ``hint``."""
+
+    @functools.wraps(function)
+    def wrapper(*args: Any, try_: str | None = None, **kwargs: Any) -> Any:
+        if try_ is None:
+            return function(*args, **kwargs)
+        _warn_try()
+        return function(*args, hint=try_, **kwargs)
+
+    return cast(_Function, wrapper)
+
+
 class RaftdError(Exception):
     """Base class of all expected errors in nodes, the SDK and ``raftctl``.
 
     Args:
         message: one line stating what failed, and on which object.
-        try_: an optional one-line hint, usually a command to run next.
+        hint: an optional one-line hint, usually a command to run next.
 
     Attributes:
         code: identifies the error type on the wire; empty if it is never sent.
-        usual_try: the default for ``try_``.
+        usual_try: the default for ``hint``.
         retryable: whether the same request may succeed later.
         exit_code: the ``raftctl`` exit code for this error.
         remedy: how to recover a node that exited with this error.
@@ -115,13 +137,44 @@ class RaftdError(Exception):
     exit_code: ExitCode = ExitCode.ERROR
     remedy: Remedy = Remedy.NONE
 
-    def __init__(self, message: str, try_: str = "") -> None:
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        # Not a decorator there, because raftctl's errors also load beside the raftd of 0.4.0.
+        if "__init__" in vars(cls) and cls.__module__ in (__name__, "raftctl.errors"):
+            cls.__init__ = _accept_try(cls.__init__)  # type: ignore[method-assign]
+
+    @_accept_try
+    def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
-        try_ = try_ or self.usual_try
+        hint = hint or self.usual_try
         self.message = message
-        self.try_ = try_
-        if try_:
-            self.add_note(f"try: {try_}")  # shown in tracebacks, below the message
+        self.hint = hint
+        if hint:
+            self.add_note(f"try: {hint}")  # shown in tracebacks, below the message
+
+    @property
+    def hint(self) -> str:
+        """The suggested next step; empty if there is none."""
+        return cast(str, vars(self)["try_"])  # the key is frozen, because pickles contain it
+
+    @hint.setter
+    def hint(self, hint: str) -> None:
+        vars(self)["try_"] = hint
+
+    @property
+    def try_(self) -> str:
+        """Deprecated alias of `hint`."""
+        _warn_try()
+        return self.hint
+
+    @try_.setter
+    def try_(self, hint: str) -> None:
+        _warn_try()
+        self.hint = hint
+
+    def __setstate__(self, state: dict[str, Any] | None) -> None:
+        for name, value in (state or {}).items():
+            setattr(self, "hint" if name == "try_" else name, value)
 
 
 class InvalidRequest(RaftdError):
@@ -232,7 +285,7 @@ class NoLeader(Unavailable):
 
 def no_leader() -> NoLeader:
     """Return the error for a request that needs the leader while none is known."""
-    return NoLeader("no leader is known to this node", try_="wait for an election, or start more nodes")
+    return NoLeader("no leader is known to this node", hint="wait for an election, or start more nodes")
 
 
 class NotLeader(Unavailable):
@@ -245,8 +298,8 @@ class NotLeader(Unavailable):
 
     code = "not_leader"
 
-    def __init__(self, message: str, try_: str = "", *, leader: str = "", address: str = "") -> None:
-        super().__init__(message, try_=try_)
+    def __init__(self, message: str, hint: str = "", *, leader: str = "", address: str = "") -> None:
+        super().__init__(message, hint=hint)
         self.leader = leader
         self.address = address
 
@@ -452,9 +505,10 @@ def _walk_subclasses(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
         yield from _walk_subclasses(subclass)
 
 
-def from_code(code: str, message: str, try_: str = "") -> RaftdError:
+@_accept_try
+def from_code(code: str, message: str, hint: str = "") -> RaftdError:
     """Reconstruct a remote error. An unknown code yields a plain ``RaftdError``."""
     for cls in _walk_subclasses(RaftdError):
         if cls.__module__ == __name__ and cls.code == code:
-            return cls(message, try_=try_)
-    return RaftdError(message, try_=try_)
+            return cls(message, hint=hint)
+    return RaftdError(message, hint=hint)

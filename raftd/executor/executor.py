@@ -181,7 +181,7 @@ class Executor:
         if running is not None and running.kind != "shell":
             raise InvalidRequest(
                 f"t{task_id} is a task of kind {running.kind}, and only shell tasks get signals",
-                try_=f"raftctl cancel t{task_id}",
+                hint=f"raftctl cancel t{task_id}",
             )
         if running is None or not self.slots.signal(running.token, Signals[f"SIG{name}"]):
-            raise NotRunning(f"t{task_id} does not run at the moment", try_=f"raftctl task info t{task_id}")
+            raise NotRunning(f"t{task_id} does not run at the moment", hint=f"raftctl task info t{task_id}")

@@ -408,7 +408,7 @@ class SlotCore:
                 raise TooManyWaiting(
                     f"t{attempt.assignment.task_id} cannot wait for other tasks: the tasks that already wait on this "
                     f"node occupy {occupied} slots, and the limit is {MAX_WAITING}",
-                    try_="do not wait for other tasks inside this task, or nest the calls less deeply",
+                    hint="do not wait for other tasks inside this task, or nest the calls less deeply",
                 )
             self._retract_after(attempt)
             self._port.report_waiting()

@@ -120,7 +120,7 @@ class SupervisorClient:
             await self.stop(1.0)
             raise Unavailable(
                 f"the executor's supervisor was not ready within {timeout_s:.0f} s",
-                try_="look for processes of an earlier supervisor that do not end; they have "
+                hint="look for processes of an earlier supervisor that do not end; they have "
                 f"{STORE_VARIABLE}={self._config.store_id:016x} in their environment",
             ) from None
 

@@ -267,14 +267,14 @@ class _Check:
         if name in repair.unreachable:
             return InvalidChange(
                 f"{name} does not answer, and no other voter can verify a copy of {blobs}",
-                try_=f"start {name}, and repeat the command; if these blobs may be lost: {force}",
+                hint=f"start {name}, and repeat the command; if these blobs may be lost: {force}",
             )
         if UNREADABLE in repair.reason(digests[0]):
             return InvalidChange(
                 f"{name} cannot hand over {blobs}: {repair.reason(digests[0])}",
-                try_=f"check that node's disk, and repeat the command; if these blobs may be lost: {force}",
+                hint=f"check that node's disk, and repeat the command; if these blobs may be lost: {force}",
             )
         return InvalidChange(
             f"without {name}, {blobs} would have too few copies: {repair.reason(digests[0])}",
-            try_=f"make sure that the other voters are up and have free space, and repeat the command; or {force}",
+            hint=f"make sure that the other voters are up and have free space, and repeat the command; or {force}",
         )

@@ -108,7 +108,7 @@ class MembershipManager:
             if loop.time() + CHECK_INTERVAL_S > deadline:
                 raise DeadlinePassed(
                     f"{name} has not caught up with the log",
-                    try_=f"see raftctl raft status, and check that {name} is running",
+                    hint=f"see raftctl raft status, and check that {name} is running",
                 )
             await asyncio.sleep(CHECK_INTERVAL_S)
 
@@ -151,7 +151,7 @@ class MembershipManager:
             member = self._require_member(target)
             if not member.voter:
                 raise InvalidChange(
-                    f"{target} is a learner: it cannot lead", try_=f"raftctl node promote {target}"
+                    f"{target} is a learner: it cannot lead", hint=f"raftctl node promote {target}"
                 )
             target_id = member.store_id
         local_id = self._node.status().id
@@ -162,7 +162,7 @@ class MembershipManager:
             async with asyncio.timeout(timeout):
                 await self._wait_for_transfer()
         except TimeoutError:
-            raise DeadlinePassed("no leader is known yet", try_="see raftctl raft status") from None
+            raise DeadlinePassed("no leader is known yet", hint="see raftctl raft status") from None
         return self._members.name_of(self._node.leader), self._node.status().term
 
     async def step_down(self, timeout: float) -> None:
@@ -193,7 +193,7 @@ class MembershipManager:
             if leader == local_id and status.role is Role.LEADER and status.transfer_target == NO_NODE:
                 raise TransferFailed(
                     "the target did not take over the leadership within an election timeout",
-                    try_="see raftctl raft status: the target may lack entries or be cut off",
+                    hint="see raftctl raft status: the target may lack entries or be cut off",
                 )
             try:
                 async with asyncio.timeout(LEADER_CHECK_S):
@@ -208,7 +208,7 @@ class MembershipManager:
             try:
                 await self._decommission(member.replaces, member.name, None)
             except RaftdError as error:
-                log.warning("cannot promote %s yet: %s; try: %s", member.name, error.message, error.try_)
+                log.warning("cannot promote %s yet: %s; try: %s", member.name, error.message, error.hint)
                 await asyncio.sleep(DECOMMISSION_RETRY_S)
                 continue
             try:
@@ -241,7 +241,7 @@ class MembershipManager:
         if not (await self.check_decommission(name, successor, wait_s)).is_done:
             raise DeadlinePassed(
                 f"the blobs or the output of {name} are still being verified and copied",
-                try_="repeat the command with a longer --timeout; the finished copies are kept",
+                hint="repeat the command with a longer --timeout; the finished copies are kept",
             )
 
     def _promotion_changes(self, member: MemberView, by: str) -> tuple[MembershipChange, ...]:
@@ -274,5 +274,5 @@ class MembershipManager:
         member = self._members.by_name(name)
         if member is None:
             names = ", ".join(member.name for member in self._members.all())
-            raise NodeNotFound(f"there is no member {name}", try_=f"the members are {names}")
+            raise NodeNotFound(f"there is no member {name}", hint=f"the members are {names}")
         return member

@@ -103,7 +103,7 @@ class MetricsServer:
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
             raise ConfigError(
-                f"cannot serve metrics on {listen}: {reason}", try_="choose another address for --metrics"
+                f"cannot serve metrics on {listen}: {reason}", hint="choose another address for --metrics"
             ) from None
         self._socket.setblocking(False)
 

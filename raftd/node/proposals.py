@@ -235,7 +235,7 @@ class ProposalTracker:
             if queue.waiting and queue.size_bytes + proposal.size_bytes > MAX_QUEUED_BYTES:
                 raise TooManyUncommitted(
                     f"{queue.size_bytes} bytes wait to be proposed; the limit is {MAX_QUEUED_BYTES}",
-                    try_="try again in a moment",
+                    hint="try again in a moment",
                 )
         queue.size_bytes += proposal.size_bytes
         queue.waiting.append(proposal)
@@ -394,7 +394,7 @@ class Proposer:
                 TooManyUncommitted(
                     f"{quota.bytes} bytes are proposed and not committed; for clients the limit is "
                     f"{quota.limit_bytes * 3 // 4}",
-                    try_="try again in a moment",
+                    hint="try again in a moment",
                 )
             )
 
@@ -415,7 +415,7 @@ class Proposer:
             self._not_leader(),
             OutcomeUnknown(
                 "this node lost the leadership before the command was committed",
-                try_="retry under the same request id",
+                hint="retry under the same request id",
             ),
         )
 
@@ -441,9 +441,9 @@ class Proposer:
             raise _change_pending_error()
         rejection = validate_changes(self._machine.state, change.changes)
         if rejection is not None and rejection.retryable:
-            raise ChangePending(rejection.message, try_=rejection.try_)
+            raise ChangePending(rejection.message, hint=rejection.hint)
         if rejection is not None:
-            raise from_code(rejection.code, rejection.message, rejection.try_)
+            raise from_code(rejection.code, rejection.message, rejection.hint)
         try:
             position = self._raw.propose_conf_change(
                 to_core(change.changes), encode_conf_change(change.changes, self._machine.state.format)
@@ -496,15 +496,15 @@ class Proposer:
             case raft.NotLeader():
                 return self._not_leader()
             case raft.UncommittedLimit():
-                return TooManyUncommitted(error.message, try_="try again in a moment")
+                return TooManyUncommitted(error.message, hint="try again in a moment")
             case raft.TransferUnderWay():
-                return NoLeader("the leadership is being transferred", try_="try again in a moment")
+                return NoLeader("the leadership is being transferred", hint="try again in a moment")
         raise error
 
 
 def _change_pending_error() -> RaftdError:
     return ChangePending(
-        "another change of the membership is in progress", try_="wait until it is complete, then try again"
+        "another change of the membership is in progress", hint="wait until it is complete, then try again"
     )
 
 

@@ -88,7 +88,7 @@ class RaftNode:
         if self.loop.disk_full and any(isinstance(item, Submit | SubmitGraph | Retry) for item in commands):
             raise DiskFull(
                 "the disk of the leader is full",
-                try_="free some space on the disk of the leader; the cluster then accepts submissions again",
+                hint="free some space on the disk of the leader; the cluster then accepts submissions again",
             )
         done: asyncio.Future[tuple[Reply, ...]] = self._event_loop.create_future()
         proposal = Proposal(tuple(commands), size_bytes, self._event_loop.time() + timeout, done)
@@ -140,7 +140,7 @@ class RaftNode:
         self._require_leader()
         to = to or self.loop.disk_failover.successor()
         if not to:
-            raise InvalidChange("there is no other voter that could lead", try_="start or add a node")
+            raise InvalidChange("there is no other voter that could lead", hint="start or add a node")
         try:
             self._raw.transfer_leadership(to)
         except raft.InvalidTransfer as error:

@@ -178,7 +178,7 @@ class SnapshotManager:
         """
         if not self._applier.last_applied:
             raise Unavailable(
-                "nothing is applied on this node yet", try_="wait until a leader has sent it the log"
+                "nothing is applied on this node yet", hint="wait until a leader has sent it the log"
             )
         newest = self._files.newest
         if newest is not None and newest.index == self._applier.last_applied:
@@ -423,7 +423,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
         raise StorageError(
             f"the snapshot of entry {snapshot.index} in {directory.path} contains the state after entry "
             f"{state.applied_index}",
-            try_="keep a copy of the directory, remove this store from the cluster, and let the node join again",
+            hint="keep a copy of the directory, remove this store from the cluster, and let the node join again",
         )
     members = list_members(state)
     return InitialState(state, (snapshot.index, snapshot.term), snapshot.configuration, snapshot, members)

@@ -291,7 +291,7 @@ class LostEntries(StorageError, InvariantViolation):
     remedy = Remedy.REPLACE
 
     def __init__(self, message: str) -> None:
-        super().__init__(message, try_=REPLACE_STORE)
+        super().__init__(message, hint=REPLACE_STORE)
 
 
 class Event(enum.StrEnum):

@@ -31,7 +31,7 @@ class CredentialVerifier:
 
     def authenticate_invitation(self, token: InvitationToken) -> Principal:
         """Return the principal for an invitation token. Raises like ``check``."""
-        raise Unauthenticated("only a running member accepts invitations", try_="ask another node")
+        raise Unauthenticated("only a running member accepts invitations", hint="ask another node")
 
     async def authenticate_attempt(self, attempt: AttemptId, token: str) -> Principal:
         """Return the principal for an attempt token. Raises like ``check``."""
@@ -50,7 +50,7 @@ def invalid_attempt_token(attempt: AttemptId) -> Unauthenticated:
     """Return the error for an expired attempt token, which is indistinguishable from a forged one."""
     return Unauthenticated(
         f"the token belongs to an attempt of t{attempt.task_id} that has ended, or is wrong",
-        try_="run this command outside of the task",
+        hint="run this command outside of the task",
     )
 
 

@@ -78,8 +78,8 @@ def leader_hint(leader: RemoteNode) -> tuple[str, str]:
 def trailing_metadata(error: errors.RaftdError) -> Metadata:
     """Return an error's trailing metadata: its code, its hint, and the leader if known."""
     pairs = [(ERROR_KEY, error.code)]
-    if error.try_:
-        pairs.append((HINT_KEY, _sanitize_header(error.try_)))
+    if error.hint:
+        pairs.append((HINT_KEY, _sanitize_header(error.hint)))
     if isinstance(error, errors.NotLeader) and error.address:
         pairs.append(leader_hint(RemoteNode(error.leader, 0, error.address)))
     return tuple(pairs)
@@ -91,7 +91,7 @@ async def abort_with(context: Context, error: errors.RaftdError, *, extra: Metad
     error.__traceback__ = None
     if isinstance(error, StorageFull):
         # StorageFull is internal; clients know it as DiskFull.
-        error = errors.DiskFull(error.message, try_=error.try_)
+        error = errors.DiskFull(error.message, hint=error.hint)
     details = error.message if len(error.message) <= MAX_CHARS else error.message[: MAX_CHARS - 3] + "..."
     await context.abort(status_code(error), details, (*trailing_metadata(error), *extra))
 
@@ -159,7 +159,7 @@ def check_unknown_fields(request: object, version: str) -> None:
     if request.ByteSize() != size_bytes:
         raise errors.UnknownFormat(
             f"this node has raftd {__version__}, which does not know an option in a request of version {version}",
-            try_=f"install version {version} on all nodes, or use a client of version {__version__}",
+            hint=f"install version {version} on all nodes, or use a client of version {__version__}",
         )
 
 
@@ -179,7 +179,7 @@ async def _abort(context: Context, error: Exception) -> Never:
 
 def to_rejection(error: errors.RaftdError) -> Rejection:
     """Convert an error to the rejection of one item in a batch."""
-    return Rejection(error.code, error.message, error.try_, error.retryable)
+    return Rejection(error.code, error.message, error.hint, error.retryable)
 
 
 class LocalContext:

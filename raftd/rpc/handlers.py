@@ -60,7 +60,7 @@ def unknown_method_handler(call: grpc.HandlerCallDetails) -> MethodHandler:
         UnknownFormat(
             f"this node has raftd {__version__}, which does not know the call "
             f"{call.method.rpartition('/')[2]} of version {version}",
-            try_="install the same version of raftctl and raftd",
+            hint="install the same version of raftctl and raftd",
         )
     )
 

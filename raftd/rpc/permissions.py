@@ -124,4 +124,4 @@ def check_role(role: AccessRole, method: str) -> None:
         hint = f"use another join file. An operator makes one with: raftctl cluster invite NAME --role {roles[0]}"
     else:
         hint = "only nodes and running tasks make this call. To start a node: raftd run --join-file FILE"
-    raise Refused(f"the call {name} needs the role {roles[0]}, but the caller has the role {role}", try_=hint)
+    raise Refused(f"the call {name} needs the role {roles[0]}, but the caller has the role {role}", hint=hint)

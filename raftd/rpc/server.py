@@ -227,7 +227,7 @@ def _bind_error(listen: str, fallback: str) -> ConfigError:
         addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
         return ConfigError(
-            f"cannot listen on {listen}: {error.strerror}", try_="use an address of this machine"
+            f"cannot listen on {listen}: {error.strerror}", hint="use an address of this machine"
         )
     for family, kind, protocol, _, address in addresses:
         with socket.socket(family, kind, protocol) as probe:
@@ -238,10 +238,10 @@ def _bind_error(listen: str, fallback: str) -> ConfigError:
                 if error.errno == errno.EADDRINUSE:
                     return PortInUse(
                         f"port in use: another process listens on {listen}",
-                        try_="choose another port, or stop that process",
+                        hint="choose another port, or stop that process",
                     )
                 return ConfigError(
                     f"cannot listen on {listen}: {os.strerror(error.errno or 0)}",
-                    try_="use an address of this machine",
+                    hint="use an address of this machine",
                 )
     return ConfigError(f"cannot listen on {listen}: {fallback}")

@@ -86,5 +86,5 @@ class MeteredStream:
         return Unavailable(
             f"programs and tasks of {self._key[0] or 'this user'} have not read {self._buffered[self._key]} bytes that "
             "this node is sending to them",
-            try_="try again, or end the programs that do not read their events, output or files",
+            hint="try again, or end the programs that do not read their events, output or files",
         )

@@ -120,7 +120,7 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             return {**common, "name": _worker_name(), "temporary": True, "any_host": True, "any_port": True}
         raise ConfigError(
             f"{path} is for a person, not for a node: its role is {self.role}",
-            try_=f"raftctl --join-file {shlex.quote(str(path))} status. "
+            hint=f"raftctl --join-file {shlex.quote(str(path))} status. "
             "For workers: raftctl cluster invite NAME --role worker",
         )
 
@@ -214,7 +214,7 @@ def prepare(
     from raftd.security.certificates import create_signer
 
     if not addresses:
-        raise ConfigError("a cluster needs at least one member", try_="give HOST:PORT of each machine")
+        raise ConfigError("a cluster needs at least one member", hint="give HOST:PORT of each machine")
     cluster_id = secrets.randbits(63) + 1
     default_names = _member_names(addresses)  # also validates the addresses
     names = names or default_names
@@ -260,7 +260,7 @@ def _member_names(addresses: Sequence[str]) -> tuple[str, ...]:
         host, port = conflicts[0]
         raise ConfigError(
             f"two members would use port {port} of {host}: each needs its own port, and the next one",
-            try_="choose other ports",
+            hint="choose other ports",
         )
     names = [host.partition(".")[0] for host, _ in endpoints]
     if len(set(names)) == len(names) and all(re.fullmatch(r"[A-Za-z][A-Za-z0-9-]*", name) for name in names):
@@ -303,13 +303,13 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
     except OSError as error:
         raise ConfigError(f"cannot read the join file {path}: {error.strerror}") from None
     if mode & 0o077:
-        raise ConfigError(f"other users can read {path}, which contains secrets", try_=f"chmod 600 {path}")
+        raise ConfigError(f"other users can read {path}, which contains secrets", hint=f"chmod 600 {path}")
     try:
         document = decode(data, dict[str, Any], toml=True)
     except ValueError as error:
-        raise ConfigError(f"{path} is damaged, or is not a join file: {error}", try_=_RECOPY_HINT) from None
+        raise ConfigError(f"{path} is damaged, or is not a join file: {error}", hint=_RECOPY_HINT) from None
     if not isinstance(version := document.pop(FORMAT_KEY, None), int):
-        raise ConfigError(f"{path} is not a join file", try_="raftctl cluster prepare writes join files")
+        raise ConfigError(f"{path} is not a join file", hint="raftctl cluster prepare writes join files")
     check_format(f"the join file {path}", version, "")
     checksum = document.pop(CHECKSUM_KEY, None)
     try:
@@ -322,7 +322,7 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
 
             check_pem((content.signing_key + content.signing_certificates).encode(), signing=True)
     except (ValueError, ConfigError) as error:
-        raise ConfigError(f"the join file {path} is damaged: {error}", try_=_RECOPY_HINT) from None
+        raise ConfigError(f"the join file {path} is damaged: {error}", hint=_RECOPY_HINT) from None
     return content
 
 

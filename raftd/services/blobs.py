@@ -171,7 +171,7 @@ class BlobsService(MemberService, BlobsServicer):
     async def Record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         """Record a blob's holders; see blobs.proto."""
         if (request.holders or request.task_id) and not (current_principal().node or was_forwarded(context)):
-            raise InvalidRequest("only nodes may record holders and tasks", try_="store the blob with Put")
+            raise InvalidRequest("only nodes may record holders and tasks", hint="store the blob with Put")
         return await self._record(request, context)
 
     @on_leader(idempotent=True)  # only adds holders
@@ -273,9 +273,9 @@ class BlobsService(MemberService, BlobsServicer):
         if is_missing_from_backup(self._member.state, digest):
             return NotInBackup(
                 f"blob {digest[:12]} is not in the backup from which this cluster was made",
-                try_="run the task that returned it again, or get it from the old cluster and store it here",
+                hint="run the task that returned it again, or get it from the old cluster and store it here",
             )
-        return BlobNotFound(f"there is no blob {digest[:12]}", try_="raftctl blob list")
+        return BlobNotFound(f"there is no blob {digest[:12]}", hint="raftctl blob list")
 
     async def _proxy_download(self, request: pb.GetBlobRequest) -> AsyncGenerator[pb.GetBlobResponse, None]:
         """Proxy a download through the leader, whose directory may be more recent."""
@@ -306,7 +306,7 @@ class BlobsService(MemberService, BlobsServicer):
             return response
         alias = self._member.state.blob_names.get(request.name)
         if request.name and (alias is None or alias.removed):
-            raise BlobNotFound(f"there is no blob with the name {request.name!r}", try_="raftctl blob list")
+            raise BlobNotFound(f"there is no blob with the name {request.name!r}", hint="raftctl blob list")
         raise self._not_found(request.digest if alias is None else alias.digest)
 
     def _stat_locally(self, request: pb.StatBlobRequest) -> pb.StatBlobResponse | None:
@@ -385,7 +385,7 @@ class BlobsService(MemberService, BlobsServicer):
             if count := refcounts.get(blob_key(digest)):
                 raise Rejected(
                     f"{count} tasks and names refer to blob {digest[:12]}",
-                    try_="remove its names, or wait until the tasks have ended, and purge those that have failed",
+                    hint="remove its names, or wait until the tasks have ended, and purge those that have failed",
                 )
         # Use a single entry: after a leader change between two entries, the whole request would be retried.
         removals: list[Command] = [*map(RemoveBlobName, request.names), ForgetBlobs(digests, at_once=True)]
@@ -461,7 +461,7 @@ def _check_group(blobs: Sized) -> None:
 
 def _removed_count(reply: Reply) -> int:
     if isinstance(reply, Rejection):
-        raise from_code(reply.code, reply.message, reply.try_)
+        raise from_code(reply.code, reply.message, reply.hint)
     assert isinstance(reply, Affected), f"unexpected reply to the removal of a blob: {reply!r}"
     return reply.count
 
@@ -473,7 +473,7 @@ def _require_header(first: pb.PutRequest | None) -> pb.PutRequest:
     if not first.header.digest and not first.header.size_bytes:
         # A cancelled upload can look complete. Without a digest or size, a truncated blob would be stored.
         raise InvalidRequest(
-            "the header of a put must have the digest or the size", try_="set size_bytes in the header"
+            "the header of a put must have the digest or the size", hint="set size_bytes in the header"
         )
     return first
 
@@ -500,6 +500,6 @@ def _check_frame(request: pb.PutRequest) -> bytes:
     data = request.data  # protobuf copies the bytes on every access
     if len(data) > MAX_FRAME_BYTES:
         raise PayloadTooLarge(
-            f"a frame of {len(data)} bytes is over the limit of {MAX_FRAME_BYTES}", try_="send smaller frames"
+            f"a frame of {len(data)} bytes is over the limit of {MAX_FRAME_BYTES}", hint="send smaller frames"
         )
     return data

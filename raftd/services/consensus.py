@@ -159,7 +159,7 @@ class ConsensusService(MemberService, ConsensusServicer):
                 return await anext(chunks, None)
         except TimeoutError:
             raise DeadlinePassed(
-                f"the sender of a snapshot has sent nothing for {IDLE_TIMEOUT_S:.0f} s", try_="send it again"
+                f"the sender of a snapshot has sent nothing for {IDLE_TIMEOUT_S:.0f} s", hint="send it again"
             ) from None
 
     @rpc_handler

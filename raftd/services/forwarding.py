@@ -144,7 +144,7 @@ class Forwarder:
             else:
                 if self._members.is_removed(self._client.local.store_id):
                     name = self._client.local.name
-                    raise NoLeader(f"{name} was removed from the cluster", try_="ask another node")
+                    raise NoLeader(f"{name} was removed from the cluster", hint="ask another node")
                 delay = deadline - loop.time()
             if delay <= 0:
                 raise failure or no_leader()
@@ -226,7 +226,7 @@ class Forwarder:
         if is_lost:
             raise OutcomeUnknown(
                 f"the leader {leader.name} was lost before it answered: {status.details}",
-                try_=method.unknown_outcome_hint,
+                hint=method.unknown_outcome_hint,
             ) from None
 
     async def read_barrier(self, context: Context) -> None:
@@ -268,7 +268,7 @@ class Forwarder:
         finally:
             changed.cancel()
             barrier.cancel()
-        raise NotLeader("the leader changed before it confirmed the read", try_="try again")
+        raise NotLeader("the leader changed before it confirmed the read", hint="try again")
 
     async def _wait_for_leader_change(self, timeout_s: float) -> None:
         try:
@@ -286,7 +286,7 @@ def was_forwarded(context: Context) -> bool:
 def _not_leader_error(local_name: str, leader: RemoteNode) -> NotLeader:
     return NotLeader(
         f"{local_name} does not lead; {leader.name} does",
-        try_=f"ask {leader.name} at {leader.address}",
+        hint=f"ask {leader.name} at {leader.address}",
         leader=leader.name,
         address=leader.address,
     )

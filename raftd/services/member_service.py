@@ -71,7 +71,7 @@ class MemberService:
         """Propose a command and return its reply. A rejection is raised as an error."""
         (reply,) = await self._member.node.propose((command,), timeout=remaining_s(context))
         if isinstance(reply, Rejection):
-            raise from_code(reply.code, reply.message, reply.try_)
+            raise from_code(reply.code, reply.message, reply.hint)
         return reply
 
 

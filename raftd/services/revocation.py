@@ -47,14 +47,14 @@ class MemberVerifier(CredentialVerifier):
         """See ``CredentialVerifier``."""
         if self._member.state.applied_index < self._startup_commit and principal.has_verified_owner:
             # An unapplied entry may revoke the invitation or finish the attempt.
-            raise NoLeader(f"{self._member.local.name} still reads its log", try_="ask another node")
+            raise NoLeader(f"{self._member.local.name} still reads its log", hint="ask another node")
         if principal.attempt is not None:
             self._require_task(principal.attempt)
             if principal.owner in self._member.state.withdrawn_owners:
                 raise Unauthenticated(
                     f"{principal.user} may not call the cluster: "
                     f"the invitation of its owner {principal.owner} was withdrawn",
-                    try_=f"an operator can allow it again: raftctl cluster invite {principal.owner} --role submitter",
+                    hint=f"an operator can allow it again: raftctl cluster invite {principal.owner} --role submitter",
                 )
         elif principal.role is AccessRole.WORKER:
             self._check_worker(principal)
@@ -67,7 +67,7 @@ class MemberVerifier(CredentialVerifier):
         if not worker.invitation:
             raise Unauthenticated(
                 f"the certificate of {worker.node} names no invitation",
-                try_="start it again with its join file",
+                hint="start it again with its join file",
             )
         if worker.store_id in state.removed_stores:
             raise StoreRemoved(f"{worker.node} was removed from the cluster")
@@ -83,7 +83,7 @@ class MemberVerifier(CredentialVerifier):
             raise NoLeader(f"{self._member.local.name} does not know the invitation of {worker.node} yet")
         else:
             rejection = invitation_error(worker.node)
-        raise from_code(rejection.code, rejection.message, rejection.try_)
+        raise from_code(rejection.code, rejection.message, rejection.hint)
 
     def _require_invitation(self, invitation_id: str, name: str, index: int) -> Invitation:
         """Return a valid invitation, or raise. It was created at or before log index ``index``."""
@@ -121,11 +121,11 @@ class MemberVerifier(CredentialVerifier):
     def _require_leader(self, subject: str) -> None:
         """Redirect the caller unless this node is the leader, whose state covers everything a caller can know."""
         if not self._member.node.is_leader:
-            raise NoLeader(f"{self._member.local.name} does not know {subject} yet", try_="ask the leader")
+            raise NoLeader(f"{self._member.local.name} does not know {subject} yet", hint="ask the leader")
 
 
 def _revoked_error(name: str) -> Unauthenticated:
     return Unauthenticated(
         f"the invitation {name} has ended or was withdrawn",
-        try_="ask an operator for a new one: raftctl cluster invite NAME --role ROLE",
+        hint="ask an operator for a new one: raftctl cluster invite NAME --role ROLE",
     )

@@ -85,7 +85,7 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
         leader, address = self._members.leader() or ("", "")
         return NotLeader(
             f"{self._node.local.name} is a worker and has no log",
-            try_=f"ask {leader} at {address}" if leader else "ask a member of the cluster",
+            hint=f"ask {leader} at {address}" if leader else "ask a member of the cluster",
             leader=leader,
             address=address,
         )

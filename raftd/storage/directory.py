@@ -540,7 +540,7 @@ class WorkerDirectory(OpenDirectory):
         except (ValueError, KeyError, TypeError) as error:
             raise StorageError(
                 f"{path} cannot be read: {error}",
-                try_="remove that file; the join file names members, too",
+                hint="remove that file; the join file names members, too",
             ) from error
 
     def save_nodes(self, nodes: Sequence[Member]) -> None:

@@ -41,7 +41,7 @@ class NotInitialised(StorageError):
     def __init__(self, path: str, detail: str) -> None:
         super().__init__(
             f"{path} is not an initialised data directory: {detail}",
-            try_="check the path. If the files of a node are lost, replace it: raftctl node replace NODE",
+            hint="check the path. If the files of a node are lost, replace it: raftctl node replace NODE",
         )
 
 
@@ -51,7 +51,7 @@ class AlreadyInitialised(StorageError):
     code = "already_initialised"
 
     def __init__(self, path: str, detail: str) -> None:
-        super().__init__(f"{path} cannot be initialised: {detail}", try_="choose an empty or a new directory")
+        super().__init__(f"{path} cannot be initialised: {detail}", hint="choose an empty or a new directory")
 
 
 class DataDirectoryLocked(StorageError):
@@ -65,7 +65,7 @@ class DataDirectoryLocked(StorageError):
 
     def __init__(self, path: str, pid: int) -> None:
         holder = f"process {pid}" if pid else "another process"
-        super().__init__(f"{path} is locked: {holder} uses this data directory", try_=f"stop {holder} first")
+        super().__init__(f"{path} is locked: {holder} uses this data directory", hint=f"stop {holder} first")
         self.pid = pid
 
 
@@ -80,7 +80,7 @@ class NoFileLocks(StorageError):
     def __init__(self, path: str, detail: str) -> None:
         super().__init__(
             f"{path} is on a disk without file locks ({detail})",
-            try_="choose a directory on a local disk with --data-dir",
+            hint="choose a directory on a local disk with --data-dir",
         )
 
 
@@ -98,7 +98,7 @@ class Condemned(StorageError):
     remedy = Remedy.REPLACE
 
     def __init__(self, path: str, reason: str, reason_code: str = "") -> None:
-        super().__init__(f"{path} must not be used any more: {reason}", try_=REPLACE_STORE)
+        super().__init__(f"{path} must not be used any more: {reason}", hint=REPLACE_STORE)
         self.reason_code = reason_code
 
 
@@ -115,14 +115,14 @@ class CopiedDirectory(StorageError):
         if stopped:
             super().__init__(
                 f"{path} is a copy of the data directory of {store}",
-                try_="start the node in the original directory. If that is gone, and the node has not run since "
+                hint="start the node in the original directory. If that is gone, and the node has not run since "
                 f"this copy was made: {MOVED_HINT}. Otherwise replace the node: raftctl node replace NODE",
             )
         else:
             super().__init__(
                 f"{path} is a copy of the data directory of {store}, made while the node ran or after it was "
                 "killed: votes may be missing from it",
-                try_="start the node in the original directory. If that is gone, replace the node: "
+                hint="start the node in the original directory. If that is gone, replace the node: "
                 "raftctl node replace NODE",
             )
 
@@ -136,7 +136,7 @@ class LostStore(StorageError):
     def __init__(self, path: object, name: str, detail: str) -> None:
         super().__init__(
             f"{path} has no store of {name}, and a new one must not take its place: {detail}",
-            try_="if the store is in another directory, use --data-dir, or mount its disk. If it is lost: raftctl node "
+            hint="if the store is in another directory, use --data-dir, or mount its disk. If it is lost: raftctl node "
             f"replace {name}",
         )
 
@@ -146,8 +146,8 @@ class UnconfirmedCopy(StorageError):
 
     code = "unconfirmed_copy"
 
-    def __init__(self, message: str, try_: str, remedy: Remedy) -> None:
-        super().__init__(message, try_)
+    def __init__(self, message: str, hint: str, remedy: Remedy) -> None:
+        super().__init__(message, hint)
         self.remedy = remedy
 
 
@@ -164,7 +164,7 @@ class CorruptStore(StorageError):
     remedy = Remedy.REPLACE
 
     def __init__(self, file: str, offset: int, detail: str) -> None:
-        super().__init__(f"damage in {file} at offset {offset}: {detail}", try_=REPLACE_STORE)
+        super().__init__(f"damage in {file} at offset {offset}: {detail}", hint=REPLACE_STORE)
         self.file = file
         self.offset = offset
         self.detail = detail
@@ -179,7 +179,7 @@ class StateDiverged(StorageError):
     def __init__(self, index: int) -> None:
         super().__init__(
             f"after entry {index} of the log, this node has another state than a majority of the voters",
-            try_=REPLACE_STORE,
+            hint=REPLACE_STORE,
         )
 
 
@@ -196,7 +196,7 @@ class EntryFailed(StorageError):
         # The exception message can contain user input; repr keeps it on one line.
         super().__init__(
             f"unable to apply entry {index} ({type(cause).__name__}: {str(cause)!r:.200})",
-            try_="report this bug with the traceback in the log. If the other members still have a leader: raftctl "
+            hint="report this bug with the traceback in the log. If the other members still have a leader: raftctl "
             "node replace NODE. Otherwise stop them, and write everything before this entry to a backup: raftd "
             "recover DIR... --into FILE --accept-loss",
         )
@@ -211,7 +211,7 @@ class StorageFull(StorageError):
     def __init__(self, directory: str, what: str = "the next log segment") -> None:
         super().__init__(
             f"no room for {what} in {directory}",
-            try_="free space on this disk; the node then continues by itself",
+            hint="free space on this disk; the node then continues by itself",
         )
 
 
@@ -236,12 +236,12 @@ class StorageFailed(StorageError):
 
     def __init__(self, action: str, cause: OSError) -> None:
         self.full = is_disk_full(cause)
-        try_ = (
+        hint = (
             "free space on this disk, then start the node again"
             if self.full
             else "check the disk, then start the node again"
         )
-        super().__init__(f"{action} failed: {cause.strerror or cause}", try_=try_)
+        super().__init__(f"{action} failed: {cause.strerror or cause}", hint=hint)
         self.errno = cause.errno or 0
 
 

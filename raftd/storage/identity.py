@@ -217,22 +217,22 @@ def check_identity(
     if actual.worker != worker:
         raise WrongIdentity(
             f"{path} belongs to {actual}, which {'is a worker' if actual.worker else 'is not a worker'}",
-            try_="start this node with its own join file and data directory",
+            hint="start this node with its own join file and data directory",
         )
     if name is not None and name != actual.name:
         raise WrongIdentity(
             f"{path} belongs to {actual}, not to node {name}",
-            try_=f"start it as {actual.name}, or give {name} its own data directory",
+            hint=f"start it as {actual.name}, or give {name} its own data directory",
         )
     if cluster_id is not None and cluster_id != actual.cluster_id:
         raise WrongIdentity(
             f"{path} belongs to {actual}, not to cluster {cluster_id:016x}",
-            try_="use a data directory of that cluster",
+            hint="use a data directory of that cluster",
         )
     if store_id is not None and store_id != actual.store_id:
         raise WrongIdentity(
             f"{path} belongs to {actual}, not to store {store_id:016x}",
-            try_="start this node with its own join file and data directory",
+            hint="start this node with its own join file and data directory",
         )
 
 

@@ -49,7 +49,7 @@ RENDER_STALL_TIMEOUT_MS = 5 * 60 * 1000
 
 def _check_noop(args: Sequence[str]) -> None:
     if args:
-        raise InvalidArguments(f"noop takes no arguments, got {len(args)}", try_="raftctl submit noop")
+        raise InvalidArguments(f"noop takes no arguments, got {len(args)}", hint="raftctl submit noop")
 
 
 def _check_sleep(args: Sequence[str]) -> None:
@@ -58,17 +58,17 @@ def _check_sleep(args: Sequence[str]) -> None:
 
 def _check_shell(args: Sequence[str]) -> None:
     if not args or not args[0]:
-        raise InvalidArguments("shell needs a program to run", try_="raftctl run -d echo hello")
+        raise InvalidArguments("shell needs a program to run", hint="raftctl run -d echo hello")
     if args[0] == "cd":
         raise InvalidArguments(
             "cd is a command of a shell, not a program; a task has an option for its directory",
-            try_=f"raftctl run --cwd {shlex.join(args[1:2] or ['DIR'])} PROGRAM",
+            hint=f"raftctl run --cwd {shlex.join(args[1:2] or ['DIR'])} PROGRAM",
         )
     if "/" not in args[0] and any(character.isspace() for character in args[0]):
         line = shlex.quote(" ".join(args))
         raise InvalidArguments(
             f"shell: {args[0][:80]!r} is not the name of a program, but a command line for a shell",
-            try_=f"raftctl run -d {line}",
+            hint=f"raftctl run -d {line}",
         )
     if len(args[0]) > MAX_PROGRAM_NAME:
         raise InvalidArguments(f"shell: the name of the program has more than {MAX_PROGRAM_NAME} characters")
@@ -79,7 +79,7 @@ def _check_shell(args: Sequence[str]) -> None:
 def _parse_duration_s(args: Sequence[str]) -> float:
     if len(args) != 1:
         raise InvalidArguments(
-            f"sleep takes one argument, a number of seconds, got {len(args)}", try_="raftctl submit sleep 2.5"
+            f"sleep takes one argument, a number of seconds, got {len(args)}", hint="raftctl submit sleep 2.5"
         )
     try:
         seconds = float(args[0])
@@ -187,12 +187,12 @@ def _check_python(args: Sequence[str]) -> None:
     if args and args[0].endswith(".py"):
         raise InvalidArguments(
             "tasks of the kind python call functions of a program; scripts run with the kind shell",
-            try_=f"raftctl run -d python {shlex.join(args)}",
+            hint=f"raftctl run -d python {shlex.join(args)}",
         )
     if len(args) != 1 or not _VERSION.fullmatch(args[0]):
         raise InvalidArguments(
             "a python task needs the Python version that pickled its function",
-            try_="submit Python functions with the SDK: Client().call or RaftExecutor()",
+            hint="submit Python functions with the SDK: Client().call or RaftExecutor()",
         )
 
 
@@ -216,7 +216,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     if args[0] != PYTHON_VERSION:  # this node's `python` label is wrong
         raise InvalidArguments(
             f"the function was pickled by Python {args[0]}, and this node runs Python {PYTHON_VERSION}",
-            try_=f"submit it from Python {PYTHON_VERSION}",
+            hint=f"submit it from Python {PYTHON_VERSION}",
         )
     # Lazy: servers import this module to validate submissions.
     from raftd.tasks.main_program import load, missing_module, set_up

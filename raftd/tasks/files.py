@@ -72,7 +72,7 @@ def check_name(name: str) -> str:
     if reason and name != TASK_DIR:
         raise InvalidArguments(
             f"{name[:80]!r} cannot be the name of a task's file: {reason}",
-            try_="put the file into a directory, and pass that directory instead of the file",
+            "put the file into a directory, and pass that directory instead of the file",
         )
     return name
 
@@ -86,7 +86,7 @@ def check_pattern(pattern: str) -> str:
     if not pattern or os.path.isabs(pattern) or ".." in pattern.split("/") or "\0" in pattern:
         raise InvalidArguments(
             f"{pattern[:80]!r} cannot name output files: only files in the task's directory can be returned",
-            try_="give a relative name or pattern without .., for example 'frame_*.png'",
+            "give a relative name or pattern without .., for example 'frame_*.png'",
         )
     return pattern
 
@@ -161,7 +161,7 @@ def reject_special_file(path: Path) -> None:
     if kind := _describe_special(path):
         raise InvalidArguments(
             f"{path} is {kind}, and only files and directories can be sent",
-            try_="write its content to a file, and send that file",
+            "write its content to a file, and send that file",
         )
 
 
@@ -602,7 +602,7 @@ class TaskFiles(Mapping[str, Path]):
         if len(self.outputs) >= MAX_FILES and name not in self.outputs:
             raise InvalidArguments(
                 f"the task has more than {MAX_FILES} output files",
-                try_="put them into a directory, and return the directory",
+                "put them into a directory, and return the directory",
             )
         if source.is_dir():
             name = f"{name.removesuffix('/')}/"

@@ -66,7 +66,7 @@ class Registry:
                 note = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
                 raise ConfigError(
                     f"--allow {name}: this is not one of the kinds that need --allow{note}",
-                    try_=" ".join(f"--allow {kind}" for kind in opt_in_kinds),
+                    hint=" ".join(f"--allow {kind}" for kind in opt_in_kinds),
                 )
 
     def not_offered(self, name: str, offered: Iterable[str]) -> UnknownKind:
@@ -80,12 +80,12 @@ class Registry:
         if kind is not None and not kind.is_installed:
             return UnknownKind(
                 f"no node can run tasks of kind {name!r}: they need the package {kind.package}, which is not installed",
-                try_=f"{kind.how_to_offer()}; without raftctl: start raftd again",
+                hint=f"{kind.how_to_offer()}; without raftctl: start raftd again",
             )
         if kind is not None and kind.opt_in:
             return UnknownKind(
                 f"tasks of kind {name!r} must be allowed, and no node was started with --allow {name}",
-                try_=f"{kind.how_to_offer()}; without raftctl: raftd run --allow {name}",
+                hint=f"{kind.how_to_offer()}; without raftctl: raftd run --allow {name}",
             )
         kind_names = sorted({*offered, *self.kinds})
         import difflib  # lazy: slots never need it
@@ -94,7 +94,7 @@ class Registry:
         suggestion = f"did you mean {matches[0]}? " if matches else ""
         return UnknownKind(
             f"no node has ever offered tasks of kind {name!r}",
-            try_=f"{suggestion}the kinds are: {', '.join(kind_names)}",
+            hint=f"{suggestion}the kinds are: {', '.join(kind_names)}",
         )
 
     def find(self, name: str) -> TaskKind:
@@ -103,7 +103,7 @@ class Registry:
         if kind is not None:
             return kind
         note = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
-        raise UnknownKind(f"no task kind {name!r}{note}", try_=f"known kinds: {' '.join(sorted(self.kinds))}")
+        raise UnknownKind(f"no task kind {name!r}{note}", hint=f"known kinds: {' '.join(sorted(self.kinds))}")
 
     def check(self, name: str, args: Sequence[str], env: Collection[str] = ()) -> None:
         """Validate a submission.

@@ -90,7 +90,7 @@ class Admission:
             self._raise(
                 StoreRemoved(
                     f"{name}, store {hex_id(store_id)}, was removed from cluster {hex_id(self._local.cluster_id)}",
-                    try_="bring it back with a new data directory: raftctl node add",
+                    hint="bring it back with a new data directory: raftctl node add",
                 )
             )
         member = self._stores.name_of(store_id)
@@ -110,11 +110,11 @@ class Admission:
 
     def reject(self, reason: str) -> Never:
         """Raise ``WrongIdentity``, logging each reason once."""
-        self._raise(WrongIdentity(reason, try_="check which data directory each node uses"))
+        self._raise(WrongIdentity(reason, hint="check which data directory each node uses"))
 
     def reject_stale_copy(self, reason: str) -> Never:
         """Reject a sender whose data directory is a stale copy."""
-        self._raise(OldCopy(reason, try_=STALE_COPY_HINT))
+        self._raise(OldCopy(reason, hint=STALE_COPY_HINT))
 
     def _raise(self, error: RaftdError) -> Never:
         self._log_once.log(logging.ERROR, f"rejected peer: {error.message}")

@@ -84,15 +84,15 @@ class GrpcMemberClient:
         try:
             data = await self._client.unary_on_new_connection(any_member, NODE_INFO, request, limit_s)
         except PeerUnreachable as error:
-            hint = error.try_ or f"start {remote.name} first: raftd run --join-file FILE"
-            raise PeerUnreachable(error.message, try_=hint) from None
+            hint = error.hint or f"start {remote.name} first: raftd run --join-file FILE"
+            raise PeerUnreachable(error.message, hint=hint) from None
         response = admin_pb2.NodeInfoResponse.FromString(data)
         expected = (remote.name, hex_id(remote.store_id), hex_id(self._client.local.cluster_id))
         if (response.name, response.store_id, response.cluster_id) != expected:
             raise WrongIdentity(
                 f"the node at {remote.address} is {response.name}, store {response.store_id} of cluster "
                 f"{response.cluster_id}, not {remote.name}, store {expected[1]} of cluster {expected[2]}",
-                try_="check which data directory the node at this address uses",
+                hint="check which data directory the node at this address uses",
             )
 
     async def hand_off_output(

@@ -99,7 +99,7 @@ class RpcFailed(Exception):
         If ``peer`` rejects ``local`` altogether, the client is advised to try another node.
         """
         if self.peer_refused:
-            return Unavailable(f"{peer} refuses calls from {local}: {self.details}", try_="ask another node")
+            return Unavailable(f"{peer} refuses calls from {local}: {self.details}", hint="ask another node")
         return self.error()
 
     def error(self) -> RaftdError:
@@ -234,7 +234,7 @@ class PeerClient:
             await call(b"", timeout=DIAGNOSE_TIMEOUT_S)
         except grpc.aio.AioRpcError as failure:
             if diagnosis := diagnose_tls_error(failure.details() or "", self.local.tls):
-                return PeerUnreachable(f"{error.message}: {remote.name} {diagnosis[0]}", try_=diagnosis[1])
+                return PeerUnreachable(f"{error.message}: {remote.name} {diagnosis[0]}", hint=diagnosis[1])
         except grpc.aio.UsageError:
             pass  # the channel is closed
         return error

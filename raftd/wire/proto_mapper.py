@@ -360,5 +360,5 @@ def parse_id(text: str, letter: str) -> int:
     digits = text.removeprefix(letter)
     if not digits.isdecimal() or len(digits) > 18:
         noun = "task" if letter == "t" else "job"
-        raise InvalidRequest(f"{text!r} is not a {noun} id", try_=f"ids look like {letter}17")
+        raise InvalidRequest(f"{text!r} is not a {noun} id", hint=f"ids look like {letter}17")
     return int(digits)

@@ -166,13 +166,18 @@ def enums() -> Inventory:
 # --- Python interfaces ------------------------------------------------------------------------------------------------
 
 
-def interfaces(names: Iterable[str]) -> Inventory:
-    """Describe objects given as ``module:qualified.name``. Omit those that do not exist."""
+def interfaces(names: Iterable[str], deprecated: Iterable[tuple[str, str]] = ()) -> Inventory:
+    """Describe objects given as ``module:qualified.name``. Omit those that do not exist.
+
+    ``deprecated`` lists renamed parameters as (old, new) pairs.
+    """
     found = {}
+    old_names = {new: old for old, new in deprecated}
     for name in names:
         with suppress(ImportError, AttributeError):
             value = pkgutil.resolve_name(name)
-            found[name] = list(_class_facts(value) if isinstance(value, type) else _signature_facts(value))
+            describe = _class_facts if isinstance(value, type) else _signature_facts
+            found[name] = list(describe(value, old_names))
     return found
 
 
@@ -186,17 +191,21 @@ def attributes(cls: type) -> list[str]:
     for base in filter(is_ours, cls.__mro__):
         names |= {*vars(base), *inspect.get_annotations(base)}
         if inspect.isfunction(init := vars(base).get("__init__")):
-            names |= {step.argval for step in dis.get_instructions(init) if step.opname == "STORE_ATTR"}
+            names |= {
+                step.argval
+                for step in dis.get_instructions(inspect.unwrap(init))
+                if step.opname == "STORE_ATTR"
+            }
     return sorted(name for name in names if re.match(r"[^_]|__(a?enter|a?iter|await|call|len)__", name))
 
 
-def _class_facts(cls: type) -> Iterator[str]:
+def _class_facts(cls: type, old_names: Mapping[str, str]) -> Iterator[str]:
     if issubclass(cls, Enum):
         yield from (f"{member.name} = {member.value!r}" for member in cls)
     elif issubclass(cls, msgspec.Struct):
         yield from _parameter_facts(_struct_parameters(cls))
     elif issubclass(cls, tuple) or is_ours(inspect.getattr_static(cls, "__init__")):
-        yield from _signature_facts(cls)
+        yield from _signature_facts(cls, old_names)
     yield from (f".{name}" for name in attributes(cls))
     if issubclass(cls, BaseException):
         yield f"pickled as {cls.__module__}:{cls.__qualname__}"
@@ -206,13 +215,21 @@ def _class_facts(cls: type) -> Iterator[str]:
                 yield f".{name} = {_literal(getattr(cls, name))}"
 
 
-def _signature_facts(function: Any) -> Iterator[str]:
+def _signature_facts(function: Any, old_names: Mapping[str, str]) -> Iterator[str]:
     if not (callable(function) and is_ours(function)):
         return
     is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
     yield "async def" if is_async else "def"
-    parameters = inspect.signature(function).parameters.values()
-    yield from _parameter_facts(parameter for parameter in parameters if parameter.name != "self")
+    parameters = [item for item in inspect.signature(function).parameters.values() if item.name != "self"]
+    yield from _parameter_facts(parameters)
+    # Only a decorated function can accept deprecated keywords.
+    if hasattr(
+        inspect.getattr_static(function, "__init__") if isinstance(function, type) else function,
+        "__wrapped__",
+    ):
+        yield from _parameter_facts(
+            item.replace(name=old_names.get(item.name, item.name)) for item in parameters
+        )
 
 
 def _struct_parameters(cls: Any) -> Iterator[Parameter]:

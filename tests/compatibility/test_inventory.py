@@ -36,7 +36,7 @@ def test_literals(fixture: str) -> None:
 
 @pytest.mark.parametrize("fixture", ["api", "mixed_interfaces"])
 def test_python_interfaces(fixture: str) -> None:
-    assert_compatible(fixture, inventory.interfaces(load_fixture(fixture)))
+    assert_compatible(fixture, inventory.interfaces(load_fixture(fixture), [("try_", "hint")]))
 
 
 def test_entry_points_that_a_running_node_spawns() -> None:

@@ -1,5 +1,6 @@
 """Current code that runs in one process with 0.4.0's code, or exchanges pickles and messages with it."""
 
+import ast
 import json
 import pickle
 import re
@@ -18,7 +19,7 @@ from raftd.slot import frames
 from raftd.tasks import builtin, call_warnings, surroundings
 from raftd.tasks.testing import LocalSlot
 from tests.compatibility.inventory import load_fixture
-from tests.compatibility.sources import MODULES, imports, reachable
+from tests.compatibility.sources import MODULES, imports, parse, reachable
 
 PICKLES = load_fixture("pickles")
 MESSAGES = load_fixture("messages")
@@ -44,6 +45,7 @@ def test_old_failure_carries_its_exception_and_warnings() -> None:
     error = pickling.load_error("t1", failure)
     assert isinstance(error, errors.TaskFailed)
     assert vars(error) == vars(errors.TaskFailed("failed", "retry"))
+    assert error.hint == vars(error)["try_"] == "retry"
 
 
 def test_new_pickles_use_the_old_names() -> None:
@@ -80,6 +82,14 @@ def test_lazily_imported_modules_work_in_an_old_slot() -> None:
     """After an installation over a running node, its slots load new files next to any of their old modules."""
     new_modules = reachable(OLD_MODULES["lazy"], lambda edge: edge.module not in OLD_MODULES["preloaded"])
     assert find_missing_imports(new_modules, OLD_EXPORTS) == []
+
+
+def test_lazily_imported_modules_pass_hints_by_position() -> None:
+    for module in reachable(OLD_MODULES["lazy"], lambda edge: edge.module not in OLD_MODULES["preloaded"]):
+        for node in ast.walk(parse(module)):
+            match node:
+                case ast.keyword(arg="hint") | ast.Attribute(attr="hint"):
+                    pytest.fail(f"{module}:{node.lineno}: the errors of 0.4.0 have no `hint`")
 
 
 def test_supervisor_record() -> None:

@@ -27,7 +27,7 @@ def _square(number: int) -> int:
 
 
 def _raise_sdk_error() -> None:
-    raise raftctl.InvalidRequest("on purpose", try_="a hint")
+    raise raftctl.InvalidRequest("on purpose", hint="a hint")
 
 
 def _submit_from_task() -> int:
@@ -65,7 +65,7 @@ def calls() -> None:
         assert isinstance(error, ZeroDivisionError), error
         error = failing.call(_raise_sdk_error).exception()
         assert isinstance(error, raftctl.InvalidRequest), error
-        assert error.try_ == "a hint"
+        assert error.hint == "a hint"
 
 
 def batches() -> None:

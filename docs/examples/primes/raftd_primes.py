@@ -22,7 +22,7 @@ PROGRESS_EVERY = 1_000
 def _bounds(args: Sequence[str]) -> tuple[int, int]:
     if len(args) != 2 or not all(arg.isascii() and arg.isdecimal() and len(arg) <= 10 for arg in args):
         raise InvalidArguments(
-            "give two whole numbers: FROM TO", try_="raftctl submit count-primes -- 0 1000"
+            "give two whole numbers: FROM TO", hint="raftctl submit count-primes -- 0 1000"
         )
     low, high = int(args[0]), int(args[1])
     if not low <= high <= MAX_NUMBER:
@@ -76,7 +76,7 @@ def _check_publish(args: Sequence[str]) -> None:
     if len(args) != 1 or not args[0].startswith("/"):
         raise InvalidArguments(
             "publish takes the absolute path of a file; pass the content with --stdin",
-            try_="echo 42 | raftctl submit publish --stdin - -- /srv/shared/answer",
+            hint="echo 42 | raftctl submit publish --stdin - -- /srv/shared/answer",
         )
 
 

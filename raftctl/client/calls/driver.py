@@ -471,7 +471,7 @@ class CallDriver:
         error = errors.ClusterLost(
             f"cluster unreachable for {self._unreachable_timeout_s:g} s: {cause.message}. Accepted calls "
             "keep running; to wait through outages, use a map with name=",
-            cause.try_,
+            cause.hint,
         )
         if self.on_lost is not None:
             self.on_lost(error)

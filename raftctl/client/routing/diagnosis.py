@@ -28,7 +28,7 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
         return router.tls_error
     if router.startup_errors:
         error = router.startup_errors[min(router.startup_errors)]
-        return errors.NodeUnreachable(error.message, error.try_)
+        return errors.NodeUnreachable(error.message, error.hint)
     count = len(router.nodes.addresses)
     message = (
         f"no node is reachable (tried {count})"
@@ -63,7 +63,7 @@ async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdEr
         return cause
     if cause is failure:
         return errors.OutcomeUnknown(failure.message)
-    return errors.OutcomeUnknown(f"{cause.message}; the request may have been accepted", cause.try_)
+    return errors.OutcomeUnknown(f"{cause.message}; the request may have been accepted", cause.hint)
 
 
 async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.RaftdError:

@@ -178,7 +178,7 @@ def _conditions_to_json(baseline: Baseline, findings: Sequence[Finding]) -> dict
     return {
         **{key: _round_float(value) for key, value in dump_fields(baseline, fsync_ms="").items()},
         "fsync_ms": {name: _round_float(value) for name, value in baseline.fsync_ms.items()},
-        "findings": [dump_fields(finding, try_="try") for finding in findings],
+        "findings": [dump_fields(finding, hint="try") for finding in findings],
     }
 
 
@@ -201,8 +201,8 @@ def _render_report(report: Mapping[str, Any], findings: Sequence[Finding]) -> Gr
         parts.append(Text(f"not measured: {names}: {reason}", style="yellow"))
     for finding in findings:
         parts.append(Text(finding.message, style=_COLOURS.get(finding.code, "")))
-        if finding.try_:
-            parts.append(Text(f"  {finding.try_}", style="dim"))
+        if finding.hint:
+            parts.append(Text(f"  {finding.hint}", style="dim"))
     return Group(*parts)
 
 

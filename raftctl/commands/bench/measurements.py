@@ -16,8 +16,10 @@ from functools import partial
 from statistics import median
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
+from raftctl.base.record import Record
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.futures import Future
 from raftctl.client.connection import get_connection
@@ -236,13 +238,12 @@ class Baseline:
         return ordered[len(ordered) // 2] if ordered else 0.0
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
+class Finding(Record):
     """A one-sentence diagnosis. `code` is good, slow_disk, busy_machine or limit."""
 
     code: str
     message: str
-    try_: str = ""
+    hint: str = msgspec.field(default="", name="try_")
 
 
 async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:

@@ -365,7 +365,7 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
         "already_running": not result.created and not result.started,
         "started": result.started,
         "failed": [
-            {"id": error.node, "reason": error.message, "try": qualify(error.try_)}
+            {"id": error.node, "reason": error.message, "try": qualify(error.hint)}
             for error in result.failures
         ],
         "leader": result.leader,

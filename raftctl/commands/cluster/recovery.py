@@ -112,4 +112,4 @@ def _parse_error(code: int, stdout: str, stderr: str) -> CliError:
         error = decode(stdout.encode(), LastError)
     except ValueError:  # raftd was killed or crashed
         return CliError(f"raftd has failed with exit code {code}: {stderr}")
-    return CliError(error.message, error.try_)
+    return CliError(error.message, error.hint)

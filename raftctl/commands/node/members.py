@@ -525,7 +525,7 @@ def _begin_change(
             with output.progress(options) as progress:
                 yield None, make_poller(progress)
     except (errors.WaitTimedOut, errors.OutcomeUnknown) as error:
-        error.try_ = resume_hint
+        error.hint = resume_hint
         raise
     except asyncio.CancelledError:
         if not options.target.is_local:  # `open_launcher` prints this for a local cluster

@@ -128,7 +128,7 @@ async def render(
         summary = await _finish_render(options, client, job, file, start_s)
     except (InvalidRequest, TaskFailed) as error:
         # The cluster validates the frame size, and Mitsuba detects some errors only while rendering.
-        error.try_ = failure_hint or error.try_
+        error.hint = failure_hint or error.hint
         raise
     output.emit(options, summary, [str(file)], lambda: format_summary(summary))
 

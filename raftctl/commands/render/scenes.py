@@ -88,7 +88,7 @@ def read_bundle(data: bytes) -> list[ET.Element]:
             elements = bundle.read_scene(bundle.unpack(io.BytesIO(data), Path(scratch, "scene")))
             bundle.check_scene(elements)
         except InvalidRequest as error:
-            raise BundleError(error.message + (error.try_ and f" ({error.try_})"), elements) from None
+            raise BundleError(error.message + (error.hint and f" ({error.hint})"), elements) from None
     return elements
 
 

@@ -112,4 +112,4 @@ def check_resources(submission: Submission) -> None:
     try:
         new_needs(submission.mem, submission.gpus, submission.limits)
     except InvalidRequest as error:
-        raise UsageError(error.message, error.try_) from None
+        raise UsageError(error.message, error.hint) from None

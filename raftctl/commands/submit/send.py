@@ -147,7 +147,7 @@ async def send(
     except errors.Unavailable as error:
         message = f"{error.message}; {describe_unconfirmed()}" if is_batch else error.message
         raise CliError(
-            message, f"{error.try_}, then {hint}" if error.try_ else hint, error.exit_code
+            message, f"{error.hint}, then {hint}" if error.hint else hint, error.exit_code
         ) from error
     finally:  # print before the next await, or Ctrl-C could lose the ids
         accepted = [reply for reply in replies if isinstance(reply, Accepted)]
@@ -164,7 +164,7 @@ def _rejection_error(options: GlobalOptions, workload: Workload, rejections: lis
     first = rejections[0]
     if isinstance(workload, list):
         message = f"{len(rejections)} of {len(workload)} submissions were refused; the first: {first}"
-        return CliError(message, getattr(first, "try_", ""), getattr(first, "exit_code", ExitCode.ERROR))
+        return CliError(message, getattr(first, "hint", ""), getattr(first, "exit_code", ExitCode.ERROR))
     is_unknown_kind = isinstance(first, errors.UnknownKind)
     if is_unknown_kind and isinstance(workload, Submission) and guess_argv([workload.kind]):
         return UsageError(f"{workload.kind} is a program, and not a kind of task", suggest_run(options.argv))

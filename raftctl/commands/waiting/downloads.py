@@ -119,7 +119,7 @@ class Downloader:
         except OSError as error:
             self._failures.append(CliError(format_os_error(error), hint))
         except RaftdError as error:
-            self._failures.append(CliError(error.message, error.try_))
+            self._failures.append(CliError(error.message, error.hint))
         else:
             return
         if task.job_id and len(self._failures) == 1:  # warn now: the job may run for hours
@@ -137,7 +137,7 @@ class Downloader:
             output.notify(self._options, f"note: some files of {tasks} were left out: {self._skip_notes[0]}")
         if self._failures:
             first, tasks = self._failures[0], pluralize(len(self._failures), "task")
-            raise CliError(f"files of {tasks} were not written: {first.message}", first.try_)
+            raise CliError(f"files of {tasks} were not written: {first.message}", first.hint)
 
     def format_summary(self) -> str:
         """Describe how many files were written, and where."""

@@ -41,7 +41,7 @@ def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
         return CliError(f"{prefix}: {format_os_error(error)}", hint)
     mentions_id = re.search(rf"\b{ident}\b", error.message) is not None
     message = error.message if mentions_id else f"{prefix}: {error.message}"
-    return CliError(message, error.try_ or hint, error.exit_code)
+    return CliError(message, error.hint or hint, error.exit_code)
 
 
 def timeout_error(

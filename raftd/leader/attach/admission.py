@@ -71,7 +71,7 @@ class AdmissionControl:
             raise VersionTooOld(
                 f"{hello.name} has raftd {hello.version}, which knows the formats up to {hello.format}; the cluster "
                 f"uses format {self._member.state.format} of raftd {__version__}",
-                try_=f"install raftd {__version__} on {hello.name}",
+                hint=f"install raftd {__version__} on {hello.name}",
             )
         if hello.store_id in self._member.state.removed_stores:
             raise StoreRemoved(f"{hello.name}, store {hello.store_id:016x}, was removed from the cluster")
@@ -80,7 +80,7 @@ class AdmissionControl:
         stores = {member.store_id for member in self._member.state.members if member.name == hello.name}
         node = self._member.state.nodes.get(hello.name)
         if hello.temporary and (stores if node is None else {node.store_id}) - {hello.store_id}:
-            raise NameTaken(f"another node has the name {hello.name}", try_="choose another --name")
+            raise NameTaken(f"another node has the name {hello.name}", hint="choose another --name")
         # Registration checks the name and store too, but by then the new session has replaced any other with that name.
         # A misnamed executor would disconnect the rightful one.
         for member in self._member.state.members:
@@ -96,7 +96,7 @@ class AdmissionControl:
             raise OldCopy(
                 f"the data directory of {hello.name}, store {hello.store_id:016x}, is an old copy: its incarnation is "
                 f"{hello.incarnation}, but the latest incarnation of this store is {node.incarnation}",
-                try_="this copy lacks later changes: remove the node, and let it join with a new directory",
+                hint="this copy lacks later changes: remove the node, and let it join with a new directory",
             )
         if node is not None and node.dismissal and node.incarnation != hello.incarnation:
             raise Unavailable(still_leaving_error(node).message)  # a Welcome would make it look ready
@@ -117,11 +117,11 @@ class AdmissionControl:
             return NameTaken(
                 f"another node with the name {node.name} is up at {node.address}: it has store {node.store_id:016x}, "
                 f"and this one has store {hello.store_id:016x}",
-                try_="stop one of them, or start this one with another --name and a new --data-dir",
+                hint="stop one of them, or start this one with another --name and a new --data-dir",
             )
         return Unavailable(
             f"the name {node.name} belongs to store {node.store_id:016x}, which is silent, until its lease ends",
-            try_=f"wait, or if that node is off: raftctl node declare-dead {node.name}",
+            hint=f"wait, or if that node is off: raftctl node declare-dead {node.name}",
         )
 
     def _check_duplicate_process(self, hello: Hello) -> None:
@@ -134,7 +134,7 @@ class AdmissionControl:
             raise StoreTwice(
                 f"{hello.name} at {hello.address} uses store {hello.store_id:016x} with incarnation "
                 f"{hello.incarnation}, and so does another process: its data directory was copied",
-                try_="stop both processes, and replace the node: raftctl node replace NODE",
+                hint="stop both processes, and replace the node: raftctl node replace NODE",
             )
 
     def live_record(self, hello: Hello) -> Node | None:
@@ -180,7 +180,7 @@ class AdmissionControl:
             commands = (ForgetNode(previous.name), *commands)
         *_, reply = await self._member.node.propose(commands, timeout=COMMIT_TIMEOUT_S)
         if isinstance(reply, Rejection):
-            raise from_code(reply.code, reply.message, reply.try_)
+            raise from_code(reply.code, reply.message, reply.hint)
 
 
 def _validate_fields(hello: Hello) -> None:
@@ -194,11 +194,11 @@ def _validate_fields(hello: Hello) -> None:
         check_name("the name", hello.name)
         split_reachable_address("the address", hello.address)
     except ConfigError as error:
-        raise InvalidRequest(f"{source} is refused: {error.message}", try_=error.try_) from None
+        raise InvalidRequest(f"{source} is refused: {error.message}", hint=error.hint) from None
     if (hello.role, hello.name) == ("worker", "leader"):
         raise InvalidRequest(
             f"{source} is refused: commands use this word for the member that leads",
-            try_="start it with another --name and a new --data-dir",
+            hint="start it with another --name and a new --data-dir",
         )
     texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
     if (
@@ -210,7 +210,7 @@ def _validate_fields(hello: Hello) -> None:
     ):
         raise InvalidRequest(
             f"{source} contains a value that is empty, unknown, too long or not printable",
-            try_=f"use at most {MAX_SLOTS} slots, {MAX_KINDS} kinds and {MAX_LABELS} labels, with printable names",
+            hint=f"use at most {MAX_SLOTS} slots, {MAX_KINDS} kinds and {MAX_LABELS} labels, with printable names",
         )
 
 

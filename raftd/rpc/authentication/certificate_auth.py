@@ -125,7 +125,7 @@ def _authenticate(context: Context, sender: CallerIdentity, local: LocalNode) ->
         raise WrongIdentity(
             f"the call names store {hex_id(sender.store_id)} as its sender, but the certificate belongs to store "
             f"{hex_id(subject.store_id)}",
-            try_="start each node with its own join file and data directory",
+            hint="start each node with its own join file and data directory",
         )
     (certificate,) = auth_context["x509_pem_cert"]
     key = issuer_key_id(certificate, local.tls.trusted)

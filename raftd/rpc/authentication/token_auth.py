@@ -96,7 +96,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         if FROM_NAME in metadata or FORWARDED_KEY in metadata:
             raise Refused(
                 "this is a call between nodes, which need a certificate",
-                try_="start the node with its join file: raftd run --join-file FILE",
+                hint="start the node with its join file: raftd run --join-file FILE",
             )
         token = _bearer_token(metadata)
         if key := self._find_key(token):
@@ -109,7 +109,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
             return self._verifier.authenticate_invitation(invitation)
         raise Unauthenticated(
             f"the call has {'a wrong token' if token else 'no token'}",
-            try_="use a join file of this cluster: raftctl --join-file FILE",
+            hint="use a join file of this cluster: raftctl --join-file FILE",
         )
 
 

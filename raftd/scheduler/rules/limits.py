@@ -124,7 +124,7 @@ def validate_with(check: Callable[[T], None], value: T) -> Rejection | None:
     try:
         check(value)
     except InvalidRequest as error:
-        return Rejection("invalid_request", error.message, error.try_)
+        return Rejection("invalid_request", error.message, error.hint)
     return None
 
 

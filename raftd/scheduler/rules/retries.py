@@ -134,7 +134,7 @@ class _Request:
             (task_id, rejection), *rest = self.skipped.items()
             suffix = f" and {len(rest)} more" if rest else ""
             notes.append(
-                f"left out t{task_id}{suffix}: {rejection.message}; try: {rejection.try_ or 'submit it again'}"
+                f"left out t{task_id}{suffix}: {rejection.message}; try: {rejection.hint or 'submit it again'}"
             )
         return "; ".join(notes)
 
@@ -181,7 +181,7 @@ class _Request:
         key = tuple(after), task[0].inputs
         resolution = self._resolutions.get(key) or resolve_task(state, after, *task, self._file_cache)
         if isinstance(resolution, Rejection):
-            return replace(resolution, try_="submit it again") if deps else resolution
+            return replace(resolution, hint="submit it again") if deps else resolution
         if resolution.cancel_reason:
             return _dependency_error(f"t{old.id}", resolution)
         self._resolutions[key] = resolution
@@ -380,7 +380,7 @@ def _plan_from_template(request: _Request, template: LargeArray, array: ArraySpe
     after = () if template.released_at_ms else template.after
     resolution = resolve_dependencies(state, _with_retries(state, after))
     if isinstance(resolution, Rejection):
-        return replace(resolution, try_="submit it again")
+        return replace(resolution, hint="submit it again")
     if resolution.cancel_reason:
         return _dependency_error(f"j{template.job_id}", resolution)
     return (
@@ -430,7 +430,7 @@ def _validate_inputs(state: State, specs: Sequence[TaskSpec], extra_bytes: int =
         if (rejection := validate_files(state, files)) is not None:
             has_lost = any(is_lost(state, digest) for _, digest in files)
             alternative = ", or store the same file with raftctl blob put FILE" if has_lost else ""
-            return replace(rejection, try_=f"submit the task again{alternative}")
+            return replace(rejection, hint=f"submit the task again{alternative}")
     return validate_queue_bytes(state, specs, extra_bytes) or validate_named_limits(state, specs)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TypeAlias
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from raftd.scheduler.state.members import MemberRecord
 from raftd.scheduler.state.model import Attempt, BlobRef, FencingToken, Job, Node, StopReason, Task, TaskState
@@ -21,13 +21,13 @@ class Rejection(Struct, frozen=True, gc=False):
     Attributes:
         code: an error code from ``raftd.errors``.
         message: one line stating what was rejected and why.
-        try_: an optional one-line hint for the user.
+        hint: an optional one-line hint for the user.
         retryable: whether the same command might succeed later.
     """
 
     code: str
     message: str
-    try_: str = ""
+    hint: str = field(default="", name="try_")
     retryable: bool = False
 
 

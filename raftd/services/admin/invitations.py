@@ -27,7 +27,7 @@ class InvitationMixin(MemberService):
     async def Invite(self, request: pb.InviteRequest, context: Context) -> pb.InviteResponse:
         """Create an invitation token for a user or for workers; see admin.proto."""
         if request.role not in INVITED_ROLES:
-            raise InvalidRequest(f"{request.role!r} is not a role", try_=f"one of {', '.join(INVITED_ROLES)}")
+            raise InvalidRequest(f"{request.role!r} is not a role", hint=f"one of {', '.join(INVITED_ROLES)}")
         secret = InvitationToken.make_secret(request.role, check_name("the name", request.name))
         digest = hashlib.sha256(secret.encode()).digest()
         command = Invite(request.name, request.role, digest, request.duration_ms, by=current_principal().user)
@@ -76,17 +76,17 @@ class InvitationMixin(MemberService):
         store_id = derive_store_id(request.public_key)
         if member := self._member.members.name_of(store_id):
             raise NameTaken(
-                f"store {hex_id(store_id)} belongs to the member {member}", try_="use a new data directory"
+                f"store {hex_id(store_id)} belongs to the member {member}", hint="use a new data directory"
             )
         if self._member.members.is_removed(store_id):
             raise StoreRemoved(
-                f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
+                f"store {hex_id(store_id)} was removed from the cluster", hint="use a new data directory"
             )
         principal = current_principal()
         if principal.store_id not in (0, store_id):
             raise Refused(
                 f"{principal.node} can renew only the certificate of its own store",
-                try_="start a further worker with a join file: raftd run --join-file FILE",
+                hint="start a further worker with a join file: raftd run --join-file FILE",
             )
         # A removed member can forge any certificate with the old key, but does not have the invitation token.
         if principal.key and principal.key != self._member.local.tls.keys[0]:
@@ -96,7 +96,7 @@ class InvitationMixin(MemberService):
             if not self._admits(principal, store_id):
                 raise Unauthenticated(
                     "the invitation has ended, and admits no new workers",
-                    try_="ask an operator for a new one: raftctl cluster invite NAME --role worker",
+                    hint="ask an operator for a new one: raftctl cluster invite NAME --role worker",
                 )
         return pb.JoinResponse(
             certificate=self._member.signing_keys.sign_worker(request.public_key, principal.invitation),
@@ -115,5 +115,5 @@ def _check_token(worker: Principal, raw_token: str) -> None:
     if token is None or token.invitation != worker.invitation:
         raise Unauthenticated(
             f"{worker.node} needs the token of its invitation to get a certificate of the new signing key",
-            try_=f"give it its join file again, or: raftctl node remove {worker.node} --force",
+            hint=f"give it its join file again, or: raftctl node remove {worker.node} --force",
         )

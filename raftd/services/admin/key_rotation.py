@@ -105,7 +105,7 @@ class KeyRotationMixin(MemberService):
                     acked.add(node.store_id)
                 except RaftdError as error:
                     # Workers are untrusted: never relay their hints as commands for an operator to run.
-                    hint = error.try_ if self._member.members.name_of(node.store_id) else ""
+                    hint = error.hint if self._member.members.name_of(node.store_id) else ""
                     errors[node.name] = f"{error.message} (try: {hint or default_hint.format(node.name)})"
 
         await asyncio.gather(*(push_pending() for _ in range(MAX_CONCURRENT_UPDATES)))
@@ -124,6 +124,6 @@ class KeyRotationMixin(MemberService):
         if keyring.active.certificate != request.certificates:
             raise ConfigError(
                 f"{member.local.name} has other signing keys than the leader",
-                try_="copy token, signing_certificates and signing_key from the leader's join file, and restart it",
+                hint="copy token, signing_certificates and signing_key from the leader's join file, and restart it",
             )
         return pb.UpdateKeysResponse()

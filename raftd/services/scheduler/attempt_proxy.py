@@ -47,9 +47,9 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     def _task_node(self, task_id: int) -> str:
         task = self._member.state.tasks.get(task_id)
         if task is None:
-            raise TaskNotFound(f"task t{task_id} does not exist", try_="raftctl task list")
+            raise TaskNotFound(f"task t{task_id} does not exist", hint="raftctl task list")
         if task.state is not TaskState.RUNNING:
-            raise NotRunning(f"t{task_id} does not run at the moment", try_=f"raftctl task info t{task_id}")
+            raise NotRunning(f"t{task_id} does not run at the moment", hint=f"raftctl task info t{task_id}")
         return task.attempts[-1].node
 
     @rpc_handler

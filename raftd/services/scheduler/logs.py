@@ -227,7 +227,7 @@ class LogsHandler(MemberService):
                 elif attempt.outcome is None:
                     raise LogsGone(
                         f"{node.name} was removed while it ran attempt {attempt.number} of {task_name(task_id)}",
-                        try_=f"raftctl task info {task_name(task_id)}",
+                        hint=f"raftctl task info {task_name(task_id)}",
                     ) from None
         raise _not_found_error(task_id, attempt, unreachable)
 
@@ -296,7 +296,7 @@ class LogsHandler(MemberService):
         if attempt is not None:
             return attempt
         if self._member.state.tasks.get(task_id) is None:
-            raise TaskNotFound(f"task {task_name(task_id)} does not exist", try_="raftctl task list")
+            raise TaskNotFound(f"task {task_name(task_id)} does not exist", hint="raftctl task list")
         raise LogsGone(f"{task_name(task_id)} has no attempt {attempt_number or 'yet'}")
 
     def _get_attempt(self, task_id: int, attempt_number: int) -> Attempt | None:
@@ -323,11 +323,11 @@ def _not_found_error(task_id: int, attempt: Attempt, unreachable: Sequence[str])
     if unreachable:
         return PeerUnreachable(
             f"{output} can only be on {' or '.join(unreachable)}, which cannot be reached",
-            try_=f"raftctl node start {' '.join(unreachable)}; without raftctl: start raftd there",
+            hint=f"raftctl node start {' '.join(unreachable)}; without raftctl: start raftd there",
         )
     if attempt.outcome is None:
         return LogsGone(f"attempt {attempt.number} of {task} has not begun yet")
     return LogsGone(
         f"no node has {output}: the attempt has not begun, or its output was removed or lost with {attempt.node}",
-        try_=f"raftctl task info {task}",
+        hint=f"raftctl task info {task}",
     )

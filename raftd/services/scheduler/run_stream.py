@@ -94,7 +94,7 @@ class RunStream:
 
     def interrupted(self) -> None:
         """See ``TaskWaiter``."""
-        self.fail(Unavailable("this node may have missed the end of a task", try_="open another stream"))
+        self.fail(Unavailable("this node may have missed the end of a task", hint="open another stream"))
 
     def resume(self, task: Task) -> None:
         """Resume waiting for a previously accepted task, or report its result if it has already finished."""
@@ -388,7 +388,7 @@ class RunHandler:
             elif ownership.is_hidden(task.spec):  # subscribing would displace the owner's stream
                 await ownership.authorize(self._member, f"t{numeric_id}", local_context())
             elif task.job_id is not None:
-                raise InvalidRequest(f"t{numeric_id} belongs to a job", try_="watch the job")
+                raise InvalidRequest(f"t{numeric_id} belongs to a job", hint="watch the job")
             else:
                 stream.resume(task)
 
@@ -402,10 +402,10 @@ def _check_request(request: pb.RunRequest) -> None:
     for submission in request.submit.submissions:
         if not submission.request_id:
             raise InvalidRequest(
-                "the Run stream needs a request id for each submission", try_="choose one, or call Submit"
+                "the Run stream needs a request id for each submission", hint="choose one, or call Submit"
             )
         if submission.HasField("array") and not request.number:
             raise InvalidRequest(
                 "the Run stream waits only for single tasks, not for arrays",
-                try_="to submit arrays without waiting for them, set RunRequest.number",
+                hint="to submit arrays without waiting for them, set RunRequest.number",
             )

@@ -111,7 +111,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         if not request.ids and ownership.is_restricted():
             raise errors.Refused(
                 "only an operator may delete records by their age, because this includes those of other owners",
-                try_="raftctl task purge ID. To list your own: raftctl task list --mine",
+                hint="raftctl task purge ID. To list your own: raftctl task list --mine",
             )
         for target in request.ids:
             await ownership.authorize(self._member, target, context)
@@ -119,7 +119,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
             (command,), timeout=remaining_s(context), size_bytes=request.ByteSize() + 64
         )
         if isinstance(reply, Rejection):
-            raise errors.from_code(reply.code, reply.message, reply.try_)
+            raise errors.from_code(reply.code, reply.message, reply.hint)
         return encode_purge_reply(reply)
 
     @rpc_handler
@@ -334,7 +334,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
             if task_id in job.task_ids[job.total - job.uncreated :] and not job.stopping:
                 raise TaskNotFound(
                     f"t{task_id} is pending in j{job.id}; there is more to see when earlier tasks have ended",
-                    try_=f"raftctl job info j{job.id}",
+                    hint=f"raftctl job info j{job.id}",
                 )
         raise TaskNotFound(f"there is no task t{task_id}{_eviction_hint(task_id, state.next_task_id)}")
 
@@ -431,7 +431,7 @@ def _parse_search(request: pb.ListRequest) -> TaskMatcher | None:
     longest = max(len(request.name_pattern), len(request.search))
     if longest > MAX_PATTERN_CHARS:
         raise InvalidRequest(
-            f"the pattern has {longest} characters; the limit is {MAX_PATTERN_CHARS}", try_="a part of it"
+            f"the pattern has {longest} characters; the limit is {MAX_PATTERN_CHARS}", hint="a part of it"
         )
     return TaskMatcher(request.name_pattern, request.search, ownership.redact) if longest else None
 
@@ -443,7 +443,7 @@ def _parse_ids(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]
     if len(ids) > MAX_IDS:
         raise InvalidRequest(
             f"{len(ids)} ids in one call; the limit is {MAX_IDS}",
-            try_="pass the id of a job instead of the ids of its tasks",
+            hint="pass the id of a job instead of the ids of its tasks",
         )
     return {
         id_: (None, parse_id(id_, "j")) if id_.startswith("j") else (parse_id(id_, "t"), None) for id_ in ids

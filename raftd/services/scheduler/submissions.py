@@ -97,7 +97,7 @@ class SubmissionHandler(MemberService):
         """
         if self._in_flight >= MAX_CONCURRENT_SUBMITS:
             raise Overloaded(
-                "too many requests wait for an answer of the leader", try_="try again in a second"
+                "too many requests wait for an answer of the leader", hint="try again in a second"
             )
         self._in_flight += request_count
         try:
@@ -119,7 +119,7 @@ class SubmissionHandler(MemberService):
         limit = self._member.state.settings.max_graph
         if len(graph.tasks) > limit:
             raise InvalidRequest(
-                f"the graph has {len(graph.tasks)} tasks; the limit is {limit}", try_="submit it in parts"
+                f"the graph has {len(graph.tasks)} tasks; the limit is {limit}", hint="submit it in parts"
             )
         self._assign_ids((graph,))
         ownership.assign_owner(task.submission for task in graph.tasks)
@@ -368,7 +368,7 @@ class SubmissionHandler(MemberService):
         try:
             refs, holders = await self._member.blobs.store(payloads)
         except DiskFull as error:
-            raise QueueFull(f"the inputs cannot be stored: {error.message}", try_=error.try_) from None
+            raise QueueFull(f"the inputs cannot be stored: {error.message}", hint=error.hint) from None
         stored = dict(zip(payloads, refs, strict=True))
         rewritten = [_with_stored_payloads(request, stored, holders) for request in requests]
         return rewritten, sum(map(len, payloads))

@@ -47,7 +47,7 @@ def check_count(items: Sized, noun: str) -> None:
 def check_task_count(count: int) -> None:
     """Reject a request that creates more than ``MAX_TASKS`` tasks."""
     if count > MAX_TASKS:
-        raise InvalidRequest(f"{count} tasks in one call; the limit is {MAX_TASKS}", try_="submit in parts")
+        raise InvalidRequest(f"{count} tasks in one call; the limit is {MAX_TASKS}", hint="submit in parts")
 
 
 def count_tasks(state: State, submissions: Sequence[pb.Submission]) -> int:
@@ -76,7 +76,7 @@ def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_char
     patterns = [pattern for pattern in spec.inputs if has_placeholder(pattern, array)]
     size = count * expanded_bytes(patterns, array, spec) if patterns else 0
     if searched_chars + size > MAX_SEARCHED_CHARS:
-        raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
+        raise InvalidRequest("the inputs of these tasks have too long names", hint="submit in parts")
     return size
 
 
@@ -104,7 +104,7 @@ def check_python(state: State, version: str) -> None:
     ):
         raise InvalidArguments(
             f"the function was pickled by Python {version}, and the nodes have Python {available}",
-            try_=f"submit it from their version, or start the cluster from Python {version}",
+            hint=f"submit it from their version, or start the cluster from Python {version}",
         )
 
 

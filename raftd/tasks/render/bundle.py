@@ -122,7 +122,7 @@ def _check_entries(entries: list[zipfile.ZipInfo]) -> None:
             )
         if not entry.is_dir() and path.suffix.casefold() not in DATA_SUFFIXES:
             raise InvalidRequest(
-                f"the scene bundle has a file that is not scene data: {name!r}", try_=_one_of(DATA_SUFFIXES)
+                f"the scene bundle has a file that is not scene data: {name!r}", _one_of(DATA_SUFFIXES)
             )
         # Names that differ only in case collide on case-insensitive filesystems.
         if str(path).casefold() in seen:
@@ -192,9 +192,7 @@ def check_scene(elements: Sequence[ET.Element]) -> None:
     for tag, label, kinds in (("sensor", "a sensor", SENSORS), ("integrator", "an integrator", INTEGRATORS)):
         for element in elements:
             if element.tag == tag and (kind := element.get("type", "")) not in kinds:
-                raise InvalidRequest(
-                    f"{label} of type {kind!r} cannot be rendered in tiles", try_=_one_of(kinds)
-                )
+                raise InvalidRequest(f"{label} of type {kind!r} cannot be rendered in tiles", _one_of(kinds))
     _check_plugins(elements)
     tags = [element.tag for element in elements]
     if "sensor" not in tags:
@@ -322,7 +320,7 @@ def _check_plugins(elements: Sequence[ET.Element]) -> None:
             raise InvalidRequest(
                 f"the scene contains <{element.tag} type={kind[:80]!r}>, but the installed Mitsuba has no plugin with "
                 "this name for scenes",
-                try_=f'type="{matches[0]}"' if matches else "",
+                f'type="{matches[0]}"' if matches else "",
             )
         # Mitsuba interpolates the material name into a data file path.
         if element.get("name") == "material" and set(element.get("value", "")) & set("/\\"):

@@ -80,7 +80,7 @@ class FrameSpec:
         if self.scene != SPHERES and not _BLOB.fullmatch(self.scene):
             raise InvalidArguments(
                 f"scene {_quote(self.scene)} is unknown",
-                try_=f"use {SPHERES}, or blob:DIGEST with the digest of a scene bundle (64 lower-case hex digits)",
+                hint=f"use {SPHERES}, or blob:DIGEST with the digest of a scene bundle (64 lower-case hex digits)",
             )
 
     @property
@@ -155,7 +155,7 @@ def parse_args(args: Sequence[str]) -> TileRequest:
     """
     options, positional = _split(args)
     if not positional:
-        raise InvalidArguments("render-tile needs the number of a tile", try_="raftctl submit render-tile 42")
+        raise InvalidArguments("render-tile needs the number of a tile", hint="raftctl submit render-tile 42")
     if len(positional) > 1:
         raise InvalidArguments(f"render-tile takes one tile number, got {' '.join(map(_quote, positional))}")
     tile = _parse_int("tile", positional[0])
@@ -189,7 +189,7 @@ def _split(args: Sequence[str]) -> tuple[dict[str, str], list[str]]:
         name, equals, value = arg[2:].partition("=")
         if name not in _OPTIONS:
             known = " ".join(f"--{option}" for option in _OPTIONS)
-            raise InvalidArguments(f"render-tile has no option {_quote(arg)}", try_=f"it has {known}")
+            raise InvalidArguments(f"render-tile has no option {_quote(arg)}", hint=f"it has {known}")
         if name in options:
             raise InvalidArguments(f"--{name} is given twice")
         if not equals:
@@ -217,7 +217,7 @@ def _build_frame(options: dict[str, str]) -> FrameSpec:
 def _parse_grid(text: str) -> tuple[int, int]:
     match = _GRID.fullmatch(text)
     if match is None:
-        raise InvalidArguments(f"tiles {_quote(text)} is not of the form COLUMNSxROWS", try_="--tiles 8x8")
+        raise InvalidArguments(f"tiles {_quote(text)} is not of the form COLUMNSxROWS", hint="--tiles 8x8")
     return int(match.group(1)), int(match.group(2))
 
 
@@ -236,7 +236,7 @@ def _check_grid(frame: FrameSpec) -> None:
     if largest > MAX_TILE_PIXELS:
         raise InvalidArguments(
             f"{grid} of {frame.width}x{frame.height} are up to {largest} pixels each, the limit is {MAX_TILE_PIXELS}",
-            try_="cut the frame into more tiles",
+            hint="cut the frame into more tiles",
         )
 
 

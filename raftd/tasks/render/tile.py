@@ -238,7 +238,7 @@ def _mitsuba() -> Any:
         import mitsuba
     except ImportError as error:
         hint = INSTALL if isinstance(error, ModuleNotFoundError) else _IMPORT_HINT
-        raise RaftdError(f"the renderer does not load on this node: {error}", try_=hint) from error
+        raise RaftdError(f"the renderer does not load on this node: {error}", hint) from error
     mitsuba.set_variant(VARIANT)
     drjit.set_thread_count(_RENDERING_THREADS)
     # The first scene in a process fixes the thread count for building all later acceleration structures. Load an empty

@@ -89,7 +89,7 @@ def test_the_options_of_a_tile_are_listed_with_their_defaults() -> None:
 
 def _one_number(args: Sequence[str]) -> None:
     if not args:
-        raise InvalidArguments("give a number", try_="raftctl submit count 3")
+        raise InvalidArguments("give a number", hint="raftctl submit count 3")
 
 
 @task("count", check=_one_number)

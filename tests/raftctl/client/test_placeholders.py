@@ -122,8 +122,8 @@ def test_every_field_with_placeholders_is_validated(field: str) -> None:
     fields: dict[str, Any] = {field: "t1:{sample}"}
     with pytest.raises(InvalidRequest) as raised:
         encode_submission(Submission("shell", ["true"], array=ARRAY, **fields))
-    assert "{depth}" in raised.value.try_
-    assert "--literal-braces" in raised.value.try_
+    assert "{depth}" in raised.value.hint
+    assert "--literal-braces" in raised.value.hint
 
 
 def test_a_part_needs_a_value() -> None:

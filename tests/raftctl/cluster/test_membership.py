@@ -32,7 +32,7 @@ def test_a_removal_that_would_lose_the_quorum_names_a_voter_to_start() -> None:
         check_quorum_without(
             "n1", members("n1 n2 n3 n4 n5", "n6"), ["n1", "n2", "n3", "n6"], local_start_hint
         )
-    assert caught.value.try_ == "raftctl node start n4, or remove n4 first; or --force"
+    assert caught.value.hint == "raftctl node start n4, or remove n4 first; or --force"
     assert caught.value.exit_code == ExitCode.REJECTED
 
 

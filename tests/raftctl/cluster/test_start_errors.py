@@ -44,7 +44,7 @@ def test_what_a_node_may_lack(info: NodeInfo | None, leader: NodeInfo | None, la
 
 def make_start_error(directory: ClusterDirectory, name: str, error: RaftdError) -> StartFailed:
     """Return the startup error of a node that rejected its data directory."""
-    directory.stderr(name).write_text(f"error: refused\ntry: {error.try_}\n")
+    directory.stderr(name).write_text(f"error: refused\ntry: {error.hint}\n")
     last_error.write(directory.error_file(name), error)
     return early_exit_error(directory, name, 3)
 
@@ -54,7 +54,7 @@ def test_the_words_of_an_error_do_not_choose_the_advice(directory: ClusterDirect
     """A path, for example, can contain any words."""
     words = "/unable to apply entry 1/was removed from/node replace/\udcff"
     failure = make_start_error(directory, "n3", AlreadyInitialised(words, "it is not empty"))
-    assert failure.try_ == "choose an empty or a new directory: raftctl node start n3"
+    assert failure.hint == "choose an empty or a new directory: raftctl node start n3"
     assert (directory.unavailable_nodes()["n3"], directory.failed_entries()) == ("down", {})
 
 
@@ -63,21 +63,21 @@ def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
 ) -> None:
     failure = make_start_error(directory, "n3", LOST)
     assert failure.message == f"n3 exited during its start (exit code 3): {LOST.message}"
-    assert (failure.log_lines, failure.try_) == (("error: refused",), "raftctl node replace n3")
+    assert (failure.log_lines, failure.hint) == (("error: refused",), "raftctl node replace n3")
     assert directory.recovery_hint("n3") == "raftctl node replace n3"
     assert directory.recovery_hint("n2") == "raftctl node start n2"
     assert Degraded(stopped, [failure]).exit_code is ExitCode.DEGRADED
     assert (
-        make_start_error(directory, "w1", LOST).try_
+        make_start_error(directory, "w1", LOST).hint
         == "raftctl node remove w1, then raftctl node add --worker"
     )
     for name in ("n2", "n3"):
         shutil.rmtree(directory.data(name))
     second = lost_store_error(directory, stopped, "n2")
-    assert second.try_.endswith("raftctl cluster recover c --into FILE")
+    assert second.hint.endswith("raftctl cluster recover c --into FILE")
     without_quorum = Degraded(stopped, [second, failure])
     assert without_quorum.message.startswith("no quorum: 1 of 3 members run; n2 cannot be started")
-    assert (without_quorum.exit_code, without_quorum.try_) == (ExitCode.UNAVAILABLE, second.try_)
+    assert (without_quorum.exit_code, without_quorum.hint) == (ExitCode.UNAVAILABLE, second.hint)
 
 
 def test_members_that_cannot_apply_an_entry_are_recovered_unless_the_others_are_a_quorum(
@@ -87,13 +87,13 @@ def test_members_that_cannot_apply_an_entry_are_recovered_unless_the_others_are_
     directory.remote_status |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
     first = make_start_error(directory, "n1", error)
     del directory.remote_status["n2"]
-    assert first.try_ == "raftctl node replace n1"
+    assert first.hint == "raftctl node replace n1"
     second = make_start_error(directory, "n2", error)
-    assert second.try_.endswith("--accept-loss")
-    assert Degraded(stopped, [first, second]).try_ == second.try_
+    assert second.hint.endswith("--accept-loss")
+    assert Degraded(stopped, [first, second]).hint == second.hint
     said = raftctl("status --timeout 0.1s", ExitCode.UNAVAILABLE).err
     assert error.message in said
-    assert second.try_ in said
+    assert second.hint in said
 
 
 def test_moved_nodes_are_sent_to_recover_if_a_member_is_lost(
@@ -101,9 +101,9 @@ def test_moved_nodes_are_sent_to_recover_if_a_member_is_lost(
 ) -> None:
     copy = CopiedDirectory("data", "a node", stopped=True)
     moved = [make_start_error(directory, name, copy) for name in ("n1", "n2", "n3")]
-    assert "cluster start --moved" in Degraded(stopped, moved).try_
-    assert "cluster recover" in Degraded(stopped, [make_start_error(directory, "n1", LOST), *moved[1:]]).try_
-    assert "cluster recover" in make_start_error(directory, "n2", copy).try_
+    assert "cluster start --moved" in Degraded(stopped, moved).hint
+    assert "cluster recover" in Degraded(stopped, [make_start_error(directory, "n1", LOST), *moved[1:]]).hint
+    assert "cluster recover" in make_start_error(directory, "n2", copy).hint
 
 
 @pytest.mark.usefixtures("stopped")
@@ -114,7 +114,7 @@ def test_a_node_on_a_full_disk_cannot_write_why_it_has_ended(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
     failure = early_exit_error(directory, "n2", 1)
     assert failure.message.endswith("No space left on device")
-    assert (failure.log_lines, failure.try_) == ((), "free some disk space, then raftctl node start n2")
+    assert (failure.log_lines, failure.hint) == ((), "free some disk space, then raftctl node start n2")
 
 
 @pytest.mark.usefixtures("stopped")
@@ -124,5 +124,5 @@ def test_late_nodes_are_named_with_those_that_have_ended(directory: ClusterDirec
     assert late.message == (
         "not ready in time: n1, n2 do not answer; w1 knows no leader; n3 exited during its start (signal 9)"
     )
-    assert late.try_ == "run the same command again, with a longer --timeout, or raftctl node restart n1 n2"
+    assert late.hint == "run the same command again, with a longer --timeout, or raftctl node restart n1 n2"
     assert late.exit_code is ExitCode.WAIT_TIMED_OUT

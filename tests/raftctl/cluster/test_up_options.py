@@ -75,7 +75,7 @@ def test_up_accepts_a_cluster_that_has_what_it_asks_for() -> None:
 
 
 @pytest.mark.parametrize(
-    ("request_", "difference", "try_"),
+    ("request_", "difference", "hint"),
     [
         (UpOptions(size=5), "1 node, not 5", "raftctl node add"),
         (UpOptions(workers=2), "0 workers, not 2", "raftctl node add"),
@@ -87,8 +87,8 @@ def test_up_accepts_a_cluster_that_has_what_it_asks_for() -> None:
         (UpOptions(backup=Backup(Path("a.backup"), "")), "a backup", "another NAME"),
     ],
 )
-def test_up_refuses_a_cluster_that_differs(request_: UpOptions, difference: str, try_: str) -> None:
+def test_up_refuses_a_cluster_that_differs(request_: UpOptions, difference: str, hint: str) -> None:
     with pytest.raises(CliError, match=f"already exists, .*{difference}") as caught:
         request_.check_matches(RECORD)
     assert caught.value.exit_code is ExitCode.REJECTED
-    assert try_ in caught.value.try_
+    assert hint in caught.value.hint

@@ -144,8 +144,8 @@ def test_an_entry_that_has_ended_a_majority_is_named(
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     errors = [one for one in json.loads(capsys.readouterr().out) if one["level"] == "error"]
     assert all(error.message in one["message"] for one in errors)
-    ((message, try_, see),) = ((one["message"], one["try"], one["see"]) for one in errors if one["try"])
-    assert (try_.endswith("--accept-loss"), see) == (True, "docs/operations.md#failed-entry")
+    ((message, hint, see),) = ((one["message"], one["try"], one["see"]) for one in errors if one["try"])
+    assert (hint.endswith("--accept-loss"), see) == (True, "docs/operations.md#failed-entry")
     assert rows()[Runbook.FAILED_ENTRY].messages[0] in mask_numbers(message)
 
 
@@ -197,8 +197,8 @@ def test_a_token_that_others_can_read_is_an_error(
     assert found.get("only you can read the cluster token") == ("ok", None), found
     file = local.path / "n1.join"
     file.chmod(0o644)
-    [(level, try_)] = [how for what, how in run_doctor(capsys).items() if "use the token" in what]
-    assert (level, try_) == ("error", f"chmod go= {file}")
+    [(level, hint)] = [how for what, how in run_doctor(capsys).items() if "use the token" in what]
+    assert (level, hint) == ("error", f"chmod go= {file}")
 
 
 def test_processes_of_a_deleted_cluster_are_named(

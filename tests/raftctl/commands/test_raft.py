@@ -119,7 +119,7 @@ def test_an_error_from_one_node_says_that_only_it_was_asked(
     cluster.no_leader()
     address = cluster.nodes["n2"].address
     assert run(["--address", address, "--timeout", "300ms", "submit", "noop"]) == ExitCode.UNAVAILABLE
-    what, try_ = capsys.readouterr().err.splitlines()
+    what, hint = capsys.readouterr().err.splitlines()
     others = ",".join(cluster.nodes[name].address for name in ("n1", "n3"))
     assert what == "error: no leader known to n2; no other node was queried"
-    assert try_.startswith(f"try: --address {address},{others}, then run it again with --request-id ")
+    assert hint.startswith(f"try: --address {address},{others}, then run it again with --request-id ")

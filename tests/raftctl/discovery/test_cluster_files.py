@@ -97,7 +97,7 @@ def test_a_disk_without_file_locks_is_refused(
         locks.lock_cluster("c", 1),
     ):
         pass
-    assert "XDG_STATE_HOME" in caught.value.try_
+    assert "XDG_STATE_HOME" in caught.value.hint
 
 
 def test_a_cluster_that_is_not_there_is_not_found(directory: ClusterDirectory) -> None:
@@ -117,7 +117,7 @@ def test_an_unknown_node_is_refused_with_the_known_names() -> None:
     with pytest.raises(CliError) as caught:
         RECORD.node("n9")
     assert caught.value.exit_code is ExitCode.NOT_FOUND
-    assert "n1, n2" in caught.value.try_
+    assert "n1, n2" in caught.value.hint
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_the_error_for_a_damaged_record_suggests_purge(directory: ClusterDirecto
     (directory.path / "cluster.json").write_text(text, encoding="latin-1")
     with pytest.raises(CorruptState) as caught:
         directory.read()
-    assert "--purge" in caught.value.try_
+    assert "--purge" in caught.value.hint
 
 
 def test_a_process_reads_back_and_is_forgotten(directory: ClusterDirectory) -> None:

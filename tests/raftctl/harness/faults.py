@@ -44,14 +44,14 @@ class Failure:
     code: str
     message: str = "scripted"
     status: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE
-    try_: str = ""
+    hint: str = ""
     leader: str = ""
     after_applying: bool = False
     after_messages: int = 0
 
     def error(self) -> RpcFailed:
         """Return this failure as an exception."""
-        pairs = ((ERROR_KEY, self.code), (HINT_KEY, self.try_), (LEADER_KEY, self.leader))
+        pairs = ((ERROR_KEY, self.code), (HINT_KEY, self.hint), (LEADER_KEY, self.leader))
         return RpcFailed(self.status, self.message, tuple(pair for pair in pairs if pair[1]))
 
 

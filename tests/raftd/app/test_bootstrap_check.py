@@ -48,7 +48,7 @@ async def test_a_store_that_another_member_remembers_is_not_created_again(machin
     async with serving(machines.member(2), machines.member(3, knows={1: Start(4)})):
         with pytest.raises(LostStore, match="n3 knows start 4 of this node") as caught:
             await asyncio.wait_for(machines.start(1), 30)
-        assert "raftctl node replace n1" in caught.value.try_
+        assert "raftctl node replace n1" in caught.value.hint
 
 
 async def test_a_member_that_never_started_does_not_join_a_changed_cluster(machines: Machines) -> None:

@@ -72,7 +72,7 @@ async def test_a_copy_that_lacks_a_start_is_refused(machines: Machines, known: S
     async with serving(machines.member(1, knows={2: known}), machines.member(3)):
         with pytest.raises(UnconfirmedCopy, match="old copy of the data directory of n2") as caught:
             await confirm_copy(machines.config(2), copy)
-        assert "raftctl node replace NODE" in caught.value.try_
+        assert "raftctl node replace NODE" in caught.value.hint
     copy.close()
 
 

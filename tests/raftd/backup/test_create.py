@@ -160,4 +160,4 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
         assert validate_request(world.state, retry) is None
         refusal = validate_request(restored, retry)
         assert refusal is not None
-        assert refusal.try_ == "submit it again"
+        assert refusal.hint == "submit it again"

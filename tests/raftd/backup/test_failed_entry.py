@@ -76,7 +76,7 @@ def test_the_error_of_a_node_names_the_entry_the_cause_and_the_next_step(tmp_pat
     error = caught.value
     assert f"entry {FAILING} ({type(error.__cause__).__name__}" in error.message
     assert "\n" not in error.message
-    assert "--accept-loss" in error.try_
+    assert "--accept-loss" in error.hint
 
 
 @pytest.mark.parametrize("committed", [True, False])
@@ -88,7 +88,7 @@ def test_everything_before_the_entry_is_recovered_with_accept_loss(
     for force in (False, True):
         with pytest.raises(StorageError, match=f"entry {FAILING} ") as refused:
             recover(cluster.stores, tmp_path / "a.backup", force=force)
-        assert "--accept-loss" in refused.value.try_
+        assert "--accept-loss" in refused.value.hint
     assert not (tmp_path / "a.backup").exists()
 
     found = cluster.recover(1, 2, 3, accept_loss=True)

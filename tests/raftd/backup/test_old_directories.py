@@ -35,5 +35,5 @@ def test_an_old_directory_is_refused(use: Callable[[Path], object], tmp_path: Pa
     before = fingerprint_tree(tmp_path)
     with pytest.raises(UnknownFormat, match=r"raftd 0\.3\.0") as refused:
         use(tmp_path)
-    assert refused.value.try_ == TOO_OLD_HINT
+    assert refused.value.hint == TOO_OLD_HINT
     assert fingerprint_tree(tmp_path) == before

@@ -81,7 +81,7 @@ def test_a_normal_start_is_enough_if_a_majority_is_intact(cluster: KilledCluster
 def test_force_overrules_an_intact_majority(cluster: KilledCluster) -> None:
     with pytest.raises(StorageError) as refused:
         recover(cluster.stores, None)
-    assert "--force" in refused.value.try_
+    assert "--force" in refused.value.hint
     assert recover(cluster.stores, None, force=True).counts.pending == SUBMITTED
 
 

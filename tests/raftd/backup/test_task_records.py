@@ -48,7 +48,7 @@ def test_duplicate_task_id_is_rejected_unless_the_loss_is_accepted(tmp_path: Pat
     path.write_bytes(backup_with_duplicate_task())
     with pytest.raises(StorageError) as raised:
         check_restorable(path)
-    assert "--accept-loss" in raised.value.try_
+    assert "--accept-loss" in raised.value.hint
     assert check_restorable(path, accept_loss=True).lost_task_count == 1
 
 

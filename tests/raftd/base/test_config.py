@@ -156,7 +156,7 @@ def test_the_error_names_the_wrong_setting(flags: dict[str, Any], said: str) -> 
 def test_a_node_can_listen_on_all_addresses_if_it_names_one_of_them(host: str) -> None:
     with pytest.raises(ConfigError) as raised:
         load({**DATA, "listen": f"{host}:7411"}, {}, None)
-    assert raised.value.try_ == "add --advertise HOST:7411, with the name or an address of this machine"
+    assert raised.value.hint == "add --advertise HOST:7411, with the name or an address of this machine"
     assert load({**DATA, "listen": f"{host}:7411", "advertise": "m1:1"}, {}, None).address == "m1:1"
 
 
@@ -199,7 +199,7 @@ def test_the_error_names_an_invalid_file(tmp_path: Path, text: str, said: str) -
 def test_the_error_for_a_misspelt_setting_suggests_a_name(tmp_path: Path, key: str, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load(DATA, {}, toml(tmp_path, f"{key} = true"))
-    assert caught.value.try_.startswith(said)
+    assert caught.value.hint.startswith(said)
 
 
 def test_an_unreadable_settings_file_is_reported(tmp_path: Path) -> None:

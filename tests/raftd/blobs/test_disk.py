@@ -333,7 +333,7 @@ def test_a_blob_that_could_not_be_synced_is_not_stored(
     blobs = store(tmp_path, sync=sync)
     with pytest.raises(kind) as raised:
         blobs.put(b"data")
-    assert raised.value.try_ == hint
+    assert raised.value.hint == hint
     assert blobs.list() == []
     assert files(tmp_path) == set()
     fails = False

@@ -238,7 +238,7 @@ def test_an_entry_of_a_later_version_raises_an_error_with_both_versions(data: by
         f"an entry of the log has format {FORMAT + 1} of raftd 12.3.4; "
         f"this is raftd {__version__}, which knows the formats up to {FORMAT}"
     )
-    assert caught.value.try_ == "install raftd 12.3.4 on this node"
+    assert caught.value.hint == "install raftd 12.3.4 on this node"
 
 
 def test_fields_that_this_version_does_not_know_are_ignored() -> None:
@@ -263,7 +263,7 @@ PLAIN_HEADER = (5, 6, FORMAT, 100)
 def test_an_invalid_entry_raises_an_error(data: bytes, why: str) -> None:
     with pytest.raises(UnknownFormat, match=why) as caught:
         decode_batch(data)
-    assert caught.value.try_
+    assert caught.value.hint
 
 
 def test_the_genesis_has_the_same_encoding_on_every_node() -> None:

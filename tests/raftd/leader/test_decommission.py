@@ -92,7 +92,7 @@ async def test_a_refusal_names_the_blob_and_the_way_out(tmp_path: Path, data: by
     cluster.network.full = {"n1", "n4"}
     with pytest.raises(InvalidChange, match=f"{compute_ref(data).digest[:12]}.*no space") as raised:
         await cluster.check()
-    assert "raftctl node replace n3 n4 --force" in raised.value.try_
+    assert "raftctl node replace n3 n4 --force" in raised.value.hint
     cluster.network.full = {"n1"}
     assert await cluster.check() == DONE
 
@@ -120,7 +120,7 @@ async def test_a_silent_member_that_may_have_the_only_good_copy_stays(tmp_path: 
     cluster.network.cut = {"n3"}
     with pytest.raises(InvalidChange) as raised:
         await cluster.check()
-    assert raised.value.try_.startswith("start n3")
+    assert raised.value.hint.startswith("start n3")
     assert blob_health(cluster.member.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
 
 

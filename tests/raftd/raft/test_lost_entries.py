@@ -47,7 +47,7 @@ def test_a_follower_detects_lost_entries_at_the_next_heartbeat(compacts: bool, n
     lost = cluster[3].raw.lost_entries
     assert lost is not None
     assert "the leader of term 1 relies on entry 4, and the log ends at entry 2" in lost.message
-    assert "raftctl node replace" in lost.try_
+    assert "raftctl node replace" in lost.hint
     row = cluster[1].raw.status().progress[2]
     assert (row.node, row.state, row.match_index) == (3, ProgressState.LOST.value, 0)
 
@@ -192,4 +192,4 @@ def test_a_restarted_follower_with_all_entries_counts_as_before() -> None:
 def test_a_log_that_ends_before_the_stored_commit_index_is_refused_at_startup() -> None:
     with pytest.raises(LostEntries, match="entry 2 is committed, but the log ends at entry 1") as refused:
         Peer(1, THREE, log=make_log(1), hard_state=HardState(1, 0, 2))
-    assert "raftctl node replace" in refused.value.try_
+    assert "raftctl node replace" in refused.value.hint

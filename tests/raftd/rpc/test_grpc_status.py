@@ -81,16 +81,16 @@ async def test_every_error_keeps_its_type_over_grpc(tmp_path: Path) -> None:
         for kind in every_error():
             if kind in (errors.NoLeader, errors.NotLeader):
                 continue  # tests/raftd/services/test_forwarding.py tests these two errors
-            failed, _ = await provoke_error(host, kind("it did not work", try_="try this"))
+            failed, _ = await provoke_error(host, kind("it did not work", hint="try this"))
             error = wrap_rpc_error(failed).error()
-            assert (type(error), error.message, error.try_) == (kind, "it did not work", "try this")
+            assert (type(error), error.message, error.hint) == (kind, "it did not work", "try this")
 
 
 async def test_errors_with_text_that_headers_do_not_allow_can_be_sent(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host):
         failed, trailing = await provoke_error(
-            host, errors.InvalidRequest("naïve\n" * 5_000, try_="füge\n\tzu " * 5_000)
+            host, errors.InvalidRequest("naïve\n" * 5_000, hint="füge\n\tzu " * 5_000)
         )
         assert failed.code() is Code.INVALID_ARGUMENT
         assert (failed.details() or "").startswith("naïve\nnaïve")

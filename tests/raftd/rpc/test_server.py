@@ -39,7 +39,7 @@ async def test_a_used_port_is_reported(tmp_path: Path) -> None:
         port = other.getsockname()[1]
         with pytest.raises(ConfigError, match=f"port in use.*{port}") as caught:
             make_host(tmp_path, listen=f"127.0.0.1:{port}")
-    assert caught.value.try_
+    assert caught.value.hint
 
 
 async def test_two_servers_do_not_share_a_port(tmp_path: Path) -> None:

@@ -115,7 +115,7 @@ def test_only_the_owner_can_read_the_file(file: Path) -> None:
         file.chmod(mode)
         with pytest.raises(ConfigError, match="other users can read") as caught:
             read(file)
-        assert caught.value.try_ == f"chmod 600 {file}"
+        assert caught.value.hint == f"chmod 600 {file}"
 
 
 def test_an_existing_file_is_replaced_only_on_request(file: Path) -> None:
@@ -185,4 +185,4 @@ def test_a_worker_is_named_after_its_machine(tmp_path: Path, monkeypatch: pytest
 def test_a_person_cannot_start_a_node(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="is for a person, not for a node: its role is viewer") as caught:
         settings(write_invitation(tmp_path, "viewer", "m1:7411"))
-    assert "raftctl --join-file" in caught.value.try_
+    assert "raftctl --join-file" in caught.value.hint

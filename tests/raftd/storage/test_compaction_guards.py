@@ -259,7 +259,7 @@ def test_a_start_without_room_to_install_a_snapshot_can_be_repeated() -> None:
     disk.free_bytes = 1000
     with pytest.raises(StorageFailed, match="No space left") as raised:
         open_store(disk)
-    assert "start the node again" in raised.value.try_
+    assert "start the node again" in raised.value.hint
     disk.free_bytes = None
     assert open_store(disk).recovered.base_index == 9
 

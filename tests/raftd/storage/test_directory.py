@@ -142,7 +142,7 @@ def test_a_disk_without_file_locks_is_refused(tmp_path: Path, monkeypatch: pytes
     with pytest.raises(NoFileLocks) as raised:
         init(tmp_path / "n1")
     assert raised.value.message == f"{tmp_path / 'n1'} is on a disk without file locks (No locks available)"
-    assert "--data-dir" in raised.value.try_
+    assert "--data-dir" in raised.value.hint
 
 
 @pytest.mark.parametrize("there", [False, True])
@@ -151,7 +151,7 @@ def test_a_directory_without_a_store_is_refused(tmp_path: Path, there: bool) -> 
         (tmp_path / "n1").mkdir()
     with pytest.raises(NotInitialised) as raised:
         open_directory(tmp_path / "n1")
-    assert "raftctl node replace" in raised.value.try_
+    assert "raftctl node replace" in raised.value.hint
 
 
 def test_init_never_overwrites_files(tmp_path: Path) -> None:
@@ -220,8 +220,8 @@ def test_only_a_copy_of_a_stopped_store_can_replace_the_original(
     path = copy(tmp_path / "n1")
     with pytest.raises(CopiedDirectory, match="is a copy of the data directory of node n1") as raised:
         open_directory(path)
-    assert "raftctl node replace" in raised.value.try_
-    assert ("--moved" in raised.value.try_) == stopped
+    assert "raftctl node replace" in raised.value.hint
+    assert ("--moved" in raised.value.hint) == stopped
     if not stopped:
         with pytest.raises(CopiedDirectory, match="votes may be missing"):
             open_directory(path, moved=True)
@@ -259,7 +259,7 @@ def test_a_copy_that_is_written_over_the_original_is_noticed(tmp_path: Path, sto
     shutil.copytree(copy, path, dirs_exist_ok=True)
     with pytest.raises(CopiedDirectory) as raised:
         open_directory(path)
-    assert ("--moved" in raised.value.try_) == stopped
+    assert ("--moved" in raised.value.hint) == stopped
 
 
 def test_a_file_system_that_computes_inodes_from_paths_has_no_copies() -> None:
@@ -416,7 +416,7 @@ def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
         end()
         with pytest.raises(CorruptStore, match="so that the node does not start again") as refused:
             open_directory("/n1", disk)
-        assert "with a new, empty data directory" in refused.value.try_
+        assert "with a new, empty data directory" in refused.value.hint
 
 
 def test_writing_an_incarnation_does_not_undo_a_concurrent_condemnation() -> None:

@@ -54,7 +54,7 @@ def test_a_log_that_lost_acknowledged_records_is_refused_at_every_start(count: i
         with pytest.raises(LostEntries) as refused:
             reopen(disk)
         assert f"it ended at entry 5, and now ends at entry {5 - count}" in refused.value.message
-        assert "raftctl node replace" in refused.value.try_
+        assert "raftctl node replace" in refused.value.hint
 
 
 def test_a_lost_vote_is_detected() -> None:

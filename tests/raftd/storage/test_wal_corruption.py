@@ -233,7 +233,7 @@ def test_the_error_names_the_place_and_the_next_step() -> None:
     assert (found.file, found.offset) == (path, SECTOR_BYTES)
     assert path in found.message
     assert str(SECTOR_BYTES) in found.message
-    assert "do not start a node on this directory" in found.try_
+    assert "do not start a node on this directory" in found.hint
 
 
 def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDisk:
@@ -311,7 +311,7 @@ def test_a_full_disk_at_preallocation_is_reported() -> None:
     acknowledged = [GENESIS_CONTENT]
     with pytest.raises(StorageFull) as raised:
         run_workload(wal, acknowledged)
-    assert "space" in raised.value.try_
+    assert "space" in raised.value.hint
     assert content(reopen(disk)[1]) == acknowledged[-1], "the log must not have changed"
 
 

@@ -96,7 +96,7 @@ def test_the_error_for_an_unreadable_members_file_names_the_next_step(tmp_path: 
     opened = WorkerDirectory.open(str(tmp_path / "w1"))
     with pytest.raises(StorageError, match="cannot be read") as refused:
         opened.nodes()
-    assert "join file" in refused.value.try_
+    assert "join file" in refused.value.hint
     opened.close()
 
 

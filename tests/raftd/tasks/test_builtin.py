@@ -84,7 +84,7 @@ def test_invalid_arguments_are_refused_with_a_clear_message(
 def test_the_error_for_an_unknown_kind_lists_the_known_kinds() -> None:
     with pytest.raises(UnknownKind) as refused:
         REGISTRY.check("rendertile", ("1",))
-    assert "render-tile" in refused.value.try_
+    assert "render-tile" in refused.value.hint
 
 
 def test_a_kind_is_offered_only_if_its_package_is_installed() -> None:
@@ -93,7 +93,7 @@ def test_a_kind_is_offered_only_if_its_package_is_installed() -> None:
     assert found.offered() == REGISTRY.offered()
     error = found.not_offered("film", found.offered())
     assert "they need the package no_such_package, which is not installed" in error.message
-    assert error.try_.startswith("pip install no_such_package, then raftctl cluster restart;")
+    assert error.hint.startswith("pip install no_such_package, then raftctl cluster restart;")
 
 
 def test_a_kind_can_say_how_to_install_its_package() -> None:
@@ -124,7 +124,7 @@ def test_only_an_existing_opt_in_kind_can_be_allowed(kind: str) -> None:
         ConfigError, match=f"--allow {kind}: this is not one of the kinds that need --allow"
     ) as refused:
         REGISTRY.check_allowed(["shell", kind])
-    assert refused.value.try_ == "--allow python --allow shell"
+    assert refused.value.hint == "--allow python --allow shell"
 
 
 def test_sleep_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -197,7 +197,7 @@ def test_an_invalid_kind_name_is_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "message", "try_"),
+    ("kind", "message", "hint"),
     [
         ("shell", "no node was started with --allow shell", "raftctl cluster restart --allow shell; "),
         ("slep", "no node has ever offered", "did you mean sleep? the kinds are: noop, "),
@@ -205,15 +205,15 @@ def test_an_invalid_kind_name_is_refused(name: str) -> None:
     ],
 )
 def test_the_error_for_a_kind_that_no_node_offers_names_the_next_step(
-    kind: str, message: str, try_: str
+    kind: str, message: str, hint: str
 ) -> None:
     error = REGISTRY.not_offered(kind, ("noop", "sleep"))
     assert message in error.message
-    assert error.try_.startswith(try_)
+    assert error.hint.startswith(hint)
 
 
 @pytest.mark.parametrize(
-    ("kind", "args", "try_"),
+    ("kind", "args", "hint"),
     [
         ("shell", ("echo a | wc -c",), "raftctl run -d 'echo a | wc -c'"),
         ("shell", ("sort a.csv", "b.csv"), "raftctl run -d 'sort a.csv b.csv'"),
@@ -221,9 +221,9 @@ def test_the_error_for_a_kind_that_no_node_offers_names_the_next_step(
     ],
 )
 def test_what_belongs_to_a_shell_is_refused_with_the_right_command(
-    kind: str, args: tuple[str, ...], try_: str
+    kind: str, args: tuple[str, ...], hint: str
 ) -> None:
     with pytest.raises(InvalidArguments) as refused:
         registry.load().check(kind, args)
-    assert refused.value.try_ == try_
+    assert refused.value.hint == hint
     registry.load().check("shell", ("/opt/my programs/run", "a b"))

@@ -453,7 +453,7 @@ async def test_a_probe_tells_a_node_without_messages_that_it_is_refused(
         probing.cancel()
         await asyncio.gather(probing, return_exceptions=True)
         assert {type(error) for error in sender.rejections} == {reason}
-        assert sender.rejections[0].try_
+        assert sender.rejections[0].hint
 
 
 async def test_messages_that_wait_for_a_write_share_the_next_batch(tmp_path: Path) -> None:

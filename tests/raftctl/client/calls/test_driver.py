@@ -248,7 +248,7 @@ def test_closing_fails_calls_that_wait_for_an_argument(cluster: ThreadedCluster)
 def test_a_future_inside_another_object_is_refused(client: Client) -> None:
     with pytest.raises(errors.InvalidArguments, match="cannot send a future") as caught:
         client.call(add_all, [client.call(add_values, 1, 2)]).result(DEADLINE_S)
-    assert "future.result()" in caught.value.try_
+    assert "future.result()" in caught.value.hint
 
 
 def test_an_error_of_pickling_is_raised_by_the_future(client: Client) -> None:

@@ -95,7 +95,7 @@ def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
         directory.rmdir()
         with pytest.raises(InvalidRequest, match=f"the current directory {directory} was deleted") as raised:
             surroundings.pack()
-        assert "--cwd private" in raised.value.try_
+        assert "--cwd private" in raised.value.hint
     assert RuntimeEnv(None, "").pack().env, "other machines have other directories anyway"
 
 
@@ -238,7 +238,7 @@ def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: py
     for _ in range(2):
         with pytest.raises(InvalidRequest, match="local modules") as raised:
             surroundings.pack()
-        assert "--project ." in raised.value.try_
+        assert "--project ." in raised.value.hint
     assert SURROUNDINGS in surroundings.with_options(send_modules=False).pack().files
 
 

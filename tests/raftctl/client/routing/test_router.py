@@ -362,7 +362,7 @@ async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: Threa
         with pytest.raises(errors.NoLeader) as raised:
             await client.submit(NOOP)
         assert "1 of 1 voters are up" in raised.value.message
-        assert raised.value.try_ == "raftctl heal"
+        assert raised.value.hint == "raftctl heal"
 
 
 @pytest.mark.cluster(2)
@@ -372,7 +372,7 @@ async def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: T
         with pytest.raises(errors.NodeUnreachable) as raised:
             await client.submit(NOOP)
         assert raised.value.message == "no node is reachable (tried 2)"
-        assert raised.value.try_ == "raftctl cluster start"
+        assert raised.value.hint == "raftctl cluster start"
 
 
 async def test_submissions_that_come_together_travel_together(cluster: ThreadedCluster) -> None:
@@ -463,7 +463,7 @@ def test_each_error_code_keeps_its_exit_code() -> None:
     }  # errors of `raftd` at startup, which clients never get
     for kind in theirs:
         made = errors.from_code(kind.code, "message", "try")
-        assert (made.message, made.try_) == ("message", "try")
+        assert (made.message, made.hint) == ("message", "try")
         expected = next((exits[parent] for parent in kind.__mro__ if parent in exits), ExitCode.ERROR)
         if kind.code not in at_start:
             assert made.exit_code is expected, kind
@@ -503,10 +503,10 @@ async def test_without_a_quorum_no_lost_node_is_suggested(cluster: ThreadedClust
         async with AsyncClient(replace(cluster.endpoints, absent=lambda: absent)) as client:
             return await client.admin.why_no_leader()
 
-    assert (await problem(n2=NO_FILES, n3="down")).try_ == "raftctl node start n3"
+    assert (await problem(n2=NO_FILES, n3="down")).hint == "raftctl node start n3"
     lost = await problem(n2=NO_FILES, n3=NO_FILES)
     assert "data lost on n2, n3, and a lost majority cannot be replaced" in lost.message
-    assert "raftctl cluster recover farm --into FILE" in lost.try_
+    assert "raftctl cluster recover farm --into FILE" in lost.hint
 
 
 @pytest.mark.cluster(3)
@@ -517,7 +517,7 @@ async def test_an_unknown_outcome_also_names_what_is_missing(cluster: ThreadedCl
         found = await diagnosis.explain(client._router, errors.OutcomeUnknown("leadership was lost"))
         assert isinstance(found, errors.OutcomeUnknown)
         assert found.message == ("no quorum: 1 of 3 voters are up; the request may have been accepted")
-        assert found.try_ == "raftctl node start n2"
+        assert found.hint == "raftctl node start n2"
 
 
 async def test_a_task_on_a_worker_stores_and_reads_blobs(

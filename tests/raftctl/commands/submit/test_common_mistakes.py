@@ -83,11 +83,11 @@ def test_a_file_that_gets_only_the_id_is_explained(
 def test_a_directory_is_an_option_and_not_a_program() -> None:
     with pytest.raises(Exception, match="cd is a command of a shell") as refused:
         KINDS["shell"].check(["cd", "/tmp"])
-    assert getattr(refused.value, "try_", "") == "raftctl run --cwd /tmp PROGRAM"
+    assert getattr(refused.value, "hint", "") == "raftctl run --cwd /tmp PROGRAM"
 
 
 @pytest.mark.parametrize("name", ["tcp://127.0.0.1:8786", "127.0.0.1:8786"])
 def test_an_address_is_not_taken_for_the_name_of_a_cluster(name: str) -> None:
     with pytest.raises(UsageError, match="is an address") as refused:
         validate_cluster_name(name)
-    assert refused.value.try_.startswith('address="127.0.0.1:8786"')
+    assert refused.value.hint.startswith('address="127.0.0.1:8786"')

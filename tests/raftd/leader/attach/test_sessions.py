@@ -459,7 +459,7 @@ async def test_a_second_worker_with_the_same_data_directory_is_refused() -> None
         copy = replace(first, address="127.0.0.1:2", start=78)
         refused = await hello_error(member, copy)
         assert isinstance(refused, StoreTwice)
-        assert "raftctl node replace" in refused.try_, "raftctl suggests this command, with the node's name"
+        assert "raftctl node replace" in refused.hint, "raftctl suggests this command, with the node's name"
         assert await hello_error(member, replace(copy, incarnation=2)) is None
 
 

@@ -164,7 +164,7 @@ async def test_an_error_says_why_a_connection_was_refused(
     async with serving(host), AsyncClient(endpoints) as asking:
         with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as caught:
             await asking.cluster_view(timeout_s=30)
-        assert caught.value.try_
+        assert caught.value.hint
 
 
 @pytest.mark.parametrize(("days", "is_old"), [(170, False), (190, True)])

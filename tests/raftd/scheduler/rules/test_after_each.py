@@ -344,7 +344,7 @@ def test_a_retry_checks_the_input_files_of_the_tasks_that_a_job_reuses(world: Pi
     world.do(ForgetBlobs((ref.digest,)))
     refused = world.do(job_resubmission("late", 2, failed_only=True))
     assert isinstance(refused, Rejection)
-    assert (refused.code, refused.try_) == ("blob_not_found", "submit the task again")
+    assert (refused.code, refused.hint) == ("blob_not_found", "submit the task again")
     assert "'data'" in refused.message
 
 

@@ -74,7 +74,7 @@ def test_the_payload_of_a_failed_task_is_kept_for_a_retry() -> None:
     assert world.state.blob(REF.digest) is None
     refused = world.do(resubmission("once more", reply.first_task_id))
     assert isinstance(refused, Rejection)
-    assert (refused.code, refused.try_) == ("blob_not_found", "submit the task again")
+    assert (refused.code, refused.hint) == ("blob_not_found", "submit the task again")
 
 
 @pytest.mark.parametrize("max_array", [1, 3])

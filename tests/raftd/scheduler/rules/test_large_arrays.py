@@ -91,7 +91,7 @@ def test_a_retry_does_not_leave_out_tasks_whose_records_were_deleted(max_array: 
     if max_array == 10:
         assert world.expect_rejection(job_resubmission("all", 1)) == "rejected"
         return
-    assert reply.try_ == "run all of its tasks again: raftctl retry j1"
+    assert reply.hint == "run all of its tasks again: raftctl retry j1"
     again = world.accept(job_resubmission("all", 1))
     assert task_args(world.task(again.first_task_id)) == ("a",)
     assert again.count == 6

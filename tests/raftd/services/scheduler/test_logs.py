@@ -292,11 +292,11 @@ async def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_pa
     net.down.add("n2")
     with pytest.raises(PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which") as caught:
         await net.nodes["n1"].read(task_id)
-    assert caught.value.try_.startswith("raftctl node start n2;")
+    assert caught.value.hint.startswith("raftctl node start n2;")
     net.remove("n2")
     with pytest.raises(LogsGone, match="no node has the output") as gone:
         await net.nodes["n1"].read(task_id)
-    assert gone.value.try_ == f"raftctl task info t{task_id}"
+    assert gone.value.hint == f"raftctl task info t{task_id}"
 
 
 async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) -> None:
