@@ -199,7 +199,7 @@ def _reaction(seen: Observed, message: Packet, old: Node, new: Node) -> Iterator
         yield (
             f"has {len(new.votes)} of {len(new.voters)} votes"
             if new.votes
-            else "has already ended its election"
+            else "has already finished its election"
         )
     elif "follower.refuse" in seen.called:
         yield "refuses because it has no entry {prevLogIndex} of term {prevLogTerm}".format(**message.fields)

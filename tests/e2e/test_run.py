@@ -145,7 +145,7 @@ def test_the_program_goes_on_without_its_command(three: ProcessCluster, tmp_path
     assert wait_for_exit(terminated) == (
         143,
         b"",
-        f"{task_id} goes on in the cluster; to see its output: raftctl logs -f {task_id}\n",
+        f"{task_id} continues in the cluster; to see its output: raftctl logs -f {task_id}\n",
     )
 
     pid, terminal = pty.fork()
@@ -175,4 +175,4 @@ def test_a_program_runs_again_if_its_node_is_killed(three: ProcessCluster, tmp_p
     (tmp_path / "go").write_text("go")
     code, out, err = wait_for_exit(running)
     assert (code, out) == (0, b"done\n")
-    assert f"the connection to {node} is lost, so it runs again on " in err
+    assert f"lost the connection to {node}; restarting on " in err

@@ -218,7 +218,7 @@ def test_the_output_of_a_superseded_attempt_is_kept_and_marked(three: ProcessClu
     assert (last.stdout, last.stderr) == ("attempt 2\n", "")
     first = three.run("logs", task_id, "--attempt", "1")
     assert first.stdout == "attempt 1\n"
-    assert "attempt 1 is not the current one" in first.stderr
+    assert "attempt 1 was superseded" in first.stderr
 
 
 def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessCluster, tmp_path: Path) -> None:

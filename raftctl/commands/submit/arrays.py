@@ -41,13 +41,11 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
     if task_options.each_line is not None:
         values[""] = _read_lines(options, task_options)
     elif task_options.null:
-        raise UsageError(
-            "--null is only for --each-line", "find . -print0 | raftctl run -0 --each-line - ..."
-        )
+        raise UsageError("--null requires --each-line", "find . -print0 | raftctl run -0 --each-line - ...")
     for text in task_options.each or ():
         name, each_values = parse_each(text)
         if name in values:
-            raise UsageError(f"--each {name} is there twice", f"--each {name}=A,B,C")
+            raise UsageError(f"--each {name} is given twice", f"--each {name}=A,B,C")
         values[name] = each_values
     table: dict[str, Sequence[str]] = {}
     header: tuple[str, ...] = ()
@@ -55,15 +53,13 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
         header, table = read_table(options, task_options.each_row, all_templates, tuple(values))
     values = table | values
     if values and task_options.array is not None:
-        raise UsageError(
-            "--array cannot be combined with --each, --each-line and --each-row", "--each n=0..9"
-        )
+        raise UsageError("--array cannot be used with --each, --each-line or --each-row", "--each n=0..9")
     if values or task_options.array is not None:
         if not task_options.literal_braces:  # the SDK cannot validate --into or local --in paths
             validate_braces(all_templates, (*header, *values))
         _check_placeholders(task_options, templates, tuple(values), table)
     if values and "" not in values and any("{}" in arg for arg in args):  # e.g. `find {dir} -exec rm {} +`
-        notify(options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
+        notify(options, "note: {} expands to the array index; for a literal one: --each 'text={}' and {text}")
     if not values:
         _warn_single_index(options, task_options.array)
         return parse_array(task_options.array, task_options.max_failures, task_options.max_running)
@@ -80,16 +76,13 @@ def parse_each(text: str) -> tuple[str, Sequence[str]]:
     """
     name, equals, raw_values = text.partition("=")
     if not equals or not re.fullmatch(_NAME_PATTERN, name):
-        raise UsageError(f"--each {text!r} is not of the form NAME=A,B,C", "--each lr=0.1,0.01")
+        raise UsageError(f"invalid --each {text!r}: expected NAME=A,B,C", "--each lr=0.1,0.01")
     if not raw_values:
         raise UsageError(f"--each {text} has no values", f"--each {name}=A,B,C")
     try:
         [values] = csv.reader([raw_values], strict=True)
     except csv.Error as error:
-        raise UsageError(
-            f"--each {text}: {error}",
-            f"""a value with a comma is in double quotes: --each '{name}="A,B",C'""",
-        ) from None
+        raise UsageError(f"--each {text}: {error}", f"""quote commas: --each '{name}="A,B",C'""") from None
     quoted = {field[1:-1].replace('""', '"') for field in re.findall(r'"(?:[^"]|"")*"', raw_values)}
     return name, [
         item
@@ -105,7 +98,7 @@ def _expand_glob(name: str, pattern: str) -> list[str]:
     if "*" in pattern and not paths:
         raise UsageError(
             f"--each {name}: no file matches {pattern!r}",
-            f"""if you mean the text itself, put it in double quotes: --each '{name}="{pattern}"'""",
+            f"""for a literal value: --each '{name}="{pattern}"'""",
         )
     return [f"./{name}" if name[0] == "-" else name for name in paths]  # must not parse as an option
 
@@ -118,7 +111,7 @@ def _expand_range(value: str) -> Iterable[str]:
     first, last = int(match[1]), int(match[2])
     if not first <= last < first + _MAX_RANGE_SIZE:
         raise UsageError(
-            f"{value} must be 1 to {_MAX_RANGE_SIZE} numbers in ascending order", "--each n=1..10"
+            f"invalid range {value}: expected 1 to {_MAX_RANGE_SIZE} ascending numbers, as in 1..10"
         )
     padded = any(len(bound) > 1 and bound.startswith("0") for bound in match.groups())
     width = len(match[2]) if padded else 0
@@ -131,7 +124,7 @@ def _read_lines(options: GlobalOptions, task_options: TaskOptions) -> Sequence[s
     if not lines:
         raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
     if empty_count:
-        notify(options, f"note: {pluralize(empty_count, 'empty line')} left out")
+        notify(options, f"note: skipped {pluralize(empty_count, 'empty line')}")
     return lines
 
 
@@ -160,7 +153,7 @@ def _check_placeholders(
     for option, values in (("--env", env), ("--cwd", [cwd]), ("--stdin", [stdin])):
         if placeholder := next(iter(find_placeholders(values, names)), None):
             raise UsageError(
-                f"{placeholder} is not replaced in {option}, only in the command, --in, --out, --stdout and --stderr",
+                f"{placeholder} is not expanded in {option}, only in the command, --in, --out, --stdout and --stderr",
                 f"env NAME={placeholder} PROGRAM ..."
                 if option == "--env"
                 else f"sh -c '... {placeholder} ...'",
@@ -170,8 +163,7 @@ def _check_placeholders(
         used_names.update(columns)
     if unused := [f"{{{name}}}" for name in names if name not in used_names]:
         raise UsageError(
-            f"{unused[0]} is not in the command, so all tasks would do the same",
-            f"write {unused[0]} where the value belongs",
+            f"{unused[0]} is unused, so tasks would be identical", f"add {unused[0]} to the command"
         )
 
 

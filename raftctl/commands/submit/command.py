@@ -32,8 +32,7 @@ Kind = Annotated[
     typer.Argument(metavar="KIND", help="sleep, render-tile, ...: see `raftctl kinds`.", show_default=False),
 ]
 Args = Annotated[
-    list[str] | None,
-    typer.Argument(metavar="ARGS", help="Arguments of the task; {} becomes the array index."),
+    list[str] | None, typer.Argument(metavar="ARGS", help="Task arguments; {} is the array index.")
 ]
 File = Annotated[
     str | None, typer.Option("--file", metavar="FILE", help="Submit the tasks in a JSON file; - for stdin.")
@@ -62,7 +61,7 @@ class SubmitCommand(TaskCommand):
         options = resolve_options(ctx)
         has_shell_flag = "shell" in argv and "-c" in argv[argv.index("shell") :]
         if has_shell_flag and options.target.cluster not in (None, *cluster_names()):
-            message = f"-c names a cluster, and there is no cluster {options.target.cluster!r}"
+            message = f"cluster {options.target.cluster!r} not found (-c means --cluster)"
             del flags["-c"]
             options.set_option("cluster", None)  # keep `-c` out of the hint
             _raise_if_corrected(options, message, argv, insert_separator(argv, flags))
@@ -84,7 +83,7 @@ class SubmitCommand(TaskCommand):
             is_allowed = name not in ctx.params or name in ("file", "wait", "request_id")
             if not is_allowed and ctx.get_parameter_source(name).name == "COMMANDLINE":
                 label = name.upper() if name in ("kind", "args") else parameter.opts[0]
-                raise UsageError(f"{label} has no effect with --file", "write it into the file")
+                raise UsageError(f"{label} cannot be used with --file", "set it in the file")
 
 
 def _raise_if_corrected(
@@ -112,9 +111,9 @@ async def submit(
     file: File = None,
     task_options: TaskOptions,
 ) -> None:
-    """Submit a task of some kind, an array of tasks or a graph.
+    """Submit a task, a job array or a task graph.
 
-    Prints the id of the task or job. Put -- before arguments that begin with a dash. For a program, use `raftctl run
+    Prints the task or job id. Put -- before arguments that begin with a dash. For a program, use `raftctl run
     -d`.
 
     Examples:
@@ -123,14 +122,12 @@ async def submit(
       raftctl submit --file graph.json
     """
     if follow and options.for_scripts:
-        raise UsageError(
-            f"--follow prints the task's output and cannot be combined with -o {options.format}", "--wait"
-        )
+        raise UsageError(f"--follow cannot be used with -o {options.format}", "--wait")
     if file is not None:
         await _submit_file(options, client, file, task_options.request_id or new_request_id(), wait=wait)
         return
     if not kind:
-        raise UsageError("the kind of task is missing", "raftctl submit sleep 2")
+        raise UsageError("missing argument KIND", "raftctl submit sleep 2")
     submission = await build_submission(options, client, task_options, kind, args or ())
     if wait or follow:
         await submit_and_wait(options, client, submission, follow=follow)
@@ -138,10 +135,7 @@ async def submit(
     [ident] = await submit_detached(options, client, submission)
     if kind == "shell":
         if args and args[-1] in ("--wait", "--follow"):
-            notify(
-                options,
-                f"note: {args[-1]} is an argument of the program here; write it before the word shell to wait",
-            )
+            notify(options, f"note: {args[-1]} is passed to the program; to wait, put it before `shell`")
         warn_detached(options, submission, ident)
 
 

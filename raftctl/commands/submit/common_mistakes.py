@@ -33,34 +33,27 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
     if cluster is not None and cluster.isdecimal() and cluster not in cluster_names():
         options.set_option("cluster", None)  # keep `-c` out of the hint
         raise UsageError(
-            f"-c names a cluster, and there is no cluster {cluster!r}",
-            find_equivalent(["run", "--cpus-per-task"]),
+            f"cluster {cluster!r} not found (-c means --cluster)", find_equivalent(["run", "--cpus-per-task"])
         )
     program = args[0] if kind == "shell" and args else kind
     if is_assignment(program):
-        raise UsageError(f"{program} sets a variable, and is not a program", suggest_run(options.argv))
+        raise UsageError(f"{program} is a variable assignment, not a program", suggest_run(options.argv))
     if is_command_line(program):
-        raise UsageError(
-            f"{program!r} is a whole command line, not the name of a program", suggest_run(options.argv)
-        )
+        raise UsageError(f"{program!r} is a command line, not a program name", suggest_run(options.argv))
     if is_script(kind, *args):
-        raise UsageError(
-            "a python task calls a function, and does not run a script", suggest_run(options.argv)
-        )
+        raise UsageError("python tasks call functions, not scripts", suggest_run(options.argv))
     for arg in args:
         if "/fd/" in arg and (match := re.search(_FD_PATH_PATTERN, arg)) and os.path.exists(match[1]):
             raise UsageError(
-                f"a task cannot open {match[1]}, which this shell has made for <(...) or >(...)",
-                "put the whole command line in quotes: raftctl run 'diff <(sort a) <(sort b)'",
+                f"a task cannot open {match[1]}, a process substitution in your shell",
+                "quote the whole command line: raftctl run 'diff <(sort a) <(sort b)'",
             )
 
 
 def warn_detached(options: GlobalOptions, submission: Submission, ident: str) -> None:
     """Warn about likely surprises when a program runs in the background."""
     if not options.for_scripts and _is_file(sys.stdout):
-        suggest(
-            options, f"note: stdout gets only the id of the task; for its output: raftctl logs -f {ident}"
-        )
+        suggest(options, f"note: only the id is printed; for the task's output: raftctl logs -f {ident}")
     if submission.array is None:
         warn_literal_placeholder(options, submission.args)
 
@@ -69,14 +62,14 @@ def warn_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
     """Warn about environment variables that the node overrides for GPU tasks."""
     for name in GPU_VARIABLES if submission.gpus else ():
         if name in submission.env or (name == GPU_ORDER and name in os.environ):
-            notify(options, f"note: your value of {name} is not used: with --gpus, the node chooses the GPUs")
+            notify(options, f"note: {name} is ignored: with --gpus, the node assigns the GPUs")
 
 
 def warn_literal_placeholder(options: GlobalOptions, argv: Sequence[str]) -> None:
     """Warn that ``{}`` is passed literally, because the task is not part of an array."""
     if "{}" in argv and os.path.basename(argv[0]) not in _PLACEHOLDER_PROGRAMS:
         example = find_equivalent(["parallel"])
-        notify(options, f"note: {{}} is an argument of the program here; to run it for each value: {example}")
+        notify(options, f"note: {{}} is passed to the program literally; to run it for each value: {example}")
 
 
 def warn_interactive(options: GlobalOptions, argv: Sequence[str]) -> None:

@@ -41,13 +41,13 @@ def read_table(
     # With only GNU parallel-style placeholders such as {1}, a first row that starts with 1 is not a header.
     if all(map(str.isdecimal, used_names)):
         raise UsageError(
-            f"{source} has no column that the command uses; "
-            f"its header, line {header_line}, names {', '.join(map(repr, names))}",
-            "begin the table with a line of names, and write {NAME} in the command",
+            f"the command uses no column of {source}; "
+            f"its header (line {header_line}) has {', '.join(map(repr, names))}",
+            "add a header row, and use {NAME} in the command",
         )
     if duplicates := [name for name in names if (*names, *other_names).count(name) > 1]:
         raise UsageError(
-            f"{source}, line {header_line}: the name {duplicates[0]} is there twice, or also in --each"
+            f"{source}, line {header_line}: column {duplicates[0]} is repeated or also in --each"
         )
     if not rows:
         raise UsageError(f"{source} has no rows after its header")
@@ -58,7 +58,7 @@ def read_table(
         if empty := [
             name for name, cell in zip(header, cells, strict=True) if name in used_names and not cell
         ]:
-            raise UsageError(f"{source}, line {lineno}: the cell of {empty[0]} is empty")
+            raise UsageError(f"{source}, line {lineno}: column {empty[0]} is empty")
     valid = [name for name in names if name.isprintable() and len(name) <= MAX_KIND_CHARS]
     # The first column labels the task. In `task list -o csv` output, use the first one after the built-in columns.
     builtin = views.data.CSV_COLUMNS
@@ -97,12 +97,10 @@ def _parse_rows(text: str, source: str) -> dict[int, list[str]]:
     try:
         for cells in reader:
             if any("\0" in cell for cell in cells):
-                raise UsageError(f"{source}, line {lineno} contains a zero byte", "save the table as UTF-8")
+                raise UsageError(f"{source}, line {lineno} contains a NUL byte", "save the file as UTF-8")
             if any(cells):
                 rows[lineno] = cells
             lineno = reader.line_num + 1
     except csv.Error as error:
-        raise UsageError(
-            f"{source}, line {lineno}: {error}", 'within double quotes, write "" for "'
-        ) from None
+        raise UsageError(f"{source}, line {lineno}: {error}", 'escape " as "" inside quotes') from None
     return rows

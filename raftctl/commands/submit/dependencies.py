@@ -73,8 +73,5 @@ def split_condition(text: str) -> tuple[str, Condition]:
     if colon and condition in ("ok", "any", "failed"):
         return selector, Condition(condition)
     if re.fullmatch(r"[tj]\d+|last", selector):  # otherwise the colon may be part of a name
-        raise UsageError(
-            f"{text}: the condition of a dependency is ok, any or failed, not {condition!r}",
-            f"{selector}:any",
-        )
+        raise UsageError(f"invalid condition in {text!r}: expected ok, any or failed", f"{selector}:any")
     return text, Condition.OK

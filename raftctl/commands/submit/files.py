@@ -95,7 +95,7 @@ async def attach_files(
 def _check_file_options(submission: Submission, task_options: TaskOptions) -> None:
     if task_options.inputs and os.path.exists(submission.kind) and "shell" in submission.args:
         raise UsageError(
-            f"{submission.kind} is a file, not a kind of task; --in takes one file, or a pattern in quotes",
+            f"{submission.kind} is a file, not a task kind; --in takes one file or a quoted glob",
             "--in '*.csv', with quotes",
         )
     for pattern in chain.from_iterable(_expand_template(text, submission) for text in submission.outputs):
@@ -108,7 +108,7 @@ def _check_file_options(submission: Submission, task_options: TaskOptions) -> No
     if task_options.into:
         _check_writable("--into", _expand_template(task_options.into, submission))
     if task_options.project is not None and submission.kind != "shell":
-        raise UsageError(f"--project is for programs, not for {submission.kind} tasks", "leave out --project")
+        raise UsageError(f"--project cannot be used with {submission.kind} tasks", "omit --project")
 
 
 def _check_log_files(submission: Submission, directory: str, *, is_local: bool) -> None:
@@ -128,7 +128,7 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
                 raise UsageError(f"{option} {sanitize(filename)} is not a file", f"{option} 'logs/{{}}.log'")
             if not os.path.isabs(path):
                 raise UsageError(
-                    f"{option} {name} would be lost: the task runs in a directory that is deleted afterwards",
+                    f"{option} {name} would be lost: the task runs in a temporary directory",
                     "--cwd DIR, without --in, --out and --project; or an absolute path",
                 )
             if writers.setdefault(os.path.normpath(path), position) != position:
@@ -154,8 +154,8 @@ def _warn_shared_redirect(options: GlobalOptions, submission: Submission, direct
         for position, filename in enumerate(_expand_template(target, submission)):
             path = os.path.normpath(os.path.join(directory, filename))
             if os.path.isabs(path) and writers.setdefault(path, position) != position:
-                text = f"several tasks write {sanitize(filename)} with >, and overwrite each other"
-                notify(options, f"note: {text}; add a value that differs to the name of the file")
+                text = f"several tasks overwrite {sanitize(filename)} with >"
+                notify(options, f"note: {text}; add a unique placeholder to the file name")
                 return
 
 
@@ -174,8 +174,8 @@ def _check_writable(option: str, directories: Iterable[str]) -> None:
             tempfile.TemporaryFile(dir=directory).close()
         except OSError as error:
             raise UsageError(
-                f"{option}: no file can be written to {sanitize(directory)}: {error.strerror}",
-                f"another path after {option}",
+                f"{option}: cannot write to {sanitize(directory)}: {error.strerror}",
+                f"another path for {option}",
             ) from None
 
 
@@ -217,7 +217,7 @@ def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
         return
     label = "standard input" if name == "-" else sanitize(name)
     # Explain a long wait for EOF: the program may not need any input.
-    text = f"waiting for the end of {label}; if the program needs none: </dev/null"
+    text = f"waiting for EOF on {label}; if the program needs no input: </dev/null"
     notice = Timer(_STDIN_NOTICE_DELAY_S, notify, (options, text))
     with ExitStack() as cleanup:
         try:
@@ -244,9 +244,7 @@ def _copy_stream(source: Iterable[bytes], target: IO[bytes], label: str, *, is_d
     for data in source:
         target.write(data)
         if is_device and target.tell() > MAX_STREAM_BYTES:
-            raise UsageError(
-                f"{label} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first"
-            )
+            raise UsageError(f"{label} exceeds {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
         if shutil.disk_usage(target.name).free < MIN_FREE_BYTES:
             raise UsageError(
                 f"the disk is nearly full after {target.tell() >> 20} MiB of {label}",
@@ -260,9 +258,9 @@ def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> N
     for path in inputs.values():
         skipped = list_special_files(path) if path.is_dir() else {}
         for name, label in islice(skipped.items(), _MAX_LISTED_FILES):
-            notify(options, f"note: {sanitize(str(path / name))} is not sent, because it is {label}")
+            notify(options, f"note: {sanitize(str(path / name))} was skipped: it is {label}")
         if (omitted := len(skipped) - _MAX_LISTED_FILES) > 0:
-            notify(options, f"note: {omitted} more of these are in {sanitize(str(path))}")
+            notify(options, f"note: {omitted} more were skipped in {sanitize(str(path))}")
 
 
 def _check_program(options: GlobalOptions, args: Sequence[str], files: Collection[str]) -> None:
@@ -286,9 +284,5 @@ def _check_program(options: GlobalOptions, args: Sequence[str], files: Collectio
             continue  # a bare name such as `python` is looked up on PATH, even if a local file matches
         hint = f"--in {shlex.quote(name)}"
         if position == 0:
-            raise UsageError(
-                f"{arg} is not among the input files, and the task runs in its own directory", hint
-            )
-        notify(
-            options, f"note: the task runs in its own directory, without {sanitize(name)}; to send it: {hint}"
-        )
+            raise UsageError(f"{arg} is not an input file, and the task runs in a private directory", hint)
+        notify(options, f"note: the task directory will not contain {sanitize(name)}; to upload it: {hint}")

@@ -22,7 +22,7 @@ def parse_pair(option: str, text: str) -> tuple[str, str]:
     """Parse ``K=V``."""
     key, equals, value = text.partition("=")
     if not equals or not key:
-        raise UsageError(f"{option} {text!r} is not of the form K=V", f"{option} NAME=VALUE")
+        raise UsageError(f"invalid {option} {text!r}: expected K=V", f"{option} NAME=VALUE")
     return key, value
 
 
@@ -39,17 +39,14 @@ def parse_array(text: str | None, max_failures: int, max_running: int = 0) -> Ar
     if text is None:
         for option, value in (("--max-failures", max_failures), ("--max-running", max_running)):
             if value:
-                raise UsageError(f"{option} is only for arrays", f"--array 0-63 {option} {value}")
+                raise UsageError(f"{option} requires a job array", f"--array 0-63 {option} {value}")
         return None
     indexes, percent, limit = text.partition("%")
     ranges = [_parse_indexes(text, part) for part in indexes.split(",")]
     if percent and not (limit.isdecimal() and 0 < int(limit) <= _MAX_INDEXES):
-        raise UsageError(f"--array {text}: a number of tasks must follow the %", "--array 0-99%4")
+        raise UsageError(f"invalid --array '{text}': expected a task count after %", "--array 0-99%4")
     if percent and max_running:
-        raise UsageError(
-            f"--max-running {max_running} and the %{limit} of --array are the same limit",
-            f"--array {indexes}",
-        )
+        raise UsageError(f"--max-running cannot be used with %{limit} in --array", f"--array {indexes}")
     max_running = int(limit or max_running)
     [first, *rest] = ranges
     # A contiguous range takes little memory, so leave its size check to the cluster.
@@ -67,7 +64,9 @@ def _parse_indexes(text: str, part: str) -> range:
         range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1) or 1) if match else range(0)
     )
     if not indexes or (match is not None and match[3] == "0"):
-        raise UsageError(f"--array {text} is not a list of indexes", "--array 0-63, 4,8,15 or 1-9:2")
+        raise UsageError(
+            f"invalid --array '{text}': expected indexes or ranges", "--array 0-63, 4,8,15 or 1-9:2"
+        )
     return indexes
 
 
@@ -77,13 +76,10 @@ def parse_backoff(text: str | None) -> Backoff | None:
         return None
     match = re.fullmatch(_BACKOFF_PATTERN, text)
     if match is None:
-        raise UsageError(f"--backoff {text} is not of the form exp:FIRST..LONGEST", "--backoff exp:1s..60s")
+        raise UsageError(f"invalid --backoff '{text}': expected exp:MIN..MAX", "--backoff exp:1s..60s")
     first_ms, max_ms = parse_duration_ms(match[1]), parse_duration_ms(match[2])
     if not 0 < first_ms <= max_ms:
-        raise UsageError(
-            f"--backoff {text}: FIRST must be above 0, and not longer than LONGEST (exp:FIRST..LONGEST)",
-            "--backoff exp:1s..60s",
-        )
+        raise UsageError(f"invalid --backoff '{text}': expected 0 < MIN <= MAX", "--backoff exp:1s..60s")
     return Backoff(first_ms, max_ms)
 
 
@@ -103,7 +99,9 @@ def parse_limits(specs: Iterable[str]) -> dict[str, int]:
     for text in specs:
         name, _, count = text.partition("=")
         if not re.fullmatch(r"[0-9]{1,18}", count) or limits.setdefault(name, int(count)) != int(count):
-            raise UsageError(f"--limit {text!r} needs a name and one number of tasks", "--limit db=2")
+            raise UsageError(
+                f"invalid --limit {text!r}: expected NAME=N, with one N per name", "--limit db=2"
+            )
     return limits
 
 

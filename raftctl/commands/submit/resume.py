@@ -122,7 +122,7 @@ def plan_resume(submission: Submission, line: str, history: History) -> ResumePl
     for index in array.indexes if array else (None,):
         unmatched.setdefault(match_key(index, array.values_at(index or 0) if array else ()), []).append(index)
     candidates = [task for state in _REUSABLE_STATES for task in prior if task.state is state]
-    mismatch = "the values differ" if prior else "the cluster has no task of yours with this name"
+    mismatch = "the values differ" if prior else "you have no task with this name"
     if prior and not candidates:
         mismatch = "all tasks with this name have failed or were cancelled"
     matches: dict[str, int | None] = {}
@@ -149,28 +149,28 @@ def _diff_task(task: Task, submission: Submission, index: int | None, line: str,
 
     args = build_comparable_argv(line, submission.array, task.args) if line else submission.args
     if (task.kind, task.args) != (submission.kind, expand(args)):
-        return f"has another command line: {shlex.join(task.args)}"
+        return f"has a different command line: {shlex.join(task.args)}"
     sources = [
         history.upstream.get(source, {}).get(index, source) + colon + pattern
         for source, colon, pattern in (text.partition(":") for text in expand(submission.inputs))
     ]
     inputs = _input_set(files_for(submission.files.items(), index), sources)
     if changes := inputs ^ _input_set(task.files, task.inputs):
-        return f"has other --in files: {min(changes)[0]} differs"
+        return f"has different --in files: {min(changes)[0]} differs"
     prior_outputs = {fill(pattern, task.array_index, task.values) for pattern in task.outputs}
     if missing := set(expand(submission.outputs)) - prior_outputs:
-        return f"does not keep --out {min(missing)}"
+        return f"was submitted without --out {min(missing)}"
     if (task.stdout, task.stderr) != expand((submission.stdout, submission.stderr)):
-        return "has another --stdout or --stderr"
+        return "has a different --stdout or --stderr"
     if task.surroundings_digest != history.env_digest:
         same_cwd = _cwd_digest(task.surroundings_digest) == _cwd_digest(history.env_digest)
-        return "has another --env" if same_cwd else "has another directory"
+        return "has a different --env" if same_cwd else "has a different working directory"
     return history.lost.get(task.task_id, "")
 
 
 def format_plan(plan: ResumePlan) -> str:
     """Summarize a plan as ``99 done, 21 to run``, with the reason if nothing matches."""
-    active = f"{len(plan.active)} on the way, " if plan.active else ""
+    active = f"{len(plan.active)} in progress, " if plan.active else ""
     reason = "" if plan.indexes else f"; nothing matches: {sanitize(plan.mismatch)}"
     return f"{len(plan.succeeded)} done, {active}{len(plan.missing)} to run{reason}"
 
@@ -200,10 +200,7 @@ async def fetch_history(client: AsyncClient, submission: Submission) -> History:
         job = await client.job(job_id)
         is_partial = job.kind and job.task_ids[-1] not in task_ids
         if is_partial and job.total - job.ended > await _count_unfinished(client, job_id):
-            raise CliError(
-                f"{job_id} is so large that some of its tasks cannot be compared yet",
-                f"raftctl wait {job_id}",
-            )
+            raise CliError(f"{job_id} is too large to compare all its tasks yet", f"raftctl wait {job_id}")
     jobs = [dep.id for dep in submission.after if dep.condition is Condition.EACH and submission.inputs]
     upstream = {job_id: await _fetch_upstream(client, job_id) for job_id in jobs if is_job(job_id)}
     directory = get_connection(client).runtime_env.resolve_cwd(submission)
@@ -314,8 +311,7 @@ async def resume(
         await _update_last(options, client, submission.name, plan)
     elif len(plan.reused) < len(plan.indexes):
         output.notify(
-            options,
-            f"note: over {MAX_REUSED} tasks exist, so `result` and --in leave out those that are done",
+            options, f"note: over {MAX_REUSED} tasks match; `result` and --in omit the finished ones"
         )
     submitted = [] if accepted is None else [(submission, accepted.task_id or accepted.task_ids[0])]
     if downloader is None:
@@ -366,7 +362,7 @@ async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, p
         output.suggest(
             options,
             f"note: for `result`, --after and --in, {name} still means {newest.job_id or newest.task_id}, which has "
-            f"other tasks or another order. To get a new job, run one task again: raftctl task purge "
+            f"different tasks or a different order. To create a new job, rerun one task: raftctl task purge "
             f"{planned_ids[-1]}, and repeat the command",
         )
 

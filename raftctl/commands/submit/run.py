@@ -34,25 +34,21 @@ from raftd.scheduler.state.file_names import SHELL_VARIABLE, STDIN, from_utf8
 app = CommandGroup()
 
 Program = Annotated[
-    str,
-    typer.Argument(
-        metavar="PROGRAM", help="A program, or a line for your shell in quotes.", show_default=False
-    ),
+    str, typer.Argument(metavar="PROGRAM", help="A program or quoted shell command.", show_default=False)
 ]
 Args = Annotated[
-    list[str] | None,
-    typer.Argument(metavar="ARGS", help="They all belong to the program, also -d, -o and --help."),
+    list[str] | None, typer.Argument(metavar="ARGS", help="Passed to the program, even -d, -o and --help.")
 ]
-Detach = Annotated[bool, typer.Option("--detach", "-d", help="Print the id of the task and return at once.")]
-Into = Annotated[str, path_option("--into", "DIR", "Write the files of --out to DIR, not to your directory.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the command lines, and submit nothing.")]
+Detach = Annotated[bool, typer.Option("--detach", "-d", help="Run in the background and print the id.")]
+Into = Annotated[str, path_option("--into", "DIR", "Download --out files to DIR (default: .).")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the commands without submitting them.")]
 Resume = Annotated[
     bool,
     typer.Option(
         "--resume",
-        help="Leave out the tasks that have succeeded or are on their way with this --name, command line, directory, "
-        "--env, --in, --stdout and --stderr. Other files, stdin, --after and resources are not compared. The cluster "
-        "forgets tasks after tasks_kept_ms.",
+        help="Skip tasks that succeeded or are queued or running with the same --name, command, directory, "
+        "--env, --in, --stdout and --stderr. Other files, stdin, --after and resources are not compared. Finished "
+        "tasks are evicted after tasks_kept_ms.",
     ),
 ]
 Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
@@ -77,9 +73,7 @@ class RunCommand(TaskCommand):
         options.failure_code = ExitCode.NOT_RUN
         extra_args = super().parse_args(ctx, args)
         if options.has_format:
-            raise UsageError(
-                f"-o {options.format} has no effect on the output of a program", "leave it out, or add -d"
-            )
+            raise UsageError(f"-o {options.format} does not apply to program output", "omit it, or add -d")
         return extra_args
 
 
@@ -100,13 +94,13 @@ async def run(
 ) -> None:
     """Run a program on the cluster, as if it ran in this shell.
 
-    You see its output, Ctrl-C interrupts it, and you get its exit status (125 if raftctl fails). It runs again if its
-    node is lost, and goes on if this terminal is closed.
+    Streams its output, forwards Ctrl-C and exits with its status (125 if raftctl fails). The program restarts if its
+    node is lost, and keeps running if this terminal is closed.
 
-    With -d it runs in the background. Give its id, its name or `last` to `raftctl logs -f`, `wait` or `cancel`. Its
+    With -d it runs in the background. Pass its id, its name or `last` to `raftctl logs -f`, `wait` or `cancel`. Its
     node keeps 1 MiB of output, so use --stdout for more.
 
-    The program gets the standard input, which is read to its end first. In a loop with `while read`, add </dev/null.
+    Standard input is read until EOF, then sent to the program. In a `while read` loop, add </dev/null.
 
     Examples:
       raftctl run python train.py --epochs 3
@@ -114,18 +108,14 @@ async def run(
       raftctl run --each lr=0.1,0.01 python train.py --lr {lr}
     """
     if detach and wait:
-        raise UsageError(
-            "-d cannot be combined with --wait or --follow", "leave out -d to wait for the program"
-        )
+        raise UsageError("-d cannot be used with --wait or --follow", "omit -d to wait for the program")
     if not program:
-        raise UsageError("the program is missing", "raftctl run python train.py")
+        raise UsageError("missing argument PROGRAM", "raftctl run python train.py")
     if resumes and (not task_options.name or task_options.request_id or task_options.cron):
-        raise UsageError(
-            "--resume needs --name, and neither --request-id nor --cron", "--resume --name sweep"
-        )
+        raise UsageError("--resume requires --name, without --request-id or --cron", "--resume --name sweep")
     if into and (detach or not task_options.outputs):
         raise UsageError(
-            "--into needs --out, and no -d",
+            "--into requires --out and cannot be used with -d",
             "later: raftctl result last --into DIR" if detach else "--out FILE",
         )
     if task_options.outputs and not detach:
@@ -168,9 +158,9 @@ async def _run(
         warn_detached(options, submission, ident)
         if takes_stdin and (submission.payload or STDIN in submission.files):
             # Without this warning, a `while read` loop would silently stop after its first task.
-            notify(options, f"note: {ident} has got all of the standard input; if it needs none: </dev/null")
+            notify(options, f"note: {ident} consumed all of standard input; if it needs none: </dev/null")
         if submission.outputs:
-            suggest(options, f"to get its files when it has ended: raftctl result {ident} --into DIR")
+            suggest(options, f"to download its files when it finishes: raftctl result {ident} --into DIR")
     elif submission.array is not None:
         await submit_and_wait(options, client, submission, follow=True, cancel=True, downloader=downloader)
     else:
@@ -198,8 +188,8 @@ async def _build_program_submission(
     if not looks_unsplit(program):
         return await build_submission(options, client, task_options, "shell", [program, *args])
     if args:
-        hint = suggest_run(options.argv) if guess_argv([program]) else "put the whole command line in quotes"
-        raise UsageError(f"there is no program {program!r}", hint)
+        hint = suggest_run(options.argv) if guess_argv([program]) else "quote the whole command line"
+        raise UsageError(f"program {program!r} not found", hint)
     submission = await build_submission(options, client, task_options, "shell", ["sh", "-c", program])
     env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}
     return replace(submission, args=build_shell_argv(program, submission.array), env=env)

@@ -147,18 +147,16 @@ class AttachedProgram:
                 outcomes = [attempt.outcome for attempt in watch.task.attempts]
                 if watch.task.grace_ms and AttemptOutcome.RUNNING in outcomes:
                     grace = format_duration(watch.task.grace_ms)
-                    output.notify(
-                        self._options, f"{task_id} has {grace} to end; press Ctrl-C again to stop waiting"
-                    )
+                    output.notify(self._options, f"{task_id} has {grace} to exit; press Ctrl-C to detach")
         except RaftdError as error:
-            output.notify(self._options, f"{task_id} cannot be ended: {error.message}")
+            output.notify(self._options, f"cannot stop {task_id}: {error.message}")
 
     def _detach(self, task_id: str, signum: int) -> int:
         """Tell the user how to check on the program after raftctl exits, and return the exit status."""
         if signum == signal.SIGINT:
-            text = f"{task_id} may not have ended yet; to see it: raftctl task info {task_id}"
+            text = f"{task_id} may still be running; to check: raftctl task info {task_id}"
         else:
-            text = f"{task_id} goes on in the cluster; to see its output: raftctl logs -f {task_id}"
+            text = f"{task_id} continues in the cluster; to see its output: raftctl logs -f {task_id}"
         output.suggest(self._options, text)
         return 128 + signum
 

@@ -101,8 +101,8 @@ def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: boo
 def _reject_schedules(*submissions: Submission) -> None:
     if any(submission.cron for submission in submissions):
         raise UsageError(
-            "--cron makes a schedule, which does not end, so this command cannot wait for it",
-            "raftctl run -d --cron '30 2 * * *' PROGRAM; with submit, leave out --wait and --follow",
+            "cannot wait for a --cron schedule, which never finishes",
+            "raftctl run -d --cron '30 2 * * *' PROGRAM; with submit, omit --wait and --follow",
         )
 
 
@@ -163,11 +163,11 @@ async def send(
 def _rejection_error(options: GlobalOptions, workload: Workload, rejections: list[Exception]) -> Exception:
     first = rejections[0]
     if isinstance(workload, list):
-        message = f"{len(rejections)} of {len(workload)} submissions were refused; the first: {first}"
+        message = f"{len(rejections)} of {len(workload)} submissions were rejected; first error: {first}"
         return CliError(message, getattr(first, "hint", ""), getattr(first, "exit_code", ExitCode.ERROR))
     is_unknown_kind = isinstance(first, errors.UnknownKind)
     if is_unknown_kind and isinstance(workload, Submission) and guess_argv([workload.kind]):
-        return UsageError(f"{workload.kind} is a program, and not a kind of task", suggest_run(options.argv))
+        return UsageError(f"{workload.kind} is a program, not a task kind", suggest_run(options.argv))
     return first
 
 
@@ -179,7 +179,7 @@ def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool
         # The client resends a request whose response was lost, e.g. during an election. The cluster then reports a
         # duplicate, although the task is new to the user.
         is_duplicate = accepted[0].duplicate and not is_generated_id(accepted[0].request_id)
-        suffix = " (already known; nothing new was submitted)" if is_duplicate else ""
+        suffix = " (duplicate request id; nothing new was submitted)" if is_duplicate else ""
         text = format_submitted(accepted[0]) + suffix
     else:
         preview = ids if len(ids) <= 4 else [*ids[:2], "...", ids[-1]]

@@ -62,7 +62,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
                 raise UsageError(
                     f"the shell could run the value {unsafe!r} of {placeholder} as code, "
                     f"because the command line contains {syntax[0]!r}",
-                    f"leave out this value, or write the command line without {syntax[0]!r}",
+                    f"omit this value, or write the command line without {syntax[0]!r}",
                 )
     variables = {
         placeholder: variable
@@ -73,9 +73,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     # The node expands all remaining placeholders, and a crafted column name could match a variable reference.
     inlined = expansions.keys() - variables.keys()
     if collisions := find_placeholders(argv[-1:], array.names).keys() - inlined:
-        raise UsageError(
-            f"{min(collisions)} cannot be put into this command line", "give the value another name"
-        )
+        raise UsageError(f"cannot substitute {min(collisions)} in this command", "rename the parameter")
     return argv
 
 
@@ -182,6 +180,6 @@ def _substitute(
 def _unsupported_syntax_error(syntax: str, placeholders: Iterable[str]) -> UsageError:
     first = next(iter(placeholders))
     return UsageError(
-        f"values that need quotes cannot be put into a command line that contains {syntax}",
+        f"cannot safely quote values in a command line that contains {syntax}",
         f"""sh -c '... "$1" ...' sh {first}""",
     )

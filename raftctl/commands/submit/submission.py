@@ -72,9 +72,7 @@ async def build_submission(
     check_resources(submission)
     warn_gpu_variables(options, submission)
     if submission.array and submission.array.size > _MAX_TASKS:
-        raise UsageError(
-            f"the array has {submission.array.size} tasks, which is too many", "submit it in parts"
-        )
+        raise UsageError(f"the job array is too large: {submission.array.size} tasks", "submit it in parts")
     return await attach_files(options, client, resolver, submission, task_options)
 
 
@@ -88,4 +86,4 @@ def _check_ranges(task_options: TaskOptions) -> None:
         ("--priority", task_options.priority, -(1 << 31), (1 << 31) - 1),
     ):
         if not low <= value <= high:
-            raise UsageError(f"{option} must be between {low} and {high}, not {value}")
+            raise UsageError(f"invalid {option} {value}: expected {low} to {high}")

@@ -131,7 +131,7 @@ def _error_context(location: str) -> Iterator[None]:
         problem, _, key = str(error).partition(" - at `$.")  # Expected `int`, got `str` - at `$.retries`
         location += f", key {key.rstrip('`')}" if key else ""
         problem = problem[0].lower() + problem[1:].replace("`", "")
-        raise UsageError(f"{location}: {problem}", f"correct it; a task looks like {_EXAMPLE}") from None
+        raise UsageError(f"{location}: {problem}", f"a task such as {_EXAMPLE}") from None
     except UnicodeEncodeError as error:  # JSON allows lone surrogates such as \ud800
         raise UsageError(f"{location}: {error.object!a:.80} is not valid text") from None
     except (CliError, InvalidRequest, NotFound) as error:
@@ -153,9 +153,7 @@ async def _parse_graph(document: Mapping[str, Any], name: str, resolver: Depende
         graph = msgspec.convert(document, _RawGraph)
         for position, task in enumerate(graph.tasks):
             if task.get("id") is not None and positions.setdefault(str(task["id"]), position) != position:
-                raise UsageError(
-                    f"two tasks of the graph have the same id {task['id']!r}", "rename one of them"
-                )
+                raise UsageError(f"duplicate task id {task['id']!r} in the graph", "rename one of them")
     tasks = []
     for position, task in enumerate(graph.tasks):
         with _error_context(f"{name}, task {task.get('id', position)!r}"):
@@ -177,7 +175,7 @@ async def _parse_task(document: Any, positions: Mapping[str, int], resolver: Dep
         if ref in positions:
             edges.append(GraphEdge(positions[ref], condition))
         elif ref.isdecimal():  # more likely a mistyped graph id than a cluster task id
-            raise UsageError(f"no task of the graph has the id {ref}", f'"t{ref}" for an earlier task')
+            raise UsageError(f"task id {ref} not found in the graph", f'"t{ref}" for an earlier task')
         else:
             external.append(text)
     after = await resolver.resolve(external, raw.after_each)
@@ -218,7 +216,7 @@ def _to_os_string(value: _Scalar) -> str:
 def _build_array(raw: _RawTask) -> ArrayRange | None:
     """Build an array from ``array`` (a string or index list) or ``each`` (a value list, or one per name)."""
     if raw.each is not None and raw.array is not None:
-        raise UsageError('"array" cannot be combined with "each"', '"each": {"n": [1, 2], "lr": [0.1, 0.01]}')
+        raise UsageError('"array" cannot be used with "each"', '"each": {"n": [1, 2], "lr": [0.1, 0.01]}')
     if raw.each is not None:
         return ArrayRange.each(raw.each, max_failures=raw.max_failures, max_running=raw.at_once)
     indexes = ",".join(map(str, raw.array)) if isinstance(raw.array, list) else raw.array

@@ -18,13 +18,13 @@ _Command = Callable[..., Coroutine[Any, Any, None]]
 
 _HELP_GROUPS = {
     "Arguments": "program kind args",
-    "Everyday options": "--detach --wait --follow --name --retries --dry-run",
-    "Many values": "--each --each-row --each-line --null --array --file --max-running --max-failures --resume "
+    "Common options": "--detach --wait --follow --name --retries --dry-run",
+    "Job arrays": "--each --each-row --each-line --null --array --file --max-running --max-failures --resume "
     "--literal-braces",
     "Files": "--in --out --into --stdin --stdout --stderr",
     "Resources": "--cpus --mem --gpus --require --limit",
     "Time": "--run-timeout --queue-timeout --grace --backoff --delay --cron --timezone --replace",
-    "Order": "--after --after-each --priority",
+    "Dependencies and priority": "--after --after-each --priority",
     "Environment": "--cwd --env --inherit-env --project",
 }
 
@@ -71,20 +71,20 @@ def path_option(name: str, metavar: str, text: str) -> Any:
 class TaskOptions(Record, kw_only=True):
     """Parsed task options. Each ``Annotated`` field declares a command-line option."""
 
-    name: Annotated[str, _option("--name", "NAME", "A name for lists, and for commands such as logs.")] = ""
+    name: Annotated[str, _option("--name", "NAME", "A name to use in place of the id.")] = ""
     slots: Annotated[
         int,
         typer.Option(
             "--cpus", "--slots", metavar="N", help="Occupy N slots (cores) of one node.", show_default=False
         ),
     ] = 1
-    mem: Annotated[
-        str, _option("--mem", "8G", "Keep this much memory for the task; it fails if it uses more.")
-    ] = ""
-    gpus: Annotated[float, _option("--gpus", "N", "Get N GPUs, in CUDA_VISIBLE_DEVICES; 0.5 shares one.")] = 0
+    mem: Annotated[str, _option("--mem", "8G", "Reserve memory; the task fails if it uses more.")] = ""
+    gpus: Annotated[
+        float, _option("--gpus", "N", "Request N GPUs (CUDA_VISIBLE_DEVICES); 0.5 shares one.")
+    ] = 0
     limit: Annotated[
         list[str] | None,
-        _option("--limit", "NAME=N", "Start only while fewer than N tasks with this limit run; repeatable."),
+        _option("--limit", "NAME=N", "Run at most N tasks with this limit concurrently; repeatable."),
     ] = None
     require: Annotated[
         list[str] | None, _option("--require", "K=V", "Run only on nodes with this label; repeatable.")
@@ -94,33 +94,24 @@ class TaskOptions(Record, kw_only=True):
         _option(
             "--after",
             "TASK[:any]",
-            "Start when these have succeeded (t1,t4 or j2, a name, last); with :any, when they have ended; with "
-            ":failed, if they have not succeeded.",
+            "Start after these (t1,t4, j2, a name, last) succeed, finish (:any) or do not succeed (:failed).",
         ),
     ] = None
     after_each: Annotated[
-        list[str] | None,
-        _option(
-            "--after-each", "JOB", "Each task waits only for the task of this array with the same index."
-        ),
+        list[str] | None, _option("--after-each", "JOB", "Start each task after the same index in JOB.")
     ] = None
-    retries: Annotated[int, _option("--retries", "N", "Run the task again if it fails, up to N times.")] = 0
+    retries: Annotated[int, _option("--retries", "N", "Retry a failed task up to N times.")] = 0
     each: Annotated[
         list[str] | None,
         _option(
             "--each",
             "NAME=A,B,C",
-            "One task per value, which replaces {NAME}; 1..9 stands for numbers, and '*.bam' for files. "
-            "Repeat it for all combinations.",
+            "One task per value, which replaces {NAME}; 1..9 and '*.bam' are expanded. Repeat for all combinations.",
         ),
     ] = None
     each_row: Annotated[
         str | None,
-        _option(
-            "--each-row",
-            "FILE",
-            "One task per row of this CSV or TSV file. Its first line names the columns: a cell replaces {COLUMN}.",
-        ),
+        _option("--each-row", "FILE", "One task per CSV or TSV row; the header names each {COLUMN}."),
     ] = None
     each_line: Annotated[
         str | None,
@@ -131,34 +122,25 @@ class TaskOptions(Record, kw_only=True):
             "without its extension, {/} its file name, {//} its directory, and {/.} its name without extension.",
         ),
     ] = None
-    null: Annotated[
-        bool, typer.Option("--null", "-0", help="With --each-line: lines end as in find -print0.")
-    ] = False
+    null: Annotated[bool, typer.Option("--null", "-0", help="Split --each-line input at NUL bytes.")] = False
     array: Annotated[
         str | None, _option("--array", "0-63", "One task per index, which replaces {}; also 4,8,15 or 1-9:2.")
     ] = None
     literal_braces: Annotated[
-        bool,
-        typer.Option("--literal-braces", help="Pass unknown {...} and ::: on; still replace placeholders."),
+        bool, typer.Option("--literal-braces", help="Allow ::: and unknown {...} as literal text.")
     ] = False
     max_running: Annotated[
         int,
-        typer.Option(
-            "--max-running",
-            "-j",
-            metavar="N",
-            help="Run at most N of these tasks at the same time.",
-            show_default=False,
-        ),
+        typer.Option("--max-running", "-j", metavar="N", help="Limit concurrency to N.", show_default=False),
     ] = 0
-    max_failures: Annotated[int, _option("--max-failures", "N", "Cancel the others after N failures.")] = 0
+    max_failures: Annotated[int, _option("--max-failures", "N", "Cancel the job after N failures.")] = 0
     inputs: Annotated[
         list[str] | None,
         _option(
             "--in",
             "FILE",
-            "Send a file, a directory or '*.csv' to the task; repeatable. TASK:model.bin is a file that TASK "
-            "keeps with --out. The task then runs in its own directory.",
+            "Upload a file, directory or '*.csv'; repeatable. TASK:model.bin is an --out file of TASK. "
+            "The task then runs in a private directory.",
         ),
     ] = None
     outputs: Annotated[
@@ -166,79 +148,52 @@ class TaskOptions(Record, kw_only=True):
         _option(
             "--out",
             "FILE",
-            "Keep this file of the task, or '*.png'; repeatable. run fetches it; later: raftctl result last --into "
-            "DIR. The task then runs in its own directory, with only the files of --in.",
+            "Collect an output file or '*.png'; repeatable. run downloads it; later: raftctl result last --into "
+            "DIR. The task then runs in a private directory, with only the --in files.",
         ),
     ] = None
     stdin: Annotated[
-        str | None, _option("--stdin", "FILE", "The task's standard input; - for that of raftctl.")
+        str | None, _option("--stdin", "FILE", "Read stdin from FILE; - forwards raftctl's.")
     ] = None
     stdout: Annotated[
-        str,
-        path_option("--stdout", "FILE", "Write all of stdout to a file on the node, such as 'logs/{}.log'."),
+        str, path_option("--stdout", "FILE", "Write stdout to a file on the node, e.g. 'logs/{}.log'.")
     ] = ""
-    stderr: Annotated[str, path_option("--stderr", "FILE", "The same for stderr; also the same file.")] = ""
+    stderr: Annotated[str, path_option("--stderr", "FILE", "Likewise; may be the --stdout file.")] = ""
     cwd: Annotated[
         str | None,
         _option(
             "--cwd",
             "DIR",
-            "Run in this directory of the node; 'private' is an empty one that is deleted afterwards. The default is "
-            "the current directory, if the node shares it.",
+            "Working directory on the node; 'private' for a temporary one. Default: the current one, if shared.",
         ),
     ] = None
-    env: Annotated[list[str] | None, _option("--env", "K=V", "Set an environment variable; repeatable.")] = (
-        None
-    )
+    env: Annotated[list[str] | None, _option("--env", "K=V", "Environment variable; repeatable.")] = None
     inherit_env: Annotated[
         list[str] | None,
-        _option(
-            "--inherit-env",
-            "NAME",
-            "Send this variable, or 'AWS_*', to other machines; repeatable. Local nodes get all variables.",
-        ),
+        _option("--inherit-env", "NAME", "Export NAME or 'AWS_*' to remote nodes too; repeatable."),
     ] = None
     project: Annotated[
         str | None,
-        _option(
-            "--project",
-            "DIR",
-            "Run in a copy of this Python project, with the packages of uv.lock or requirements.txt.",
-        ),
+        _option("--project", "DIR", "Run in a copy of this Python project (uv.lock or requirements.txt)."),
     ] = None
-    priority: Annotated[
-        int, _option("--priority", "N", "Higher priorities start first; the default is 0.")
-    ] = 0
+    priority: Annotated[int, _option("--priority", "N", "Higher values start first (default: 0).")] = 0
     delay: Annotated[str, _option("--delay", "10s", "Wait at least this long before starting.")] = ""
     cron: Annotated[
-        str | None,
-        _option(
-            "--cron",
-            "'30 2 * * *'",
-            "Run at these times (minute, hour, day, month, weekday), until cancelled.",
-        ),
+        str | None, _option("--cron", "'30 2 * * *'", "Run on a schedule: minute hour day month weekday.")
     ] = None
-    zone: Annotated[
-        str, _option("--timezone", "Europe/Berlin", "The time zone of --cron; the default is yours.")
-    ] = ""
-    replace: Annotated[
-        bool, typer.Option("--replace", help="With --cron: replace your schedule with this --name.")
-    ] = False
-    run_timeout: Annotated[
-        str, _option("--run-timeout", "5m", "Stop an attempt that runs longer than this.")
-    ] = ""
-    grace: Annotated[
-        str, _option("--grace", "2m", "When the task is stopped, wait this long between SIGTERM and SIGKILL.")
-    ] = ""
+    zone: Annotated[str, _option("--timezone", "Europe/Berlin", "Time zone for --cron (default: local).")] = (
+        ""
+    )
+    replace: Annotated[bool, typer.Option("--replace", help="Replace your schedule of this --name.")] = False
+    run_timeout: Annotated[str, _option("--run-timeout", "5m", "Time limit for each attempt.")] = ""
+    grace: Annotated[str, _option("--grace", "2m", "Grace period between SIGTERM and SIGKILL.")] = ""
     queue_timeout: Annotated[
-        str, _option("--queue-timeout", "1h", "Fail if the task waits longer than this.")
+        str, _option("--queue-timeout", "1h", "Fail if queued for longer than this.")
     ] = ""
     backoff: Annotated[
-        str | None, _option("--backoff", "exp:1s..60s", "Wait 1 s before a retry; double this up to 60 s.")
+        str | None, _option("--backoff", "exp:1s..60s", "Initial and maximum retry delay.")
     ] = None
-    request_id: Annotated[
-        str, _option("--request-id", "ID", "Submit nothing new if this ID was used before.")
-    ] = ""
+    request_id: Annotated[str, _option("--request-id", "ID", "Idempotency key: submit once per ID.")] = ""
 
     # Not options: `run` sets the download directory for --out, and disables uploads if it only validates inputs.
     into: str = ""

@@ -18,9 +18,7 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     """Cancel the caller's unfinished tasks and jobs, or everyone's with `all_owners`."""
     caller = await client.whoami()
     if all_owners and caller.role != "operator":
-        raise Refused(
-            f"--all-owners needs the role operator, but you have the role {caller.role}", "raftctl cancel all"
-        )
+        raise Refused(f"--all-owners requires the operator role, not {caller.role}", "raftctl cancel all")
     owner = "" if all_owners else caller.owner
     sort_keys = {
         job.job_id: (job.running > 0, -job.first_task_id)
@@ -38,12 +36,9 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     if replies:
         show_cancelled(options, replies[::-1])
     else:
-        output.notify(options, "there was nothing to cancel" + (f" for the owner {owner}" if owner else ""))
+        output.notify(options, "nothing to cancel" + (f" for owner {owner}" if owner else ""))
     if schedules := [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=owner)]:
-        output.suggest(
-            options,
-            f"note: schedules are not cancelled; to cancel them: raftctl cancel {' '.join(schedules)}",
-        )
+        output.suggest(options, f"note: to cancel schedules too: raftctl cancel {' '.join(schedules)}")
 
 
 def show_cancelled(options: GlobalOptions, replies: Sequence[Affected]) -> None:
@@ -56,10 +51,10 @@ def show_paused(options: GlobalOptions, replies: Sequence[Affected], action: str
 
     def format_line(reply: Affected) -> str:
         if not reply.count:
-            return f"{reply.id} has already ended"
+            return f"{reply.id} has already finished"
         subject = f"{reply.id}: {pluralize(reply.count, 'task')}" if is_job(reply.id) else reply.id
         may_run = action == "paused" and (is_job(reply.id) or reply.state is TaskState.RUNNING)
-        return f"{subject} {action}" + ("; running tasks go on" if may_run else "")
+        return f"{subject} {action}" + ("; running tasks continue" if may_run else "")
 
     show_affected(options, replies, f"{action}_count", format_line)
 

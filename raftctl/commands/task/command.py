@@ -43,7 +43,7 @@ app = CommandGroup("List, explain, wait for, retry and cancel tasks.")
 _IDS = typer.Argument(metavar="ID", help="Tasks and jobs: t17, j3, t3-t9, t1,t4, a name, or last.")
 Ids = Annotated[list[str], _IDS]
 OptionalIds = Annotated[list[str] | None, _IDS]
-Stale = Annotated[bool, typer.Option("--stale", help="Ask any node; the answer may be out of date.")]
+Stale = Annotated[bool, typer.Option("--stale", help="Read from any node; may be out of date.")]
 
 
 @app.command("list")
@@ -57,13 +57,11 @@ async def list_(
             "--state", metavar="STATE", help="pending, running, succeeded, failed, cancelled or scheduled."
         ),
     ] = None,
-    job: Annotated[str, typer.Option("--job", metavar="ID", help="Only the tasks of this job.")] = "",
+    job: Annotated[str, typer.Option("--job", metavar="ID", help="Filter by job.")] = "",
     name: Annotated[
-        str, typer.Option("--name", metavar="NAME", help="Only tasks with this name. It may contain * and ?.")
+        str, typer.Option("--name", metavar="NAME", help="Filter by name; supports * and ?.")
     ] = "",
-    search: Annotated[
-        str, typer.Option("--search", metavar="TEXT", help="Only tasks with this in their title or reason.")
-    ] = "",
+    search: Annotated[str, typer.Option("--search", metavar="TEXT", help="Search titles and reasons.")] = "",
     since: Annotated[
         str | None, typer.Option("--since", metavar="1d", help="Only tasks submitted within this time.")
     ] = None,
@@ -75,9 +73,9 @@ async def list_(
     ] = None,
     stale: Stale = False,
 ) -> None:
-    """List the newest tasks, the latest at the end.
+    """List recent tasks, newest last.
 
-    With ID, list only these tasks and the tasks of these jobs. With --state failed, each line has the reason.
+    With ID, list only these tasks and the tasks of these jobs. With --state failed, show failure reasons.
 
     Examples:
       raftctl task list last --state failed
@@ -101,7 +99,7 @@ def _parse_states(values: list[str] | None) -> list[TaskState]:
     names = [name for text in values or () for name in text.split(",")]
     for name in names:
         if name not in valid_states:
-            raise UsageError(f"{name!r} is not a state of a task", f"one of: {', '.join(valid_states)}")
+            raise UsageError(f"invalid task state {name!r}", f"one of: {', '.join(valid_states)}")
     return [TaskState(name) for name in names]
 
 
@@ -122,9 +120,9 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
 
 @app.command()
 async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Wait until tasks and jobs have ended.
+    """Wait for tasks and jobs to finish.
 
-    Exits with code 5 if a task has not succeeded, and with 124 after --timeout.
+    Exits with code 5 if a task fails or is cancelled, and with 124 after --timeout.
 
     Examples:
       raftctl wait last --timeout 10m
@@ -144,12 +142,12 @@ async def result(
         typer.Option(
             "--into",
             metavar="DIR",
-            help="Write the files of `--out` below DIR; 'out/{}' for one per task.",
+            help="Download --out files to DIR; 'out/{}' for one per task.",
             parser=os.path.expanduser,
         ),
     ] = "",
 ) -> None:
-    """Print the results of tasks and jobs, or write their files.
+    """Print task results, or download output files.
 
     If some tasks have not succeeded, print the results of the others, and exit with code 5.
     With -o FILE, write the result of one task to a file.
@@ -182,9 +180,9 @@ async def result(
 
 @app.command()
 async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Stale = False) -> None:
-    """Explain why tasks do not run, and which nodes could run them.
+    """Explain why tasks are pending, and which nodes could run them.
 
-    For a job, print each reason once, with the number of its tasks.
+    For a job, print each reason once, with a task count.
 
     Examples:
       raftctl task explain last
@@ -212,9 +210,7 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
     if not is_grouped:
         raise_if_missing(task_ids, tasks)
     elif missing := len(task_ids) - len(tasks):
-        output.notify(
-            options, f"and {pluralize(missing, 'task')} without a record: deleted, or not created yet"
-        )
+        output.notify(options, f"and {pluralize(missing, 'task')} deleted or not created yet")
 
 
 @app.command()
@@ -222,30 +218,26 @@ async def retry(
     options: GlobalOptions,
     client: AsyncClient,
     ids: Ids,
-    failed: Annotated[
-        bool, typer.Option("--failed", help="Of a job, only the tasks that failed or were cancelled.")
-    ] = False,
-    mem: Annotated[
-        str, typer.Option("--mem", metavar="8G", help="Give the new tasks this much memory.")
-    ] = "",
+    failed: Annotated[bool, typer.Option("--failed", help="Only a job's failed or cancelled tasks.")] = False,
+    mem: Annotated[str, typer.Option("--mem", metavar="8G", help="Override the memory request.")] = "",
 ) -> None:
-    """Submit ended tasks and jobs again.
+    """Resubmit finished tasks and jobs.
 
     Each task becomes a new task. The tasks of a job become one new job, with the same array indexes. They get the same
     input files and environment as before. If you have changed a file that you sent with --in, submit again instead.
 
     Tasks that the job reuses, after --failed or --resume, run again only if they have failed or were cancelled.
 
-    Your tasks that were cancelled because of the failure come back, too. Their names then mean the new tasks.
+    Your dependent tasks that the failure cancelled are resubmitted too. Their names then refer to the new tasks.
 
-    A schedule gets a run now.
+    Retrying a schedule triggers a run immediately.
 
     Examples:
       raftctl retry j1 --failed && raftctl wait last
     """
     targets = await resolve_newest(options, client, ids, own=True)
     if failed and (tasks := [ident for ident in targets if not is_job(ident)]):
-        raise UsageError(f"--failed is for jobs, and {tasks[0]} is a task", "raftctl retry j1 --failed")
+        raise UsageError(f"--failed requires a job, but {tasks[0]} is a task", "raftctl retry j1 --failed")
     accepted: dict[str, Accepted] = {}
     try:
         for ident in targets:
@@ -268,12 +260,12 @@ def _emit_retries(options: GlobalOptions, accepted: dict[str, Accepted]) -> None
 
 
 def _format_retry(original: str, reply: Accepted) -> str:
-    text = f"{format_submitted(reply)}; {original} again"
+    text = f"{format_submitted(reply)}; retry of {original}"
     if not reply.revived:
         return text
     first, *rest = reply.revived
     id_range = f"{first}-{rest[-1]}" if rest else first
-    return f"{text}\nsubmitted {id_range}; what was cancelled because of {original}"
+    return f"{text}\nsubmitted {id_range}; cancelled dependents of {original}"
 
 
 @app.command()
@@ -282,23 +274,22 @@ async def purge(
     client: AsyncClient,
     ids: OptionalIds = None,
     older_than: Annotated[
-        str | None,
-        typer.Option("--older-than", metavar="1h", help="All tasks that ended longer ago than this."),
+        str | None, typer.Option("--older-than", metavar="1h", help="Minimum time since finishing.")
     ] = None,
     state: Annotated[
         list[str] | None,
-        typer.Option("--state", metavar="STATE", help="Only tasks that succeeded, failed or were cancelled."),
+        typer.Option("--state", metavar="STATE", help="With --older-than: succeeded, failed or cancelled."),
     ] = None,
 ) -> None:
-    """Delete the records of ended tasks and jobs.
+    """Delete the records of finished tasks and jobs.
 
-    A job includes the retries of its tasks, except those that are jobs of their own. The tasks that it reuses stay.
+    A job includes the retries of its tasks, except those that are jobs of their own. Reused tasks are kept.
 
     Examples:
       raftctl task purge --older-than 1h --state succeeded
     """
     if bool(ids) == (older_than is not None):
-        raise UsageError("give either task ids or --older-than", "raftctl task purge --older-than 1h")
+        raise UsageError("specify either ids or --older-than", "raftctl task purge --older-than 1h")
     states = _parse_states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
     targets = await resolve_ids(client, ids or (), own=True)
@@ -320,7 +311,7 @@ async def _find_standalone_retries(client: AsyncClient, job_id: str) -> list[str
         return []  # the purge reports this and continues with the other ids
     replaced = set(job.task_ids).difference(await client.current_task_ids(job_id))
     if (replaced or job.reused_count) and (count := job.total - job.ended):
-        raise Rejected(f"{count} tasks of job {job_id} have not ended", f"raftctl wait {job_id}")
+        raise Rejected(f"{count} tasks of job {job_id} have not finished", f"raftctl wait {job_id}")
     retry_ids: list[str] = []
     while replaced:
         tasks = [task async for task in client.tasks(task_ids=list(replaced))]
@@ -334,30 +325,25 @@ async def logs(
     options: GlobalOptions,
     client: AsyncClient,
     ids: OptionalIds = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Continue until the task ends.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream until the task finishes.")] = False,
     attempt: Annotated[
-        int, typer.Option("--attempt", metavar="N", min=0, help="Number of the attempt; 0: the last one.")
+        int, typer.Option("--attempt", metavar="N", min=0, help="Attempt number; 0 for the latest.")
     ] = 0,
     tail: Annotated[
-        int | None,
-        typer.Option("--tail", "-n", metavar="N", min=0, help="Only the last N lines of each task."),
+        int | None, typer.Option("--tail", "-n", metavar="N", min=0, help="Last N lines per task.")
     ] = None,
-    failed: Annotated[
-        bool, typer.Option("--failed", help="Only tasks that failed, each with its reason.")
-    ] = False,
+    failed: Annotated[bool, typer.Option("--failed", help="Only failed tasks, with their reasons.")] = False,
 ) -> None:
-    """Print what tasks and jobs wrote to stdout and stderr.
+    """Print the stdout and stderr of tasks and jobs.
 
-    Without ID, print the output of what you have submitted last. A schedule stands for its last run.
+    ID defaults to your last submission. A schedule selects its latest run.
 
     Examples:
       raftctl logs -f last
       raftctl logs j3 --failed --tail 10
     """
     if failed and (follow or attempt):
-        raise UsageError(
-            "--failed cannot be combined with --follow or --attempt", "raftctl logs last --failed"
-        )
+        raise UsageError("--failed cannot be used with --follow or --attempt", "raftctl logs last --failed")
     async with stop_when_stdout_closes():
         targets = await resolve_ids(client, ids or [LAST], runs=True)
         targets = await resolve_last_runs(client, targets)
@@ -376,23 +362,18 @@ async def cancel(
     client: AsyncClient,
     ids: OptionalIds = None,
     mine: Annotated[bool, typer.Option("--mine", "--all", help="Cancel everything that you own.")] = False,
-    all_owners: Annotated[
-        bool, typer.Option("--all-owners", help="Cancel everything of all owners.")
-    ] = False,
+    all_owners: Annotated[bool, typer.Option("--all-owners", help="Cancel every owner's tasks.")] = False,
 ) -> None:
     """Cancel tasks and jobs.
 
-    Running tasks get SIGTERM, and SIGKILL if they do not end. `all` means all that you own, except schedules.
+    Running tasks get SIGTERM, then SIGKILL after the grace period. `all` means all that you own, except schedules.
 
     Examples:
       raftctl cancel last
     """
     is_all = ids == [ALL]
     if mine + all_owners + bool(ids and not (is_all and all_owners)) != 1:
-        raise UsageError(
-            "name the tasks and jobs, or use either --mine or --all-owners",
-            "raftctl cancel last, or raftctl cancel --mine",
-        )
+        raise UsageError("specify exactly one of ID, --mine and --all-owners", "raftctl cancel last")
     if mine or all_owners or is_all:
         await cancel_all(options, client, all_owners=all_owners)
     else:
@@ -401,9 +382,9 @@ async def cancel(
 
 @app.command()
 async def pause(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Start no further tasks of jobs until `raftctl resume`.
+    """Hold pending tasks until `raftctl resume`.
 
-    This takes effect within a moment. Running tasks go on. A paused schedule skips its times.
+    This takes effect within a moment. Running tasks continue. A paused schedule skips its runs.
 
     Examples:
       raftctl pause last
@@ -413,7 +394,7 @@ async def pause(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
 
 @app.command()
 async def resume(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Let paused tasks, jobs and schedules go on.
+    """Resume paused tasks, jobs and schedules.
 
     Examples:
       raftctl resume last
@@ -432,9 +413,9 @@ async def priority(
     ids: Ids,
     number: Annotated[int, typer.Argument(metavar="N", help="Tasks with a higher priority start first.")],
 ) -> None:
-    """Change the priority of tasks and jobs that have not ended.
+    """Change the priority of unfinished tasks and jobs.
 
-    Running tasks continue. Their new priority counts if they run again.
+    Running tasks continue. The new priority applies if they are requeued.
 
     Examples:
       raftctl task priority t17 j3 10

@@ -18,25 +18,21 @@ from raftctl.commands.task.bulk import show_cancelled
 from raftctl.commands.task.listing import Mine, Owner, resolve_owner
 from raftctl.commands.waiting.wait import exit_if_failed, fetch_failures, wait_for_selectors
 
-app = CommandGroup("List, wait for and cancel arrays and graphs of tasks.")
+app = CommandGroup("List, wait for and cancel job arrays and task graphs.")
 
-Ids = Annotated[
-    list[str], typer.Argument(metavar="ID", help="Jobs: j3, j3-j5, j1,j4, a name, or last for the newest.")
-]
+Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Jobs: j3, j3-j5, j1,j4, a name, or last.")]
 
 
 @app.command("list")
 async def list_(
     options: GlobalOptions,
     client: AsyncClient,
-    unfinished: Annotated[
-        bool, typer.Option("--unfinished", help="Only jobs with tasks that have not ended.")
-    ] = False,
+    unfinished: Annotated[bool, typer.Option("--unfinished", help="Only unfinished jobs.")] = False,
     owner: Owner = "",
     mine: Mine = False,
     limit: Annotated[int, typer.Option("--limit", metavar="N", min=1, help="The newest N.")] = 100,
 ) -> None:
-    """List the newest jobs, the latest at the end.
+    """List recent jobs, newest last.
 
     Examples:
       raftctl job list --unfinished
@@ -54,9 +50,9 @@ async def list_(
 
 @app.command()
 async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Show how far jobs are, and why tasks have failed.
+    """Show job progress and failure reasons.
 
-    A task stands for its job.
+    A task id selects its job.
 
     Examples:
       raftctl job info last
@@ -87,9 +83,9 @@ async def _emit_details(
 
 @app.command()
 async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Wait until all tasks of jobs have ended.
+    """Wait for jobs to finish.
 
-    A task stands for its job. Exits with code 5 if a task has not succeeded, and with 124 after --timeout.
+    A task id selects its job. Exits with code 5 if a task fails or is cancelled, and with 124 after --timeout.
 
     Examples:
       raftctl job wait last --timeout 1h
@@ -109,9 +105,9 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
 
 @app.command()
 async def cancel(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Cancel all tasks of jobs.
+    """Cancel jobs.
 
-    If ID is a task, cancel only this task. Running tasks get SIGTERM, and SIGKILL if they do not end.
+    If ID is a task, cancel only this task. Running tasks get SIGTERM, then SIGKILL after the grace period.
 
     Examples:
       raftctl job cancel last

@@ -21,14 +21,14 @@ from raftctl.errors import UsageError
 
 DEFAULT_LIMIT = 100
 
-Owner = Annotated[str, typer.Option("--owner", metavar="NAME", help="Only those of this owner.")]
+Owner = Annotated[str, typer.Option("--owner", metavar="NAME", help="Filter by owner.")]
 Mine = Annotated[bool, typer.Option("--mine", help="Only your own.")]
 
 
 async def resolve_owner(client: AsyncClient, owner: str, *, mine: bool) -> str:
     """Return the owner filter for ``--owner`` or ``--mine``. An empty string matches everyone."""
     if owner and mine:
-        raise UsageError("--mine and --owner cannot be combined", "one of the two")
+        raise UsageError("--mine cannot be used with --owner", "omit one of them")
     return (await client.whoami()).owner if mine else owner
 
 
@@ -121,7 +121,7 @@ async def print_task_table(options: GlobalOptions, client: AsyncClient, query: T
     """Print a table of the newest tasks, with a note if it is truncated."""
     matches = [task async for task in query.tasks(client, limit + 1)]
     if not matches:
-        stale = " (STALE: this node may not know the latest ones)" if query.stale else ""
+        stale = " (STALE: this node may be out of date)" if query.stale else ""
         output.notify(options, f"no tasks{stale}")
         return
     tasks, read = matches[-limit:], matches[0].read
@@ -137,4 +137,4 @@ async def print_task_table(options: GlobalOptions, client: AsyncClient, query: T
     for line in lines:
         console.print(line, soft_wrap=True)
     if len(matches) > limit:
-        output.notify(options, f"there are older tasks: use --limit {limit * 10}, or -o json for all")
+        output.notify(options, f"older tasks omitted; use --limit {limit * 10}, or -o json for all")

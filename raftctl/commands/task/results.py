@@ -27,7 +27,7 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
     """
     if options.output_file is not None and len(tasks) > 1:
         raise UsageError(
-            f"-o {options.output_file} can hold the result of one task, not of {len(tasks)}",
+            f"-o {options.output_file} requires a single task, got {len(tasks)}",
             f"raftctl result {tasks[0].task_id} -o {options.output_file}",
         )
     # For a single failed task, let `client.result` raise with the failure reason.
@@ -47,7 +47,7 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
         values = [{"task_id": task.task_id, "result": results.get(task.task_id)} for task in tasks]
         with interrupts.interruptible():
             output.emit(options, output.unwrap_single(values), results, lambda: "")
-    _raise_if_failed(tasks, "no result, because only tasks that succeed have one")
+    _raise_if_failed(tasks, "no result, because only successful tasks have one")
 
 
 def _write_result(content: bytes, file: Path) -> None:
@@ -66,15 +66,12 @@ def _print_result(task_id: str, content: bytes) -> None:
             output.write_data(sanitize(repr(load_plain(content))) + "\n")
         except Exception as error:
             raise CliError(
-                f"the result of {task_id} is a Python object, which only Python can show",
+                f"the result of {task_id} is a pickled Python object",
                 f"in Python: pickle.loads(raftctl.Client().result({task_id!r}))",
             ) from error
         return
     if sys.stdout.isatty() and b"\0" in content:
-        raise CliError(
-            f"the result of {task_id} is binary ({len(content)} bytes), which a terminal cannot show",
-            "-o FILE",
-        )
+        raise CliError(f"the result of {task_id} is binary ({len(content)} bytes)", "-o FILE")
     output.write_output(content)
     if sys.stdout.isatty() and content and not content.endswith(b"\n"):
         output.write_data("\n")
@@ -90,10 +87,7 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
     succeeded = [task for task in tasks if task.state is TaskState.SUCCEEDED]
     if succeeded:
         if not any(task.output_files for task in succeeded):
-            raise CliError(
-                f"{succeeded[0].task_id} has returned no files",
-                "raftctl run --out 'frame_*.png' ... collects files",
-            )
+            raise CliError(f"{succeeded[0].task_id} has no output files", "resubmit it with --out FILE")
         downloader = Downloader(options, client, into, None)
         for task in succeeded:  # validate before writing anything
             downloader.validate(task)
@@ -101,7 +95,7 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
         documents = [{"task_id": task_id, "files": paths} for task_id, paths in files.items()]
         all_paths = [path for paths in files.values() for path in paths]
         output.emit(options, output.unwrap_single(documents), all_paths, downloader.format_summary)
-    _raise_if_failed(tasks, "no output files, because only tasks that succeed return files")
+    _raise_if_failed(tasks, "no output files, because only successful tasks return files")
 
 
 def _raise_if_failed(tasks: Sequence[Task], problem: str) -> None:

@@ -56,7 +56,7 @@ class Downloader:
             return Destination.from_record(self._into, task)
         index = self.reused_indexes.get(task.task_id, task.array_index)
         if index not in self._indexes:
-            raise CliError(f"{task.task_id} has the index {index}, which this command has not submitted")
+            raise CliError(f"{task.task_id} has index {index}, which this command did not submit")
         return Destination.from_submission(self._into, self._submission, index, task.task_id)
 
     def _claim_path(self, task: Task, directory: Path, name: str) -> None:
@@ -64,9 +64,8 @@ class Downloader:
         if (writer := self._writers.setdefault(directory / name, task.task_id)) != task.task_id:
             per_task_dir = shlex.quote(os.path.join(self._into, "{}"))
             raise CliError(
-                f"{writer} and {task.task_id} have both returned {sanitize(name)}",
-                f"raftctl result {task.job_id or f'{writer},{task.task_id}'} --into {per_task_dir}, "
-                "which makes a directory for each task",
+                f"{writer} and {task.task_id} both returned {sanitize(name)}",
+                f"raftctl result {task.job_id or f'{writer},{task.task_id}'} --into {per_task_dir}",
             )
 
     def validate(self, task: Task) -> None:
@@ -85,16 +84,14 @@ class Downloader:
         self._edited_paths.update(destination.kept)
         for path in destination.kept:
             text = f"kept {sanitize(str(path))}, which differs from the result of {task.task_id}"
-            output.notify(self._options, f"note: {text}; to get that, delete the file and repeat the command")
+            output.notify(self._options, f"note: {text}; to replace it, delete it and rerun the command")
         if skipped := destination.skipped:
-            text = f"{task.task_id} has returned {sanitize(min(skipped))}, which --out does not name"
+            text = f"{task.task_id} returned {sanitize(min(skipped))}, which matches no --out"
             if task.task_id not in self.reused_indexes:
                 raise CliError(text)
             self._skip_notes.append(text)  # the earlier command may have had an additional --out
         if destination.missing:
-            raise CliError(
-                f"{task.task_id} has returned nothing for --out {sanitize(destination.missing[0])}"
-            )
+            raise CliError(f"{task.task_id} returned nothing for --out {sanitize(destination.missing[0])}")
         files = {
             name: ref
             for name, ref in task.output_files.items()
@@ -123,7 +120,7 @@ class Downloader:
         else:
             return
         if task.job_id and len(self._failures) == 1:  # warn now: the job may run for hours
-            output.notify(self._options, f"note: {self._failures[0].message}; the other tasks go on")
+            output.notify(self._options, f"note: {self._failures[0].message}; the other tasks continue")
 
     def finish(self) -> None:
         """Print a download summary. Raises CliError if any `fetch` failed."""
@@ -131,10 +128,10 @@ class Downloader:
             output.notify(self._options, self.format_summary())
         if task_id := self._deleted_files_task_id:
             text = f"the new files of {task_id} were deleted with its temporary directory"
-            output.notify(self._options, f"note: {text}; to get them, run it again with --out NAME")
+            output.notify(self._options, f"note: {text}; to keep them, rerun it with --out NAME")
         if self._skip_notes:
             tasks = pluralize(len(self._skip_notes), "earlier task")
-            output.notify(self._options, f"note: some files of {tasks} were left out: {self._skip_notes[0]}")
+            output.notify(self._options, f"note: some files of {tasks} were skipped: {self._skip_notes[0]}")
         if self._failures:
             first, tasks = self._failures[0], pluralize(len(self._failures), "task")
             raise CliError(f"files of {tasks} were not written: {first.message}", first.hint)

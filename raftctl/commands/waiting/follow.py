@@ -117,7 +117,7 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
             async for batch in batches:
                 notice_timer.close()  # cancel any pending reconnect notice
                 if batch.interruption is not None:
-                    text = f"{batch.interruption}: trying again; {task_id} is still in the cluster"
+                    text = f"{batch.interruption}: retrying; {task_id} is still in the cluster"
                     notice_timer.callback(
                         loop.call_later(_OUTAGE_NOTICE_DELAY_S, notify, options, text).cancel
                     )
@@ -213,8 +213,8 @@ def _describe_rerun(previous: Attempt | None, attempt: Attempt) -> str:
     if previous is None or previous.outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
         return ""
     if previous.outcome is AttemptOutcome.LOST:
-        return f"the connection to {previous.node} is lost, so it runs again on {attempt.node}"
-    return f"attempt {previous.number} {previous.outcome}, so it runs again on {attempt.node}"
+        return f"lost the connection to {previous.node}; restarting on {attempt.node}"
+    return f"attempt {previous.number} {previous.outcome}; restarting on {attempt.node}"
 
 
 async def _wait_for_attempt(
@@ -283,10 +283,10 @@ async def _print_attempt(
         node = "its node" if (attempt := watch.attempt(attempt_no)) is None else attempt.node
         if lost_at_s is None:
             lost_at_s = time.monotonic()
-            notify(options, f"{task_id}: waiting for {node}, which has the output but does not answer")
+            notify(options, f"{task_id}: waiting for {node}, which has the output but is not responding")
         is_finished = watch.outcome(attempt_no) is not AttemptOutcome.RUNNING
         if is_finished and time.monotonic() - lost_at_s >= _LOST_NODE_TIMEOUT_S:
-            raise errors.LogsGone(f"{node} has the rest, but does not answer")
+            raise errors.LogsGone(f"{node} has the rest but is not responding")
 
     while True:
         was_finished = watch.outcome(attempt_no) is not AttemptOutcome.RUNNING
@@ -313,4 +313,4 @@ async def _print_attempt(
         if transcript is not None and attempt.outcome is AttemptOutcome.SUCCEEDED:
             transcript.mark_incomplete(read_error)
         else:
-            notify(options, f"the rest of the output cannot be read: {read_error}")
+            notify(options, f"cannot read the remaining output: {read_error}")

@@ -36,7 +36,7 @@ def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
     The message includes the task or job id, so that the user waits for it instead of resubmitting.
     """
     hint = f"raftctl wait {ident}"
-    prefix = f"{ident} was submitted, but then this failed"
+    prefix = f"{ident} was submitted, but waiting for it failed"
     if isinstance(error, OSError):
         return CliError(f"{prefix}: {format_os_error(error)}", hint)
     mentions_id = re.search(rf"\b{ident}\b", error.message) is not None
@@ -87,15 +87,12 @@ def report_schedules(options: GlobalOptions, submitted: Iterable[tuple[Submissio
             zone = submission.zone or cron.local_zone()
             dates_ms = islice(cron.fire_times(submission.cron, zone, now_ms()), 3)
             dates = ", ".join(cron.format_timestamp(date_ms, zone) for date_ms in dates_ms)
-            output.notify(options, f"{task_id} is scheduled in the zone {zone}: {dates}, ...")
+            output.notify(options, f"{task_id} is scheduled in time zone {zone}: {dates}, ...")
 
 
 EXPLAIN_TIMEOUT_S = 1.0
 MAX_EXPLANATIONS = 5
-_SPLIT_HINT = (
-    "the nodes of a local cluster divide the machine; "
-    "for one node with all of it: raftctl cluster up -n 1 NAME"
-)
+_SPLIT_HINT = "local nodes split the machine; for one large node: raftctl cluster up -n 1 NAME"
 
 
 async def warn_unschedulable(
@@ -150,8 +147,6 @@ async def report_pending(
         reason for reason in report.nodes[0].reasons if all(reason in row.reasons for row in report.nodes)
     ]
     reason = f" ({sanitize(too_large or ', '.join(common))})" if too_large or common else ""
-    output.suggest(
-        options, f"{prefix}no node can run {task_id} now{reason}, so it waits; for details: {hint}"
-    )
+    output.suggest(options, f"{prefix}no node can run {task_id} now{reason}; for details: {hint}")
     if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
         output.notify(options, f"note: {_SPLIT_HINT}")

@@ -73,7 +73,7 @@ async def warn_paused(options: GlobalOptions, client: AsyncClient, ident: str) -
         tasks = await read_tasks(client, await client.current_task_ids(ident))
         paused = {task.job_id or task.task_id for task in tasks if task.paused and not task.state.terminal}
     ids = " ".join(sorted(paused)) or ident
-    output.suggest(options, f"note: {ident} is paused; to let it go on: raftctl resume {ids}")
+    output.suggest(options, f"note: {ident} is paused; to continue: raftctl resume {ids}")
 
 
 async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
@@ -128,7 +128,7 @@ async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
     if row.progress is not None:
         line.append_text(render_bar(row.progress, BAR_WIDTH)).append(f" {row.progress:.0%}, {row.node}")
     else:
-        line.append(f"runs on {row.node}")
+        line.append(f"running on {row.node}")
     line.append(f", {format_rough_duration(row.elapsed_ms / 1000)}")
     return line.append(f", {row.message}" if row.message else "")
 
@@ -143,7 +143,7 @@ async def _refresh_loop(poll: ProgressPoller, show: Callable[[RenderableType], N
             last_reply_s = time.monotonic()
         except Unavailable as error:
             outage = format_rough_duration(time.monotonic() - last_reply_s)
-            message = f"no answer for {outage}: {error.message}"
+            message = f"no response for {outage}: {error.message}"
             show(Text(message, style="yellow", no_wrap=True, overflow="ellipsis"))
         except RaftdError:
             return  # the command itself reports the same error

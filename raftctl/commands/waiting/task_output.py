@@ -102,9 +102,7 @@ def _print_chunks(options: GlobalOptions, chunks: Sequence[LogChunk], heading: s
         writer.write(chunk)
     writer.end_line()
     if superseded := max((chunk.attempt for chunk in chunks if chunk.superseded), default=0):
-        output.notify(
-            options, f"note: attempt {superseded} is not the current one: the task was started again"
-        )
+        output.notify(options, f"note: attempt {superseded} was superseded: the task has restarted")
     return not any(chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT for chunk in chunks)
 
 
@@ -155,10 +153,10 @@ async def print_outputs(
             is_empty = False
             _print_task(options, task, logs, attempt, tail)
         if omitted := reasons.total() - len(reasons):
-            text = f"{pluralize(omitted, 'more task')} ended in the same way without running"
+            text = f"{pluralize(omitted, 'more task')} finished the same way without running"
             output.suggest(options, f"{text}; to see all: raftctl task list --job {ident}")
     if is_empty and failed_only:
-        output.notify(options, "none of these tasks has failed")
+        output.notify(options, "no failed tasks")
 
 
 def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
@@ -189,7 +187,7 @@ def _print_task(
         # A task that was cancelled between assignment and start has no output to miss.
         has_started = any(run.started_at_ms is not None for run in task.attempts)
         if has_started or not (task.state is TaskState.CANCELLED and isinstance(logs, LogsGone)):
-            output.notify(options, f"the {missing} of {task.task_id} cannot be read: {logs.message}")
+            output.notify(options, f"cannot read the {missing} of {task.task_id}: {logs.message}")
         output.write_output(stdout or b"")
     else:
         # With stdout redirected, the terminal would show nothing but headings.
@@ -246,6 +244,6 @@ def raise_if_incomplete(task_ids: Sequence[str]) -> None:
         first, *rest = task_ids
         tasks = f"{first} and {pluralize(len(rest), 'other task')}" if rest else first
         raise CliError(
-            f"a part of the stdout of {tasks} is missing",
-            "--stdout 'logs/{}.log', because a node keeps only 1 MiB for each task of a job",
+            f"the stdout of {tasks} is incomplete",
+            "--stdout 'logs/{}.log', because a node keeps only 1 MiB per array task",
         )

@@ -137,24 +137,20 @@ class Transcript:
         stream = self._stdout if chunk.stream is OutputStream.STDOUT else self._stderr
         if chunk.left_out_bytes:
             if stream is self._stdout:
-                self.mark_incomplete("a part of it was not kept")
+                self.mark_incomplete("part of it was discarded")
             return chunk
         if isinstance(stream, DisplayStream):
             unseen, diverged = stream.feed(chunk.data)
             if diverged:
-                self._notify(
-                    f"{self._task_id} starts again, and its {chunk.stream} is not the same as before:"
-                )
+                self._notify(f"{self._task_id} restarted with different {chunk.stream}:")
             return replace(chunk, data=unseen) if unseen else None
         self._write_spool(chunk.data)
         if self._mismatch:
             return None
         unseen, diverged = stream.feed(chunk.data)
         if diverged:
-            self._mismatch = "it has started again, and its output is not the same as before"
-            self._notify(
-                f"{self._task_id} now writes different output, so stdout ends here; waiting for its end"
-            )
+            self._mismatch = "it restarted with different output"
+            self._notify(f"{self._task_id} diverged, so stdout stops here; waiting for it to finish")
         elif not stream.is_behind:
             self.close()  # caught up, so the attempt can no longer diverge
         return replace(chunk, data=unseen) if unseen else None
@@ -183,7 +179,7 @@ class Transcript:
             OutputMismatch: stdout differs. The error gives the task's outcome and where to find its output.
         """
         if not self._mismatch and self._stdout.is_behind and task.state is TaskState.SUCCEEDED:
-            truncation = "has started again, and has written only the beginning of its earlier output"
+            truncation = "restarted and wrote only a prefix of its earlier output"
             if isinstance(self._stdout, DisplayStream):
                 self._notify(f"{self._task_id} {truncation}")
             else:
@@ -191,11 +187,11 @@ class Transcript:
         if not self._mismatch:
             return
         outcome = views.tasks.format_outcome(task)
-        message = f"{outcome}, but stdout does not have its whole output: {self._mismatch}"
+        message = f"{outcome}, but stdout is incomplete: {self._mismatch}"
         if self._spool is not None:
             with suppress(OSError):
                 os.link(self._spool.name, saved_path := f"{self._spool.name}.stdout")
-                message += f"; its whole output is in {saved_path}"
+                message += f"; the full output is in {saved_path}"
         raise OutputMismatch(message, f"raftctl logs {self._task_id}, which prints up to 1 MiB")
 
     def close(self) -> None:

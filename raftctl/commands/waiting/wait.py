@@ -69,7 +69,7 @@ async def _warn_older_failure(
         if is_older and {task.task_id, task.job_id}.isdisjoint(resolution.ids) and not task.replaced_by:
             notify(
                 options,
-                f"note: the older task {task.task_id} with this name has failed, which does not count here; "
+                f"note: ignoring {task.task_id}, an older failed task with this name; "
                 "to get one outcome for several tasks, submit them as an array",
             )
 
@@ -201,21 +201,21 @@ async def _summarize(
 ) -> None:
     """Print a job's outcome counts, its failure reasons and a retry hint."""
     counts = {"succeeded": job.succeeded, "failed": job.failed, "cancelled": job.cancelled}
-    show(f"{job.job_id} ended: " + ", ".join(f"{count} {state}" for state, count in counts.items() if count))
+    show(
+        f"{job.job_id} finished: " + ", ".join(f"{count} {state}" for state, count in counts.items() if count)
+    )
     failures = []
     try:
         failures = await fetch_failures(client, job)
         for line in views.failures.format_groups(failures):
             show(line)
     except RaftdError as error:  # not fatal: the job has already finished
-        notify(options, f"the reasons of the failures cannot be read: {error.message}")
+        notify(options, f"cannot read the failure reasons: {error.message}")
     if job.failed:
         failed = [task for failure in failures for task in failure.tasks]
         # A graph cannot be retried as a whole.
         target = f"{job.job_id} --failed" if job.kind else " ".join(task.task_id for task in failed) or "TASK"
-        output.suggest(
-            options, f"to run the failed tasks again: raftctl retry {target}{suggest_mem_flag(failed)}"
-        )
+        output.suggest(options, f"to retry the failures: raftctl retry {target}{suggest_mem_flag(failed)}")
 
 
 async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:
@@ -226,7 +226,7 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
         report_detached(options, ids)
         raise
     for reply in replies:
-        hint = f"to run them again: raftctl retry {reply.id} --failed"
+        hint = f"to retry them: raftctl retry {reply.id} --failed"
         output.suggest(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {hint}")
 
 
@@ -255,8 +255,7 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequ
         if isinstance(item, Job) and len(records) < item.total:
             incomplete.append(item.job_id)
             notify(
-                options,
-                f"note: the cluster keeps only {len(records)} of the {item.total} tasks of {item.job_id}",
+                options, f"note: only {len(records)} of the {item.total} tasks of {item.job_id} are retained"
             )
         tasks |= {task.task_id: task for task in sorted(records, key=lambda task: task.array_index or 0)}
     documents = [views.data.dump_task(task) for task in tasks.values()]
@@ -265,7 +264,7 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequ
         exit_if_failed(finished)
         jobs = " ".join(incomplete)
         raise TaskNotFound(
-            f"the task list of {jobs} is incomplete", f"raftctl job wait {jobs}, which needs only the counts"
+            f"the task list of {jobs} is incomplete", f"for counts only: raftctl job wait {jobs}"
         )
 
 

@@ -46,8 +46,8 @@ def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
 def test_the_options_of_a_task_are_listed_in_groups(shell: Shell, command: str, first: str) -> None:
     sections = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", shell(command, "--help").out, re.MULTILINE)
     groups = {title: re.findall(r"^  (?:-\w, )?([\w-]+)", rows, re.MULTILINE) for title, rows in sections}
-    assert list(groups)[:3] == ["Arguments", "Everyday options", "Many values"]
-    assert groups["Everyday options"][0] == first
+    assert list(groups)[:3] == ["Arguments", "Common options", "Job arrays"]
+    assert groups["Common options"][0] == first
     assert groups["Other options"] == ["--request-id", "--help"], "add a new option to _HELP_GROUPS"
     assert max(map(len, groups.values())) <= 10
 

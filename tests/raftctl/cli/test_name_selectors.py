@@ -91,7 +91,7 @@ def test_a_wait_notes_an_older_failure_and_a_high_age(
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2")
     ran = shell("wait", "x")
-    assert (ran.code, "the older task t1" in ran.err, "x is t2, which finished" in ran.err) == (0, True, True)
+    assert (ran.code, "ignoring t1" in ran.err, "x is t2, which finished" in ran.err) == (0, True, True)
 
 
 def test_a_wait_counts_what_has_come_and_failed_meanwhile(shell: Shell, cluster: ThreadedCluster) -> None:

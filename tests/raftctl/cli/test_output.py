@@ -123,7 +123,8 @@ def test_an_error_during_the_wait_names_the_task(shell: Shell, monkeypatch: pyte
     monkeypatch.setattr(AsyncClient, "wait", refused)
     ran = shell("submit", "noop", "--wait")
     assert (
-        ran.err == "error: t1 was submitted, but then this failed: a token is needed\ntry: raftctl wait t1\n"
+        ran.err
+        == "error: t1 was submitted, but waiting for it failed: a token is needed\ntry: raftctl wait t1\n"
     )
 
 

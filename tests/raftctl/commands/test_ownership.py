@@ -32,10 +32,10 @@ def test_lists_show_owners_and_words_mean_ones_own(
         assert shell("task", "info", word, "-q").out == "t1\nt2\n"
     assert shell("task", "info", "other", "-q").out == "t4\n"
 
-    assert "needs the role operator" in shell("cancel", "--all-owners").err
+    assert "requires the operator role" in shell("cancel", "--all-owners").err
     assert shell("cancel", "all").out == "j1: 2 tasks cancelled\n"
     use_invitation(cluster, joined, "olga", "operator")
-    assert shell("cancel", "all").err == "there was nothing to cancel for the owner olga\n"
+    assert shell("cancel", "all").err == "nothing to cancel for the owner olga\n"
     assert sorted(shell("cancel", "all", "--all-owners", "-q").out.split()) == ["j2", "t4"]
 
 

@@ -76,7 +76,7 @@ def test_one_request_id_is_one_task(shell: Shell, cluster: ThreadedCluster) -> N
     ids = {shell("-q", "submit", "noop", "--request-id", "once").out for _ in range(3)}
     assert ids == {"t1\n"}
     assert len(cluster.tasks) == 1
-    assert "already known" in shell("submit", "noop", "--request-id", "once").out
+    assert "duplicate request id" in shell("submit", "noop", "--request-id", "once").out
 
 
 def test_a_request_that_raftctl_repeats_itself_is_new_for_its_user(
@@ -97,7 +97,7 @@ def test_an_unknown_kind_is_refused_at_once(shell: Shell) -> None:
 def test_a_program_in_place_of_a_kind_is_recognized(shell: Shell) -> None:
     ran = shell("submit", "echo", "hello", "you")
     assert ran.code == ExitCode.USAGE
-    assert ran.err.splitlines()[0] == "error: echo is a program, and not a kind of task"
+    assert ran.err.splitlines()[0] == "error: echo is a program, not a task kind"
 
 
 @pytest.mark.parametrize(
@@ -414,7 +414,7 @@ def test_a_failed_retry_prints_what_was_submitted(shell: Shell, monkeypatch: pyt
     shell("submit", "noop", "--array", "0-1")
     monkeypatch.setattr(AsyncClient, "retry", retry)
     ran = shell("task", "retry", "t1", "t99")
-    assert (ran.code, ran.out) == (ExitCode.NOT_FOUND, "submitted t3; t1 again\n")
+    assert (ran.code, ran.out) == (ExitCode.NOT_FOUND, "submitted t3; retry of t1\n")
 
 
 @pytest.mark.parametrize(
@@ -459,7 +459,7 @@ def test_a_task_that_no_node_can_run_is_accepted_with_a_note(
 ) -> None:
     gpu = ("submit", "noop", "--require", "gpu=yes")
     ran = shell(*gpu)
-    why = "(label gpu=yes is missing), so it waits; for details: raftctl task explain"
+    why = "(label gpu=yes is missing); for details: raftctl task explain"
     assert (ran.code, ran.out) == (0, "submitted t1\n")
     assert ran.err == f"note: no node can run t1 now {why} t1\n"
     assert "t2 now" in shell(*gpu, "--array", "0-3", "-o", "json").err
@@ -494,7 +494,7 @@ def test_waiting_shows_one_live_line_on_a_terminal(
 
     monkeypatch.setenv("NO_COLOR", "1")
     line = f"{'─' * 20} 0/2, 0 running, 0 failed"
-    ended = "j1 ended: 2 succeeded"
+    ended = "j1 finished: 2 succeeded"
     shown = screen_of(
         *("submit", "noop", "--array", "0-1", "--wait"), expected=f"j1 {line}", task_ids=("t1", "t2")
     )
@@ -522,8 +522,8 @@ def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster
     assert ran.err == (
         "submitted j1: 3 tasks, t1 to t3\n"
         "==> t2 noop [8] <==\nno light\nt2 failed on n1 in 0ms: exit status 1\n==> t1 noop [7] <==\n"
-        "j1 ended: 2 succeeded, 1 failed\n"
-        "1 x exit status 1 (8)\nto run the failed tasks again: raftctl retry j1 --failed\n"
+        "j1 finished: 2 succeeded, 1 failed\n"
+        "1 x exit status 1 (8)\nto retry the failures: raftctl retry j1 --failed\n"
     )
 
 
@@ -611,7 +611,7 @@ def test_everything_can_be_cancelled_at_once(
     assert {"j1: 2 tasks cancelled", "t1 cancelled"} <= set(ran.out.splitlines())
     pending = {one.task_id for one in cluster.tasks.values() if one.state == pb.TASK_STATE_PENDING}
     assert pending == left
-    assert shell("cancel", *words).err.startswith("there was nothing to cancel")
+    assert shell("cancel", *words).err.startswith("nothing to cancel")
 
 
 @pytest.mark.parametrize("words", [[], ["t1", "--mine"]])
@@ -656,8 +656,8 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Thre
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit status 1: no camera")
     ran = waiting.result()
     why = "1 x no light (8)\n1 x no camera (9)\n"
-    again = "to run the failed tasks again: raftctl retry j1 --failed\n"
-    summary = f"j1 ended: 1 succeeded, 2 failed\n{why}"
+    again = "to retry the failures: raftctl retry j1 --failed\n"
+    summary = f"j1 finished: 1 succeeded, 2 failed\n{why}"
     assert (ran.out, ran.err) == (f"submitted j1: 3 tasks, t1 to t3\n{summary}", again)
     assert (
         shell("job", "wait", "j1")
@@ -688,7 +688,7 @@ def test_lists_show_the_newest_and_end_with_the_latest(shell: Shell, cluster: Th
     cluster.end("t6")
     ran = shell("task", "list", "--limit", "2")
     assert [line.split()[0] for line in ran.out.splitlines()] == ["ID", "t5", "t6"]
-    assert ran.err == "there are older tasks: use --limit 20, or -o json for all\n"
+    assert ran.err == "older tasks omitted; use --limit 20, or -o json for all\n"
     assert shell("task", "list", "--limit", "2", "-q").out == "t5\nt6\n"
     for task_id in ("t4", "t5"):
         cluster.end(task_id)

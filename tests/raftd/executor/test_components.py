@@ -41,7 +41,7 @@ TABLE = [
     ("has ended, but that is not recorded yet", (assignment(1),), (), (1,), never, ReconcilePlan((), (), ())),
     ("belongs to an older assignment", (), (1,), (), always, ReconcilePlan((token(1),), (), ())),
     ("shall end", (assignment(1, stop=CANCEL),), (1,), (), always, ReconcilePlan((), ((token(1), CANCEL),), ())),
-    ("must stop, but has already ended", (assignment(1, stop=CANCEL),), (), (1,), never, ReconcilePlan((), (), ())),
+    ("must stop, but has already finished", (assignment(1, stop=CANCEL),), (), (1,), never, ReconcilePlan((), (), ())),
     ("must stop before it starts", (assignment(1, stop=CANCEL),), (), (), never,
      ReconcilePlan((), (), (assignment(1, stop=CANCEL),))),
     ("two attempts for one slot", (assignment(3), assignment(2)), (1,), (), never,

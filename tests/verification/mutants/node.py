@@ -262,7 +262,7 @@ MUTANTS = (
         tests=("tests/raftd/node/test_components.py",),
     ),
     Mutant(
-        "start an attempt again that has already ended",
+        "start an attempt again that has already finished",
         "an attempt that has ended is not started again, even if its end is not recorded yet",
         (
             Edit(

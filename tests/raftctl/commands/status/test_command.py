@@ -231,9 +231,7 @@ def test_a_stale_answer_about_tasks_says_so(shell: Shell, words: tuple[str, ...]
 
 def test_a_stale_answer_without_tasks_says_so(shell: Shell) -> None:
     assert shell("task", "list").err == "no tasks\n"
-    assert (
-        shell("task", "list", "--stale").err == "no tasks (STALE: this node may not know the latest ones)\n"
-    )
+    assert shell("task", "list", "--stale").err == "no tasks (STALE: this node may be out of date)\n"
 
 
 @pytest.mark.usefixtures("_short_timeouts")

@@ -42,7 +42,7 @@ def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: Threade
     cluster.end("t2")
     ran = running.result()
     assert (ran.code, ran.out.replace("x", "")) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
-    assert "error: a part of the stdout of t2 is missing\n" in ran.err
+    assert "error: the stdout of t2 is incomplete\n" in ran.err
 
 
 @pytest.mark.parametrize("size", [0, STDOUT_RESULT_BYTES - 1, STDOUT_RESULT_BYTES])
@@ -63,7 +63,7 @@ def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: ThreadedClus
     running = start_command(shell, cluster, "run", "--array", "1-50", "false", "{}")
     cluster.propose(Cancel(None, 1))
     lines = running.result().err.splitlines()
-    assert lines[1:] == ["t1 cancelled: cancelled", "j1 ended: 50 cancelled"]
+    assert lines[1:] == ["t1 cancelled: cancelled", "j1 finished: 50 cancelled"]
 
 
 def test_a_terminal_shows_no_headings_if_the_output_goes_to_a_file(

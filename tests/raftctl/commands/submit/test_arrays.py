@@ -102,9 +102,9 @@ def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("--each lr=1,2 noop x", "{lr} is not in the command"),
-        ("--each lr=1,2 --env A={lr} noop x", "{lr} is not replaced in --env"),
-        ("--each lr=1,2 --env A={lr.} noop {lr}", "{lr.} is not replaced in --env"),
+        ("--each lr=1,2 noop x", "{lr} is unused"),
+        ("--each lr=1,2 --env A={lr} noop x", "{lr} is not expanded in --env"),
+        ("--each lr=1,2 --env A={lr.} noop {lr}", "{lr.} is not expanded in --env"),
         ("--each lr=1,2 --in {rl}.csv noop {lr}", "{rl} is not a placeholder"),
         ("--array 1-2 noop {#}", "{#} is not a placeholder"),
         ("--array 1-2 --array=3-4 noop", "--array can be given only once"),
@@ -112,13 +112,13 @@ def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -
         ("--each-row a noop {x} --each-row b", "--each-row can be given only once"),
         ("--stdin a --stdin b noop", "--stdin can be given only once"),
         ("shell gzip ::: a b", "GNU parallel"),
-        ("--each lr=1 --each lr=2 noop {lr}", "--each lr is there twice"),
-        ("--each lr=1 --array 1-2 noop {lr}", "--array cannot be combined"),
+        ("--each lr=1 --each lr=2 noop {lr}", "--each lr is given twice"),
+        ("--each lr=1 --array 1-2 noop {lr}", "--array cannot be used"),
         ("--each-line /dev/null noop {}", "/dev/null has no lines"),
         ("--each-line - --stdin - noop {}", "can read standard input"),
-        ("--null noop x", "--null is only for --each-line"),
-        ("--max-running 2 noop x", "--max-running is only for arrays"),
-        ("--max-running 2 --array 1-9%3 noop", "are the same limit"),
+        ("--null noop x", "--null requires --each-line"),
+        ("--max-running 2 noop x", "--max-running requires a job array"),
+        ("--max-running 2 --array 1-9%3 noop", "cannot be used with %3"),
     ],
 )
 def test_options_that_cannot_mean_anything_are_refused(

@@ -19,7 +19,7 @@ from tests.raftctl.harness.shell import Shell
 
 def test_an_option_after_the_program_belongs_to_the_program(shell: Shell, cluster: ThreadedCluster) -> None:
     assert shell("submit", "shell", "--", "ls", "--wait").err.startswith(
-        "note: --wait is an argument of the program"
+        "note: --wait is passed to the program"
     )
     assert shell("submit", "shell", "--", "ls", "--all").err == ""
 
@@ -41,7 +41,7 @@ def test_a_place_for_values_without_values_is_explained(
 
 def test_a_variable_before_the_program_is_an_option(shell: Shell) -> None:
     said = shell("run", "SEED=1", "python", "train.py").err
-    assert said.startswith("error: SEED=1 sets a variable")
+    assert said.startswith("error: SEED=1 is a variable assignment")
     assert said.endswith(" run --env SEED=1 python train.py\n")
 
 
@@ -76,7 +76,7 @@ def test_a_file_that_gets_only_the_id_is_explained(
             check=True,
             env={"RAFTCTL_JOIN_FILE": joined, "XDG_STATE_HOME": str(tmp_path)},
         )
-    assert ended.stderr.startswith("note: stdout gets only the id of the task; for its output: raftctl ")
+    assert ended.stderr.startswith("note: only the id is printed; for the task's output: raftctl ")
     assert ended.stderr.endswith(" logs -f t1\n")
 
 

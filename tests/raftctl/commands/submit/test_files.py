@@ -86,9 +86,7 @@ def test_files_of_earlier_tasks_are_named_by_their_ids(
 def test_no_note_names_a_file_that_an_earlier_task_returns(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit(outputs=("*.csv",))
     ran = shell("submit", "--in", "t1:*.csv", "shell", "--", "wc", "b.csv", "train.py")
-    assert (
-        ran.err == "note: the task runs in its own directory, without train.py; to send it: --in train.py\n"
-    )
+    assert ran.err == "note: the task directory will not contain train.py; to upload it: --in train.py\n"
 
 
 def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: ThreadedCluster, here: Path) -> None:
@@ -111,8 +109,8 @@ def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: Threaded
             ("--in", "train.py", "--in", "data/../data/deep/../../../x/train.py", "noop"),
             "duplicate input file",
         ),
-        (("--in", "a 1.csv", "b.csv", "shell", "--", "true"), "b.csv is a file, not a kind of task"),
-        (("--in", "b.csv", "shell", "--", "./train.py"), "./train.py is not among the input files"),
+        (("--in", "a 1.csv", "b.csv", "shell", "--", "true"), "b.csv is a file, not a task kind"),
+        (("--in", "b.csv", "shell", "--", "./train.py"), "./train.py is not an input file"),
         (
             ("--in", "b.csv", "--cwd", "/tmp", "shell", "--", "true"),
             "a task with input or output files runs in a private directory, not in /tmp",
@@ -149,34 +147,30 @@ def test_what_is_not_a_file_cannot_be_sent(shell: Shell, cluster: ThreadedCluste
     assert (ran.code, sorted(ran.err.splitlines())) == (
         0,
         [
-            "note: data/deep/socket is not sent, because it is a socket",
-            "note: data/link is not sent, because it is a link to nothing",
-            "note: data/pipe is not sent, because it is a named pipe",
+            "note: data/deep/socket was skipped: it is a socket",
+            "note: data/link was skipped: it is a link to nothing",
+            "note: data/pipe was skipped: it is a named pipe",
         ],
     )
     for number in range(4):
         os.mkfifo(f"data/pipe {number}")
-    assert "note: 2 more of these are in data\n" in shell("submit", "--in", "data", "noop").err
+    assert "note: 2 more were skipped in data\n" in shell("submit", "--in", "data", "noop").err
 
 
 def test_a_file_that_an_argument_names_and_that_is_not_sent_gets_a_note(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
     ran = shell("submit", "--in", "b.csv", "shell", "--", "python", "train.py", "b.csv", "--epochs", "3")
-    assert (
-        ran.err == "note: the task runs in its own directory, without train.py; to send it: --in train.py\n"
-    )
+    assert ran.err == "note: the task directory will not contain train.py; to upload it: --in train.py\n"
 
 
 def test_without_a_shared_directory_the_files_must_be_sent(shell: Shell, cluster: ThreadedCluster) -> None:
     ran = shell("submit", "shell", "--", "python", "train.py")
-    assert ran.err == (
-        "note: the task runs in its own directory, without train.py; to send it: --in train.py\n"
-    )
+    assert ran.err == ("note: the task directory will not contain train.py; to upload it: --in train.py\n")
     assert shell("submit", "shell", "--", "sh", "-c", "python train.py | wc").err == ran.err
     ran = shell("submit", "shell", "--", "./train.py")
     assert ran.err == (
-        "error: ./train.py is not among the input files, and the task runs in its own directory\n"
+        "error: ./train.py is not an input file, and the task runs in a private directory\n"
         "try: --in train.py\n"
     )
     assert shell("submit", "--cwd", ".", "shell", "--", "./train.py").err == ""
@@ -246,9 +240,7 @@ def test_output_files_are_written_to_a_directory(
     cluster.end("t2", files={"frame_4": b"4", "log": b"two"})
 
     ran = shell("task", "result", "j1", "--into", "out")
-    assert ran.err.startswith(
-        "error: t1 and t2 have both returned log\ntry: raftctl result j1 --into 'out/{}'"
-    )
+    assert ran.err.startswith("error: t1 and t2 both returned log\ntry: raftctl result j1 --into 'out/{}'")
     assert not (here / "out").exists()
 
     ran = shell("task", "result", "j1", "--into", "out/{}")
@@ -263,7 +255,7 @@ def test_output_files_are_written_to_a_directory(
 
     shell("submit", "noop")
     cluster.end("t3")
-    assert "t3 has returned no files" in shell("task", "result", "t3", "--into", "out").err
+    assert "t3 has no output files" in shell("task", "result", "t3", "--into", "out").err
 
 
 def test_the_files_of_a_job_are_written_although_one_task_failed(
@@ -306,7 +298,7 @@ def test_a_project_is_sent_without_the_files_that_git_ignores(
     (here / ".gitignore").write_text("build\n.venv\n")
     assert shell(*words).out == "submitted t2\n"
     assert names("t2") == files | {".gitignore"}
-    assert shell("submit", "--project", ".", "noop").err.startswith("error: --project is for programs")
+    assert shell("submit", "--project", ".", "noop").err.startswith("error: --project cannot be used with")
 
 
 @pytest.mark.parametrize("words", [("--in", "."), ("--in", "*.join"), ("--project", ".")])

@@ -46,7 +46,7 @@ def test_the_files_of_each_task_arrive_when_it_has_succeeded(shell: Shell, clust
     cluster.end("t4", files={"c.o": b"last"})
     ran = running.result()
     assert ran.code == ExitCode.NOT_RUN
-    assert "error: files of 2 tasks were not written: t1 and t2 have both returned a.o" in ran.err
+    assert "error: files of 2 tasks were not written: t1 and t2 both returned a.o" in ran.err
     assert {path.name: path.read_text() for path in Path("built").iterdir()} == {
         "a.o": "first",
         "c.o": "last",
@@ -239,12 +239,12 @@ def test_resume_submits_only_what_is_missing_and_fetches_all_files(
     cluster.end("t5", files={"b.txt": b""})
     cluster.end("t3", files={"c.txt": b""})
     ran = running.result()
-    assert (ran.code, ran.err.splitlines()[0]) == (0, "1 done, 1 on the way, 2 to run")
+    assert (ran.code, ran.err.splitlines()[0]) == (0, "1 done, 1 in progress, 2 to run")
     assert sorted(path.stem for path in Path().glob("*.txt")) == ["a", "b", "c", "n w"]
     assert [task.array_index for task in cluster.tasks.values()] == [0, 1, 2, 0, 2]
     assert shell("run", *words).err.startswith("4 done, 0 to run\n")
 
-    assert "another command line" in shell("run", "--dry-run", *words[:-1], "other >{x}.txt").err
+    assert "different command line" in shell("run", "--dry-run", *words[:-1], "other >{x}.txt").err
     Path("data").write_text("new")
     assert "data differs" in shell("run", "--dry-run", *words).err
 
@@ -271,7 +271,7 @@ def test_rows_that_overwrite_one_file_get_a_note(shell: Shell) -> None:
     Path("s.csv").write_text("the id,r\na,L1\na,L2\n")
     words = ("run", "--dry-run", "--each-row", "s.csv", "--cwd")
     for end in ("> {the id}.sam", '2>"my dir/{the id}"', "&>{the id};true", ">| $HOME/{the id}", ">{r//}/x"):
-        assert "several tasks write" in shell(*words, ".", "cat {r} " + end).err, end
+        assert "several tasks overwrite" in shell(*words, ".", "cat {r} " + end).err, end
     for end in (
         ">> {the id}",
         ">{the id}.{r}",

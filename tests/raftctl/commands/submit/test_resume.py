@@ -31,11 +31,11 @@ def test_paths_and_env_are_compared_but_not_resources(
     for more, said in (
         ("--mem 1G --cpus 2 --limit db=1 --retries 3 --priority 4 --inherit-env SHELL", "1 done"),
         ("--cwd other/..", "1 done"),
-        ("--cwd other", "another directory"),
-        ("--stdout new/out", "another --stdout"),
+        ("--cwd other", "different working directory"),
+        ("--stdout new/out", "different --stdout"),
         ("--stderr err", "or --stderr"),
-        ("--env A=2", "another --env"),
-        ("--env B=", "another --env"),
+        ("--env A=2", "different --env"),
+        ("--env B=", "different --env"),
     ):
         assert said in shell("run", "--resume", "--dry-run", *words, *more.split(), "echo a").err, more
 
@@ -65,7 +65,7 @@ def test_a_stdout_file_must_be_there_and_belong_to_the_task(
     monkeypatch.setattr(runtime_env, "_is_shared", lambda _: True)
     assert "1 done, 1 to run" in shell(*words).err
     Path("r1").write_text("half")
-    assert "1 done, 1 on the way, 0 to run" in shell(*words).err
+    assert "1 done, 1 in progress, 0 to run" in shell(*words).err
     cluster.end("t3", pb.TASK_STATE_FAILED)
     assert "1 done, 1 to run" in shell(*words).err
     cluster.end("t4")

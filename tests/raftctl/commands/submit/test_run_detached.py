@@ -45,8 +45,8 @@ def test_notes_say_what_a_detached_program_gets_and_returns(
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"b\na\n")))
     assert shell("run", "-d", "--out", "sorted", "sort", "-o", "sorted").err.splitlines() == [
-        "note: t1 has got all of the standard input; if it needs none: </dev/null",
-        "to get its files when it has ended: raftctl result t1 --into DIR",
+        "note: t1 consumed all of standard input; if it needs none: </dev/null",
+        "to download its files when it finishes: raftctl result t1 --into DIR",
     ]
     assert sent[0].payload == b"b\na\n"
 

@@ -175,7 +175,7 @@ def test_an_earlier_task_with_variables_does_not_make_resume_refuse_a_command_li
     ],
 )
 def test_a_syntax_with_other_rules_for_quotes_is_refused(line: str) -> None:
-    with pytest.raises(UsageError, match="cannot be put into a command line"):
+    with pytest.raises(UsageError, match="cannot safely quote"):
         build_shell_argv(line, ArrayRange.each([VALUE]))
 
 

@@ -57,7 +57,7 @@ def test_the_output_of_failed_tasks(shell: Shell) -> None:
     assert ran.out == "two\n" * 3
     first = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n1 in 0ms: ValueError: price -1"]
     assert ran.err.splitlines()[:4] == first
-    assert shell("logs", "t3", "--failed").err == "none of these tasks has failed\n"
+    assert shell("logs", "t3", "--failed").err == "no failed tasks\n"
     assert shell("logs", "j1").out == "one\ntwo\n" * 2 + "fine\n" + "one\ntwo\n"
 
 
@@ -66,13 +66,13 @@ def test_logs_counts_the_tasks_that_it_leaves_out(shell: Shell, cluster: Threade
     cluster.propose(Cancel(2, None), Cancel(3, None))
     assert shell("logs", "j1").err.splitlines() == [
         "t2 cancelled: cancelled",
-        "1 more task ended in the same way without running; to see all: raftctl task list --job j1",
+        "1 more task finished the same way without running; to see all: raftctl task list --job j1",
     ], "pending tasks are not counted"
     shell("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")
     shell("wait", "j2")
     assert shell("logs", "j2", "--failed").err.splitlines() == [
         f"t5 failed: {cluster.tasks['t5'].reason}",
-        "1 more task ended in the same way without running; to see all: raftctl task list --job j2",
+        "1 more task finished the same way without running; to see all: raftctl task list --job j2",
     ]
 
 

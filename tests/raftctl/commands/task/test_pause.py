@@ -25,7 +25,7 @@ def test_commands_reach_all_retries_of_a_job(shell: Shell, cluster: ThreadedClus
     cluster.submit(array=ArraySpec(1, count))
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="old reason")
     shell("cancel", "j1")
-    assert shell("pause", "j1").out == "j1 has already ended\n"
+    assert shell("pause", "j1").out == "j1 has already finished\n"
     shell("retry", "j1", "--failed")
     cluster.end(f"t{count + 1}", pb.TASK_STATE_FAILED, reason="new reason")
     assert set(shell("task", "list", "j1", "-q").out.split()) == {f"t{count + 1 + at}" for at in range(count)}
@@ -35,7 +35,7 @@ def test_commands_reach_all_retries_of_a_job(shell: Shell, cluster: ThreadedClus
         assert shell(*line.split()).out.startswith(f"j1: {count - 1} tasks"), line
     ran = shell("wait", "j1")
     assert ran.code == ExitCode.TASK_FAILED
-    assert f"j1 ended: 1 failed, {count - 1} cancelled" in ran.out
+    assert f"j1 finished: 1 failed, {count - 1} cancelled" in ran.out
     assert ("new reason" in ran.out, "old reason" in ran.out) == (True, False)
 
 
@@ -51,7 +51,7 @@ def test_wait_includes_retries_and_reused_tasks(
     wait_until(lambda: cluster.rpc_count("Watch"), 30, "the command waits")
     cluster.end(last, pb.TASK_STATE_SUCCEEDED, last.encode())
     ran = waiting.result()
-    assert (ran.code, ran.out) == (0, f"{job_id} ended: 2 succeeded\n")
+    assert (ran.code, ran.out) == (0, f"{job_id} finished: 2 succeeded\n")
     assert shell("result", job_id).out == "t3t2"
 
 
@@ -91,7 +91,7 @@ def test_wait_says_that_the_work_is_paused(
     wait_until(lambda: said, 30, "a note")
     cluster.propose(Cancel(job_id=1))
     waiting.result()
-    assert said[0] == f"note: {ident} is paused; to let it go on: raftctl resume {ident}"
+    assert said[0] == f"note: {ident} is paused; to continue: raftctl resume {ident}"
 
 
 def test_resume_names_the_job_of_reused_tasks_that_stay_paused(
@@ -102,7 +102,7 @@ def test_resume_names_the_job_of_reused_tasks_that_stay_paused(
     cluster.end("t1", pb.TASK_STATE_FAILED)
     shell("pause", "j1")
     shell("retry", "j1", "--failed")
-    assert shell("resume", "j2").err == "note: j2 is paused; to let it go on: raftctl resume j1\n"
+    assert shell("resume", "j2").err == "note: j2 is paused; to continue: raftctl resume j1\n"
     assert shell("resume", "j1", "j2").err == ""
 
 

@@ -118,7 +118,7 @@ async def test_a_lost_node_is_not_waited_for(capfdbinary: pytest.CaptureFixture[
     await follow(ScriptedClient((None, running_task(lost)), (b"done", finished_task(lost))))
     assert capfdbinary.readouterr() == (
         b"done",
-        b"t1: the connection to n2 is lost, so it runs again on n3\n",
+        b"t1: lost the connection to n2; restarting on n3\n",
     )
 
 

@@ -17,7 +17,7 @@ async def test_the_line_of_a_running_task_has_its_node_and_its_progress(cluster:
     cluster.submit()
     cluster.start("t1")
     async with make_client(cluster, TIMEOUT_S) as client:
-        assert str(await progress._poll_task(client, "t1")).startswith("t1 runs on n1, ")
+        assert str(await progress._poll_task(client, "t1")).startswith("t1 running on n1, ")
         cluster.nodes["n1"].response_hooks["Status"] = lambda status: setattr(
             status.executing[0], "progress", 0.5
         )
@@ -34,7 +34,7 @@ async def test_the_line_reports_an_outage_and_ends_at_a_refusal(monkeypatch: pyt
 
     await progress._refresh_loop(look, shown.append)
     (line,) = shown
-    assert re.fullmatch("no answer for .*: no node leads", str(line))
+    assert re.fullmatch("no response for .*: no node leads", str(line))
 
 
 async def test_a_task_that_does_not_begin_is_explained_and_still_awaited(

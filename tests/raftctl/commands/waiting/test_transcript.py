@@ -94,7 +94,7 @@ def test_no_file_is_left_if_it_is_not_needed_or_the_disk_is_full(
 ) -> None:
     assert print_attempts([[b"ab"], [b"x", b"y"], [b"a", b"bc"]]) == (b"ab|c", "")
     monkeypatch.setattr(_transcript, "MIN_FREE_BYTES", 1 << 62)
-    assert print_attempts([[b"a"], [b"b"]])[1].endswith("not the same as before")
+    assert print_attempts([[b"a"], [b"b"]])[1].endswith("different output")
     assert not list(tmp_path.iterdir())
 
 
@@ -116,6 +116,6 @@ def test_a_shorter_output_is_an_error_only_after_a_success() -> None:
         transcript.begin_attempt()
         transcript.feed(chunk(b"a"))
         transcript.check_complete(FAILED)
-        with pytest.raises(OutputMismatch, match="only the beginning"):
+        with pytest.raises(OutputMismatch, match="only a prefix"):
             transcript.check_complete(SUCCEEDED)
     assert print_attempts([[b"abc"], [b"a"]], is_terminal=True) == (b"abc|", "")
