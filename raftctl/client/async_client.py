@@ -33,7 +33,7 @@ from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, Cl
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.pagination import paginate
-from raftctl.client.reads.task_output import read_output
+from raftctl.client.reads.task_output import join_stdout, read_output
 from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.channels import UnaryRpc
 from raftctl.discovery.endpoints import Endpoints
@@ -704,6 +704,7 @@ class AsyncClient(Caller, FileTransfers):
             WaitTimedOut: the timeout expired. The task continues.
             BlobNotFound, BlobDamaged: the result blob has no intact replica.
             NotInBackup: the cluster was restored from a backup without this result.
+            LogsGone: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
         """
         if isinstance(task, str) and is_job(task := await selectors.resolve_one(self, task, runs=True)):
             raise errors.InvalidRequest(
@@ -719,6 +720,8 @@ class AsyncClient(Caller, FileTransfers):
             raise errors.TaskFailed(
                 f"{record.task_id} {record.state}{suffix}", f"raftctl logs {record.task_id}"
             )
+        if record.stdout_tail:
+            return await join_stdout(record, self.logs(record.task_id))
         if record.result is None:
             return b""
         if record.result.blob is not None:

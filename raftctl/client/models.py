@@ -17,6 +17,7 @@ from msgspec.structs import astuple, force_setattr
 from raftctl.base.arguments import Coerced, coerce_argument, coerce_fields
 from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
+from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from raftd.scheduler.state.model import (
     MAX_REUSED,
     ArraySpec,
@@ -481,6 +482,13 @@ class Task(ReadResult):
     paused: bool = False
     surroundings_digest: str = ""
     read: ReadInfo | None = None
+
+    @property
+    def stdout_tail(self) -> bytes:
+        """The inline result if it may be only the end of a program's stdout; otherwise empty."""
+        inline = (self.result.inline if self.result else None) or b""
+        is_program = self.kind == "shell" or any(attempt.exit_status == 0 for attempt in self.attempts)
+        return inline if is_program and len(inline) == STDOUT_RESULT_BYTES else b""
 
     @property
     def last_attempt(self) -> Attempt | None:

@@ -92,8 +92,10 @@ def _inspect_fields(cls: type[Any]) -> list[tuple[str, str, bool]]:
 @dump.register
 def dump_task(task: Task) -> Data:
     """Serialize a task and its attempts."""
+    result = dump_result(task.result)
     return {
         **dump_fields(task, waiting_for="after", read="", surroundings_digest=""),
+        "result": {**result, "tail": True} if result and task.stdout_tail else result,
         "name": task.name or None,
         "values": {value.name or "{}": value.text for value in task.values} or None,
         "stdout": task.stdout or None,

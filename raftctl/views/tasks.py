@@ -350,6 +350,8 @@ def _format_result(task: Task) -> str | None:
     result = data.dump_result(task.result)
     if result is None:
         return None
+    if task.stdout_tail:
+        return qualify(f"at least {result['size_bytes']} bytes; see `raftctl result {task.task_id}`")
     if "digest" in result:
         return f"blob {result['digest'][:16]}…, {result['size_bytes']} bytes"
     text = result.get("text")

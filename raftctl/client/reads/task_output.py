@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Callable
 
 from msgspec.structs import replace
 
@@ -45,6 +45,20 @@ def inline_stdout(task: Task) -> bytes | None:
         return None
     stdout = b"" if task.result is None else task.result.inline
     return stdout if stdout is not None and len(stdout) < STDOUT_RESULT_BYTES else None
+
+
+async def join_stdout(task: Task, logs: AsyncIterable[LogChunk]) -> bytes:
+    """Return a program's complete stdout from its logs. Raises LogsGone if any of it is missing."""
+    with contextlib.suppress(errors.LogsGone):
+        chunks = [chunk async for chunk in logs if chunk.stream is OutputStream.STDOUT]
+        stdout = b"".join(chunk.data for chunk in chunks)
+        if stdout.endswith(task.stdout_tail) and not any(chunk.left_out_bytes for chunk in chunks):
+            return stdout
+    hint = f"raftctl logs {task.task_id} for what remains; rerun it with --stdout FILE to keep everything"
+    raise errors.LogsGone(
+        f"the cluster has only part of the stdout of {task.task_id}",
+        f"its --stdout file, {task.stdout}" if task.stdout else hint,
+    )
 
 
 class OutputCursor:
