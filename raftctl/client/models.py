@@ -430,6 +430,7 @@ class Task(ReadResult):
         scheduled_at_ms: for a scheduled run, its due time.
         replaced_by: the retry that replaces this unsuccessful task.
         paused: whether new attempts are held until `resume`. A paused schedule skips its runs.
+        shell: the shell and options that replace ``sh`` in `args`, on nodes that have it.
         surroundings_digest: for your own named programs, a digest of the working directory and `Submission.env`.
         read: the response's freshness; None inside a `Change`.
     """
@@ -481,6 +482,7 @@ class Task(ReadResult):
     replaced_by: str | None = None
     paused: bool = False
     surroundings_digest: str = ""
+    shell: tuple[str, ...] = ()
     read: ReadInfo | None = None
 
     @property
@@ -511,6 +513,7 @@ class Job(ReadResult):
         reused_count: how many of `total` were reused by ``--resume`` or a retry.
         evicted_count: how many of `total` were evicted or purged, with their results. Always 0 in `Client.jobs`.
         args: an array's argument template. Omitted by `Client.jobs`.
+        shell: the shell and options that replace ``sh`` in `args`, on nodes that have it.
         read: the response's freshness.
         title: its name, or else its command line.
     """
@@ -540,6 +543,7 @@ class Job(ReadResult):
     paused: bool = False
     reused_count: int = 0
     evicted_count: int = 0
+    shell: tuple[str, ...] = ()
 
     @property
     def task_ids(self) -> tuple[str, ...]:

@@ -94,7 +94,7 @@ def dump_task(task: Task) -> Data:
     """Serialize a task and its attempts."""
     result = dump_result(task.result)
     return {
-        **dump_fields(task, waiting_for="after", read="", surroundings_digest=""),
+        **dump_fields(task, waiting_for="after", read="", surroundings_digest="", shell=""),
         "result": {**result, "tail": True} if result and task.stdout_tail else result,
         "name": task.name or None,
         "values": {value.name or "{}": value.text for value in task.values} or None,
@@ -153,7 +153,7 @@ def dump_blob(stat: BlobStat) -> Data:
 def dump_job(job: Job) -> Data:
     """Serialize a job and its task counts."""
     return {
-        **dump_fields(job, first_task_id="", args="", evicted_count="", read=""),
+        **dump_fields(job, first_task_id="", args="", shell="", evicted_count="", read=""),
         "name": job.name or None,
         "kind": job.kind or None,
         "max_failures": job.max_failures or None,

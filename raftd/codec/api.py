@@ -25,7 +25,7 @@ from raftd.scheduler.rules.request_ids import (
     strip_owner,
 )
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
-from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE, files_for
+from raftd.scheduler.state.file_names import SHELL_VARIABLE, SURROUNDINGS_VARIABLE, files_for
 from raftd.scheduler.state.model import (
     ArraySpec,
     Attempt,
@@ -64,6 +64,7 @@ from raftd.scheduler.state.resources import (
     check_max_running,
 )
 from raftd.scheduler.state.wall_clock import Dates
+from raftd.slot.scripts import USER_SHELLS
 from raftd.wire.proto_mapper import ProtoMapper, parse_id
 
 TOKEN = ProtoMapper(FencingToken, pb.FencingToken)
@@ -95,7 +96,7 @@ _JOB = ProtoMapper(
         "retry_of",
         "priority",
     ],
-    only_message=["graph", "reused_count", "title", "args", "evicted_count"],
+    only_message=["graph", "reused_count", "title", "args", "shell", "evicted_count"],
 )
 _EXPLANATION = ProtoMapper(
     Explanation,
@@ -149,7 +150,7 @@ _TASK = ProtoMapper(
     pb.Task,
     names={"id": "task_id"},
     only_record=["spec", "attempts", "after", "returns", "stored", "revivable", "counts_in", "keeps_files"],
-    only_message=[*_SPEC.paths, "env_names", "attempts", "waiting_for", "title", "hidden"],
+    only_message=[*_SPEC.paths, "env_names", "attempts", "waiting_for", "title", "hidden", "shell"],
 )
 
 
@@ -358,6 +359,7 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
         request_id=strip_owner(task.request_id),
         hidden=not task.request_id,  # only empty if ``raftd.services.ownership`` has redacted it
         title=task_title(task),
+        shell=encode_shell(task.spec) if task.spec.env else None,
         env_names=[name for name, _ in task.spec.env if name != SURROUNDINGS_VARIABLE],
         state=task.state.public_state,
         submitted_at_ms=dates.date_ms(task.submitted_at_ms),
@@ -369,6 +371,12 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
         ],
         waiting_for=[_encode_dependency(dep) for dep in task.after if not task.state.terminal],
     )
+
+
+def encode_shell(spec: TaskSpec) -> list[str]:
+    """Return the shell and options that replace ``sh`` in the task's command, if any."""
+    name = dict(spec.env).get(SHELL_VARIABLE, "").rpartition("/")[2]
+    return [name, USER_SHELLS[name]] if name in USER_SHELLS and spec.args[-3:-1] == ("sh", "-c") else []
 
 
 def _encode_needs(needs: Needs) -> pb.Needs:

@@ -1720,6 +1720,7 @@ class Task(_message.Message):
     REPLACED_BY_FIELD_NUMBER: _builtins.int
     SURROUNDINGS_DIGEST_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
+    SHELL_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1814,6 +1815,10 @@ class Task(_message.Message):
     def schedule(self) -> Global___Schedule:
         """present if it is or was a schedule"""
 
+    @_builtins.property
+    def shell(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """replaces sh in a trailing `sh -c LINE` on nodes that have it, e.g. bash --norc"""
+
     def __init__(
         self,
         *,
@@ -1864,10 +1869,11 @@ class Task(_message.Message):
         replaced_by: _builtins.str = ...,
         surroundings_digest: _builtins.str = ...,
         paused: _builtins.bool = ...,
+        shell: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "surroundings_digest", b"surroundings_digest", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "surroundings_digest", b"surroundings_digest", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015
@@ -1949,6 +1955,7 @@ class Job(_message.Message):
     PAUSED_FIELD_NUMBER: _builtins.int
     REUSED_COUNT_FIELD_NUMBER: _builtins.int
     EVICTED_COUNT_FIELD_NUMBER: _builtins.int
+    SHELL_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1987,6 +1994,10 @@ class Job(_message.Message):
     def usage(self) -> Global___Usage:
         """aggregated over finished attempts"""
 
+    @_builtins.property
+    def shell(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in Task; set together with args"""
+
     def __init__(
         self,
         *,
@@ -2014,10 +2025,11 @@ class Job(_message.Message):
         paused: _builtins.bool = ...,
         reused_count: _builtins.int = ...,
         evicted_count: _builtins.int = ...,
+        shell: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "cancelled", b"cancelled", "changed_index", b"changed_index", "evicted_count", b"evicted_count", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "paused", b"paused", "pending", b"pending", "reused_count", b"reused_count", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "cancelled", b"cancelled", "changed_index", b"changed_index", "evicted_count", b"evicted_count", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "paused", b"paused", "pending", b"pending", "reused_count", b"reused_count", "running", b"running", "shell", b"shell", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

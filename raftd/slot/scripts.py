@@ -13,7 +13,7 @@ from collections.abc import Sequence
 SHELLS = ("sh", "bash", "dash", "ksh", "zsh")
 """A script passed to one of these needs no shebang or execute permission, but still needs Unix line endings."""
 
-_USER_SHELLS = {"bash": "--norc", "zsh": "--no-rcs"}
+USER_SHELLS = {"bash": "--norc", "zsh": "--no-rcs"}
 """Shells that can stand in for sh, with the option that skips their rc files, which could change ``PATH``."""
 
 UTF_8_BOM, UTF_16_BOMS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
@@ -33,10 +33,10 @@ def with_shell(argv: Sequence[str], shell: str, path: str) -> Sequence[str]:
         path: the value of ``PATH``.
     """
     name = os.path.basename(shell)
-    if name in _USER_SHELLS and tuple(argv[-3:-1]) == ("sh", "-c"):
+    if name in USER_SHELLS and tuple(argv[-3:-1]) == ("sh", "-c"):
         for file in (_which(shell, "/", path), _which(name, "/", path)):
             if os.path.isfile(file) and os.access(file, os.X_OK):
-                return (*argv[:-3], file, _USER_SHELLS[name], *argv[-2:])
+                return (*argv[:-3], file, USER_SHELLS[name], *argv[-2:])
     return argv
 
 
