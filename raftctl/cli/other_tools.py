@@ -41,7 +41,7 @@ _EQUIVALENTS = {
     "config": "raftctl cluster use NAME",
     "cron, crontab, scrontab, create cronjob, run --schedule": "raftctl run -d --cron '30 2 * * *' PROGRAM",
     "crontab -l, get cronjobs": "raftctl task list --state scheduled",
-    "at": "raftctl run -d --delay 2h PROGRAM",
+    "at, run --at, run --begin, submit --at, submit --begin": "raftctl run -d --delay 2h PROGRAM",
 }
 """Each key is a comma-separated list of command prefixes, or of commands with an unsupported option."""
 

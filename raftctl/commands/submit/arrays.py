@@ -60,11 +60,12 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
         _check_placeholders(task_options, templates, tuple(values), table)
     if values and "" not in values and any("{}" in arg for arg in args):  # e.g. `find {dir} -exec rm {} +`
         notify(options, "note: {} expands to the array index; for a literal one: --each 'text={}' and {text}")
+    max_failures = task_options.max_failures or 0
     if not values:
         _warn_single_index(options, task_options.array)
-        return parse_array(task_options.array, task_options.max_failures, task_options.max_running)
+        return parse_array(task_options.array, max_failures, task_options.max_running)
     return ArrayRange.each(
-        values, zipped=table, max_failures=task_options.max_failures, max_running=task_options.max_running
+        values, zipped=table, max_failures=max_failures, max_running=task_options.max_running
     )
 
 
@@ -123,6 +124,8 @@ def _read_lines(options: GlobalOptions, task_options: TaskOptions) -> Sequence[s
     lines, empty_count = split_lines(read_input(path, options.explicit_timeout_s), null=task_options.null)
     if not lines:
         raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
+    if not task_options.null and any("\r" in line for line in lines):
+        notify(options, "note: --each-line values contain carriage returns; only a newline ends a line")
     if empty_count:
         notify(options, f"note: skipped {pluralize(empty_count, 'empty line')}")
     return lines

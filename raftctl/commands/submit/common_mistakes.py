@@ -5,6 +5,7 @@ import re
 import stat
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TextIO
 
 from raftctl.cli.options import GlobalOptions
@@ -13,9 +14,11 @@ from raftctl.cli.output import notify, suggest
 from raftctl.cli.programs import is_assignment, is_command_line, is_script
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.models import Submission
+from raftctl.client.placeholders import find_placeholders
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
+from raftd.slot.scripts import SHELLS
 
 _PLACEHOLDER_PROGRAMS = ("find", "fd", "xargs", "parallel")
 """Programs that expand ``{}`` themselves."""
@@ -25,6 +28,11 @@ _INTERACTIVE_PROGRAMS = ("bash", "sh", "zsh", "python", "python3", "ipython")
 
 _FD_PATH_PATTERN = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
 """Matches the path from a process substitution, ``<(...)``. bash and zsh use descriptors 10 and above."""
+
+_LOG_PLACEHOLDER_PATTERN = r"%\d*[AaJjNnstux](?![^\W_])|%?(\{[^{}]*\})"
+"""Matches Slurm's ``%j``, HyperQueue's ``%{JOB_ID}`` and our own ``{name}``."""
+
+_SCRIPT_HEADER_BYTES = 16 * 1024
 
 
 def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]) -> None:
@@ -48,6 +56,29 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
                 f"a task cannot open {match[1]}, a process substitution in your shell",
                 "quote the whole command line: raftctl run 'diff <(sort a) <(sort b)'",
             )
+
+
+def check_log_placeholders(submission: Submission) -> None:
+    """Reject placeholders in ``--stdout`` and ``--stderr`` that would end up in the file name literally."""
+    if submission.literal_braces:
+        return
+    for option, path in (("--stdout", submission.stdout), ("--stderr", submission.stderr)):
+        known = find_placeholders([path], submission.array.names) if submission.array else {}
+        for match in re.finditer(_LOG_PLACEHOLDER_PATTERN, path):
+            if match[1] not in known:
+                hint = "{} or {NAME} in a job array, or --literal-braces to keep this file name"
+                raise UsageError(f"{match[0]} is not expanded in {option}", hint)
+
+
+def warn_batch_directives(options: GlobalOptions, submission: Submission) -> None:
+    """Warn that other schedulers' directives in a script, such as ``#SBATCH``, have no effect."""
+    operands = (arg for arg in submission.args if not arg.startswith("-"))
+    script = next((arg for arg in operands if os.path.basename(arg) not in SHELLS), "")
+    if submission.kind != "shell" or not os.path.isfile(script):
+        return
+    with suppress(OSError), open(script, encoding="latin-1") as file:  # the node reports unreadable scripts
+        if match := re.search(r"(?m)^(#(?:SBATCH|HQ|PBS|BSUB|\$))[ \t]+-", file.read(_SCRIPT_HEADER_BYTES)):
+            notify(options, f"note: {match[1]} directives in {script} are ignored; use raftctl's options")
 
 
 def warn_detached(options: GlobalOptions, submission: Submission, ident: str) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from raftctl import views
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.output import notify
 from raftctl.client.placeholders import MAX_KIND_CHARS, find_placeholders
 from raftctl.commands.submit.option_values import read_input
 from raftctl.errors import UsageError
@@ -59,6 +60,7 @@ def read_table(
             name for name, cell in zip(header, cells, strict=True) if name in used_names and not cell
         ]:
             raise UsageError(f"{source}, line {lineno}: column {empty[0]} is empty")
+    _warn_verbatim(options, source, rows, [header.index(name) for name in used_names])
     valid = [name for name in names if name.isprintable() and len(name) <= MAX_KIND_CHARS]
     # The first column labels the task. In `task list -o csv` output, use the first one after the built-in columns.
     builtin = views.data.CSV_COLUMNS
@@ -67,6 +69,16 @@ def read_table(
     stored = used_names.union(valid if len(names) <= _MAX_STORED_COLUMNS else label_column)
     positions = {name: header.index(name) for name in names if name in stored}
     return names, {name: [cells[column] for cells in rows.values()] for name, column in positions.items()}
+
+
+def _warn_verbatim(
+    options: GlobalOptions, source: str, rows: dict[int, list[str]], columns: list[int]
+) -> None:
+    """Warn about the first row that resembles a comment, and the first padded cell in `columns`."""
+    if comments := [lineno for lineno, row in rows.items() if row[0].startswith("#")]:
+        notify(options, f"note: {source}, line {comments[0]} starts with # but is a row, not a comment")
+    if padded := [lineno for lineno, row in rows.items() for i in columns if row[i] != row[i].strip()]:
+        notify(options, f"note: {source}, line {padded[0]}: whitespace around a value is kept")
 
 
 def _parse_header(header: Sequence[str]) -> list[str | None]:

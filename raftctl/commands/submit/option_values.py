@@ -12,10 +12,10 @@ from raftctl.errors import UsageError
 from raftd.errors import InvalidRequest
 from raftd.scheduler.state.resources import new_needs
 
-_INDEXES_PATTERN = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::(\d{1,18}))?)?"
+_INDEXES_PATTERN = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::0*([1-9]\d{0,17}))?)?"
 _MAX_INDEXES = 1_000_000
 """Bounds raftctl's memory use. The cluster's own limit is lower."""
-_BACKOFF_PATTERN = r"exp:([^.]+)\.\.(.+)"
+_BACKOFF_PATTERN = r"exp:(.+?)\.\.(.+)"
 
 
 def parse_pair(option: str, text: str) -> tuple[str, str]:
@@ -60,10 +60,8 @@ def parse_array(text: str | None, max_failures: int, max_running: int = 0) -> Ar
 def _parse_indexes(text: str, part: str) -> range:
     """Parse one item of an index list: ``7``, ``0-63`` or ``1-9:2``."""
     match = re.fullmatch(_INDEXES_PATTERN, part)
-    indexes = (
-        range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1) or 1) if match else range(0)
-    )
-    if not indexes or (match is not None and match[3] == "0"):
+    indexes = range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1)) if match else None
+    if not indexes:
         raise UsageError(
             f"invalid --array '{text}': expected indexes or ranges", "--array 0-63, 4,8,15 or 1-9:2"
         )

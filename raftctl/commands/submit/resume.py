@@ -23,7 +23,7 @@ from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import task_group
+from raftctl.cli.runner import background_task, task_group
 from raftctl.cli.selectors import IdKind, resolve_ids
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
@@ -50,6 +50,7 @@ from raftctl.commands.waiting.messages import (
     warn_accepted,
     warn_unschedulable,
 )
+from raftctl.commands.waiting.progress import watch_for_pause
 from raftctl.commands.waiting.task_output import print_as_completed, raise_if_incomplete
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.discovery import last
@@ -325,7 +326,12 @@ async def resume(
     downloader.reused_indexes = plan.indexes
     downloader.succeeded_ids = {task.task_id for task in plan.succeeded}
     task_ids = [task.task_id for task in plan.active]
-    async with task_group() as group:
+    if any(task.result and task.result.inline and not task.stdout for task in plan.succeeded):
+        hint = f"raftctl result {shlex.quote(submission.name)}"
+        output.suggest(options, f"note: skipped tasks' output is not repeated; for all output: {hint}")
+    # A new job reports its own paused tasks, including reused ones.
+    watched = set() if accepted and accepted.job_id else {task.job_id or task.task_id for task in plan.active}
+    async with background_task(watch_for_pause(options, client, sorted(watched), {})), task_group() as group:
         job_wait = None
         if accepted is not None:
             output.notify(options, format_submitted(accepted))

@@ -7,7 +7,12 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.models import Submission
 from raftctl.commands.submit.arrays import build_array
-from raftctl.commands.submit.common_mistakes import check_common_mistakes, warn_gpu_variables
+from raftctl.commands.submit.common_mistakes import (
+    check_common_mistakes,
+    check_log_placeholders,
+    warn_batch_directives,
+    warn_gpu_variables,
+)
 from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.files import attach_files
 from raftctl.commands.submit.option_values import (
@@ -70,6 +75,8 @@ async def build_submission(
         inherit_env=tuple(task_options.inherit_env or ()),
     )
     check_resources(submission)
+    check_log_placeholders(submission)
+    warn_batch_directives(options, submission)
     warn_gpu_variables(options, submission)
     if submission.array and submission.array.size > _MAX_TASKS:
         raise UsageError(f"the job array is too large: {submission.array.size} tasks", "submit it in parts")
@@ -82,8 +89,8 @@ def _check_ranges(task_options: TaskOptions) -> None:
         ("--cpus (--slots)", task_options.slots, 1, _MAX_COUNT),
         ("--retries", task_options.retries, 0, _MAX_COUNT),
         ("--max-running", task_options.max_running, 0, _MAX_COUNT),
-        ("--max-failures", task_options.max_failures, 0, _MAX_COUNT),
+        ("--max-failures", task_options.max_failures, 1, _MAX_COUNT),
         ("--priority", task_options.priority, -(1 << 31), (1 << 31) - 1),
     ):
-        if not low <= value <= high:
+        if value is not None and not low <= value <= high:
             raise UsageError(f"invalid {option} {value}: expected {low} to {high}")

@@ -133,7 +133,9 @@ class TaskOptions(Record, kw_only=True):
         int,
         typer.Option("--max-running", "-j", metavar="N", help="Limit concurrency to N.", show_default=False),
     ] = 0
-    max_failures: Annotated[int, _option("--max-failures", "N", "Cancel the job after N failures.")] = 0
+    max_failures: Annotated[
+        int | None, _option("--max-failures", "N", "Cancel the job after N failures.")
+    ] = None
     inputs: Annotated[
         list[str] | None,
         _option(

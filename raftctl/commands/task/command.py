@@ -290,6 +290,9 @@ async def purge(
     """
     if bool(ids) == (older_than is not None):
         raise UsageError("specify either ids or --older-than", "raftctl task purge --older-than 1h")
+    if ids and state:
+        hint = "select the ids with: raftctl task list ID --state STATE -q"
+        raise UsageError("--state requires --older-than and cannot be used with ids", hint)
     states = _parse_states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
     targets = await resolve_ids(client, ids or (), own=True)

@@ -43,7 +43,7 @@ async def show_progress(
     """Display progress for the duration of the block. The caller keeps `finished` up to date."""
     with output.live_line(options) as show:
         if show is None:
-            async with background_task(_watch_for_pause(options, client, ids, finished)):
+            async with background_task(watch_for_pause(options, client, ids, finished)):
                 yield
             return
         is_single = len(ids) == 1 and not is_job(ids[0])
@@ -52,12 +52,12 @@ async def show_progress(
             yield
 
 
-async def _watch_for_pause(
+async def watch_for_pause(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> None:
     """Warn once if the work is paused, since the command would otherwise appear to hang."""
     delay_s = POLL_INTERVAL_S
-    while True:
+    while ids:
         await asyncio.sleep(delay_s := min(2 * delay_s, MAX_POLL_INTERVAL_S))
         with suppress(RaftdError):  # the main wait handles the same error
             if ident := await _find_paused(client, [item for item in ids if item not in finished]):

@@ -1,0 +1,116 @@
+"""Input and output that would otherwise be ignored, misread or truncated silently."""
+
+import io
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftctl.cli import output
+from raftctl.client.models import Backoff
+from raftctl.commands.submit.option_values import parse_backoff
+from raftd.errors import ExitCode
+from raftd.scheduler.state.commands import Cancel
+from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
+from tests.support.waiting import wait_until
+
+RESUME = ("--resume", "--name", "x", "--array", "1-1", "echo", "{}")
+
+
+@pytest.fixture(autouse=True)
+def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("run -d --array 1-9:00 true", "1-9:00"),
+        ("run -d --array 1-9 --max-failures 0 true", "--max-failures"),
+        ("run -d --stdout job-%j.out true", "%j is not"),
+        ("run -d --stderr %4a.err --array 1-2 true", "%4a is not"),
+        ("run -d --stdout %{JOB_ID} true", "%{JOB_ID} is not"),
+        ("run -d --stdout {id} true", "{id} is not"),
+        ("run -d --stdout {}.log true", "{} is not"),
+        ("submit --at 03:00 shell date", "--delay"),
+        ("submit --bogus 03:00 shell date", "--help"),
+        ("task purge t1 --state failed", "--state requires --older-than"),
+    ],
+)
+def test_usage_errors(shell: Shell, cluster: ThreadedCluster, line: str, expected: str) -> None:
+    result = shell(*line.split())
+    assert (result.code, len(cluster.tasks)) == (ExitCode.USAGE, 0)
+    assert expected in result.err
+
+
+@pytest.mark.parametrize(
+    ("content", "args", "expected"),
+    [
+        ("#!/bin/sh\n#SBATCH --array=1-3\n", "{file}", "#SBATCH"),
+        ("#HQ --cpus 2\n", "bash {file}", "#HQ"),
+        ("#SBATCH -n 2\n", "sbatch {file}", ""),
+        ("s,f\na ,a.fq\n", "--each-row {file} echo {s}", "whitespace"),
+        ("s,f\n#b,b.fq\n", "--each-row {file} echo {f}", "comment"),
+        ("s,f\na b,#fff\n", "--each-row {file} echo {s} {f}", ""),
+        ("a\rb\rc\r", "--each-line {file} echo {}", "carriage return"),
+        ("a\r\nb\r\n", "--each-line {file} echo {}", ""),
+        ("", "--literal-braces --stdout {file}%j true", ""),
+    ],
+)
+def test_warnings(shell: Shell, tmp_path: Path, content: str, args: str, expected: str) -> None:
+    (file := tmp_path / "input").write_text(content)
+    result = shell("run", "--dry-run", *(arg.replace("{file}", str(file)) for arg in args.split()))
+    assert (result.code, bool(result.err)) == (0, bool(expected))
+    assert expected in result.err
+
+
+def test_backoff_accepts_fractions() -> None:
+    assert parse_backoff("exp:0.5s..1.5s") == Backoff(500, 1500)
+
+
+def test_resume_points_to_skipped_output(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("run", "-d", *RESUME)
+    cluster.end("t1", inline=b"1\n")
+    assert "raftctl result x" in shell("run", *RESUME).err
+
+
+def test_resume_reports_a_pause(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    notes: list[str] = []
+    cluster.hold()
+    shell("run", "-d", *RESUME)
+    shell("pause", "j1")
+    monkeypatch.setattr(output, "suggest", lambda _, text: notes.append(text))
+    command = BackgroundCommand(shell, "run", *RESUME)
+    wait_until(lambda: notes, 30, "a note")
+    cluster.propose(Cancel(job_id=1))
+    command.result()
+    assert "raftctl resume j1" in notes[0]
+
+
+@pytest.mark.cluster(output_limit_bytes=20_000)
+@pytest.mark.parametrize(("size", "is_kept"), [(STDOUT_RESULT_BYTES, True), (9_000, True), (90_000, False)])
+def test_result_is_complete_or_fails(
+    shell: Shell, cluster: ThreadedCluster, size: int, is_kept: bool
+) -> None:
+    shell("run", "-d", "cat")
+    cluster.write("t1", b"x" * size, b"stderr")
+    cluster.end("t1", inline=b"x" * STDOUT_RESULT_BYTES)
+    result = shell("result", "t1")
+    assert (result.code, result.out) == ((0, "x" * size) if is_kept else (ExitCode.NOT_FOUND, ""))
+    assert shell("task", "info", "t1", "-o", "json").value["result"]["tail"]
+
+
+@pytest.mark.parametrize(("login", "expected"), [("/bin/bash", "bash --norc"), ("/bin/fish", "sh")])
+def test_info_shows_the_shell(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, login: str, expected: str
+) -> None:
+    monkeypatch.setenv("SHELL", login)
+    shell("run", "-d", "--array", "1-1", line := "cat <(date)")
+    for noun, ident in (("task", "t1"), ("job", "j1")):
+        assert f" {expected} -c {shlex.quote(line)}\n" in shell(noun, "info", ident).out
