@@ -25,7 +25,7 @@ from raftd.scheduler.rules.request_ids import (
     strip_owner,
 )
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
-from raftd.scheduler.state.file_names import SHELL_VARIABLE, SURROUNDINGS_VARIABLE, files_for
+from raftd.scheduler.state.file_names import SHELL_VARIABLE, SURROUNDINGS_VARIABLE, USER_SHELLS, files_for
 from raftd.scheduler.state.model import (
     ArraySpec,
     Attempt,
@@ -64,7 +64,6 @@ from raftd.scheduler.state.resources import (
     check_max_running,
 )
 from raftd.scheduler.state.wall_clock import Dates
-from raftd.slot.scripts import USER_SHELLS
 from raftd.wire.proto_mapper import ProtoMapper, parse_id
 
 TOKEN = ProtoMapper(FencingToken, pb.FencingToken)

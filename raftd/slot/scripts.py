@@ -10,11 +10,7 @@ import os
 import shlex
 from collections.abc import Sequence
 
-SHELLS = ("sh", "bash", "dash", "ksh", "zsh")
-"""A script passed to one of these needs no shebang or execute permission, but still needs Unix line endings."""
-
-USER_SHELLS = {"bash": "--norc", "zsh": "--no-rcs"}
-"""Shells that can stand in for sh, with the option that skips their rc files, which could change ``PATH``."""
+from raftd.scheduler.state.file_names import SHELLS, USER_SHELLS
 
 UTF_8_BOM, UTF_16_BOMS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
 

@@ -73,7 +73,7 @@ class PackedEnv(Record):
     """A serialized runtime environment, ready to attach to a submission.
 
     Attributes:
-        env: `SURROUNDINGS_VARIABLE`, and the names in `Submission.env` with empty values.
+        env: `SURROUNDINGS_VARIABLE`, and `Submission.env` with its values redacted.
         files: blob digests by file name.
         blobs: the blob contents by digest, which must be uploaded before submitting.
         program: the program id; empty for this process's own.
@@ -147,6 +147,11 @@ def _encode_variable(name: Any, value: Any) -> tuple[str, bytes]:
     if not name or not name.isprintable() or "=" in name or "\0" in value:
         raise InvalidRequest(f"invalid env variable {name!r}: malformed name, or NUL in the value")
     return name, os.fsencode(value)
+
+
+def _redact(env: _Variables) -> dict[str, str]:
+    """Blank the values for the task record, since they may be secret. `task info` needs the shell's."""
+    return {name: value.decode(errors="replace") if name == SHELL_VARIABLE else "" for name, value in env}
 
 
 def _extract_options(submission: Submission) -> _Options:
@@ -325,7 +330,7 @@ class RuntimeEnv:
                 if common.kind == "shell" and (submission := submissions[position]).name:
                     messages[position].surroundings_digest = runtime_env_digest(submission, packed.directory)
                 if options.further_env:
-                    messages[position].env.update({name: "" for name, _ in env})
+                    messages[position].env.update(_redact(env))
                     messages[position].env[SURROUNDINGS_VARIABLE] += f":{indexes[env]}"
         return blobs, errors
 
@@ -411,7 +416,7 @@ class RuntimeEnv:
 
     def _encode(self, spec: Surroundings, modules: bytes) -> PackedEnv:
         """Encrypt `spec` and package it with `modules`, the archive whose digest is ``spec.modules``."""
-        names = {name: "" for name, _ in self._options.env}
+        names = _redact(self._options.env)
         if self._options.kind != "python" and spec == Surroundings(with_node_env=True):
             return PackedEnv()  # nothing to send
         # Nested calls inherit their parent's reload counter.

@@ -21,6 +21,7 @@ from raftd.codec.api import (
     encode_page,
     encode_purge_reply,
     encode_rejection,
+    encode_shell,
     encode_task,
 )
 from raftd.errors import EVICTED, InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
@@ -234,7 +235,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         message = encode_job(job_progress.with_retries(state, job), state.dates, spec)
         if detailed:  # too expensive for job lists
             message.args.extend(spec.args if job.kind else ())
-            message.shell.extend(api.encode_shell(spec) if job.kind else ())
+            message.shell.extend(encode_shell(spec) if job.kind else ())
             message.evicted_count = job_progress.evicted_count(state, job)
         return message
 
