@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions, resolve_options
+from raftctl.cli.other_tools import find_equivalent
 from raftctl.cli.output import notify
 from raftctl.cli.suggestions import insert_separator, list_options, suggest_run
 from raftctl.client.async_client import AsyncClient
@@ -50,9 +51,11 @@ class SubmitCommand(TaskCommand):
             extra_args = super().parse_args(ctx, args)
         except Exception as error:
             # Detect NoSuchOption by its attribute, because typer does not export the class.
+            bad_option = getattr(error, "option_name", "")
             if hasattr(error, "possibilities"):
-                bad_option = getattr(error, "option_name", "")
                 corrected = insert_separator(argv, flags)
+                if corrected == argv and find_equivalent(["submit", bad_option]):
+                    raise  # another tool's option, not a typo
                 if matches := get_close_matches(bad_option, flags, n=1, cutoff=0.8):
                     corrected = [re.sub(rf"^{re.escape(bad_option)}(?==|$)", matches[0], arg) for arg in argv]
                 _raise_if_corrected(resolve_options(ctx), f"no such option: {bad_option}", argv, corrected)

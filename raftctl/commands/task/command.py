@@ -314,7 +314,7 @@ async def _find_standalone_retries(client: AsyncClient, job_id: str) -> list[str
         return []  # the purge reports this and continues with the other ids
     replaced = set(job.task_ids).difference(await client.current_task_ids(job_id))
     if (replaced or job.reused_count) and (count := job.total - job.ended):
-        raise Rejected(f"{count} tasks of job {job_id} have not finished", f"raftctl wait {job_id}")
+        raise Rejected(f"job {job_id} has {pluralize(count, 'unfinished task')}", f"raftctl wait {job_id}")
     retry_ids: list[str] = []
     while replaced:
         tasks = [task async for task in client.tasks(task_ids=list(replaced))]

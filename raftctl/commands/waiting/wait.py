@@ -187,7 +187,7 @@ async def _follow(
     async with show_progress(options, client, ids, finished):
         task_ids = (await client.job(ident)).task_ids
         printed, incomplete = await print_as_completed(options, client, task_ids, ident, downloader)
-    finished[ident] = job = await client.wait_job(ident)
+        finished[ident] = job = await client.wait_job(ident)  # reused tasks may finish later
     await _summarize(options, client, job, partial(notify, options))
     raise_if_incomplete(incomplete)
     if job.succeeded == job.total:

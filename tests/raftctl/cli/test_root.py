@@ -103,7 +103,7 @@ def test_global_options_are_accepted_between_group_and_command(capsys: pytest.Ca
         (["submit", "sleep", "-1"], "no such option: -1"),
         (["submit", "noop", "--array", "9-3"], "invalid --array '9-3': expected indexes or ranges"),
         (["submit", "noop", "--env", "novalue"], "--env 'novalue'"),
-        (["submit", "noop", "--backoff", "fast"], "--backoff fast"),
+        (["submit", "noop", "--backoff", "fast"], "--backoff 'fast'"),
         (["submit", "noop", "--max-failures", "3"], "--max-failures requires a job array"),
         (["render", "--tiles", "8"], "8x8"),
         (["render", "-o", "picture.gif"], "picture.gif"),

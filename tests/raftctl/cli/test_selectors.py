@@ -108,7 +108,7 @@ def test_a_wait_prints_one_summary_for_each_task_and_job(shell: Shell) -> None:
     shell("cancel", "t1,j1")
     ran = shell("wait", "t1,j1")
     assert ran.code == ExitCode.TASK_FAILED
-    assert sorted(line.partition(":")[0] for line in ran.out.splitlines()) == ["j1 ended", "t1 cancelled"]
+    assert sorted(line.partition(":")[0] for line in ran.out.splitlines()) == ["j1 finished", "t1 cancelled"]
     late = shell("wait", "t4", "j2", "--timeout", "10ms")
     assert late.code == ExitCode.WAIT_TIMED_OUT
     assert "t4 and 1 more are still in the cluster" in late.err

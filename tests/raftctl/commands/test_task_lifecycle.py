@@ -285,7 +285,7 @@ def test_a_wrong_priority_command_changes_nothing(
 
 @pytest.mark.parametrize(
     ("words", "named"),
-    [(["noop"], "KIND"), (["--in", "x"], "--in has"), (["--follow"], "--follow")],
+    [(["noop"], "KIND"), (["--in", "x"], "--in cannot"), (["--follow"], "--follow")],
 )
 def test_options_without_effect_are_refused_with_a_file(
     shell: Shell, cluster: ThreadedCluster, tmp_path: Path, words: list[str], named: str

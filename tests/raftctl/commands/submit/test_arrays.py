@@ -72,7 +72,7 @@ def test_one_task_for_each_line(shell: Shell, cluster: ThreadedCluster, tmp_path
         "{print $1}",
     )
     assert ran.code == 0
-    assert "1 empty line left out" in ran.err
+    assert "skipped 1 empty line" in ran.err
     assert [task.args[1:] for task in cluster.tasks.values()] == [
         ["a b.png", "small/a b.png", "{print $1}"],
         ["{}.png", "small/{}.png", "{print $1}"],

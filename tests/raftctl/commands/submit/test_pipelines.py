@@ -178,7 +178,7 @@ def test_bad_input_is_refused_with_its_line_or_name(
         ("a,b\n1,2\n\n3\n", rows, "line 4"),
         ("a,b\n1,\n", rows, "line 2"),
         ('a,b\n1,"2\n3,4\n', rows, "line 2"),
-        ("a,b,a\n1,2,3\n", rows, "twice"),
+        ("a,b,a\n1,2,3\n", rows, "repeated"),
         ("a,b\n", rows, "no rows"),
         ("", ("--each", "f=*.bam", "wc", "{f}"), "*.bam"),
         ("", ("--out", "x", "--into", "t.csv/below", "true"), "t.csv"),

@@ -117,4 +117,4 @@ def test_a_dropped_variable_for_gpus_gets_a_note(shell: Shell, monkeypatch: pyte
     monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
     words = ("--env", "CUDA_VISIBLE_DEVICES=7", "true")
     assert shell("run", "--dry-run", *words).err == ""
-    assert shell("run", "--dry-run", "--gpus", "1", *words).err.count("note: your value of CUDA_") == 2
+    assert shell("run", "--dry-run", "--gpus", "1", *words).err.count("note: CUDA_") == 2

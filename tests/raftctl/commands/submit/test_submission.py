@@ -138,7 +138,7 @@ async def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
             '{"tasks": [{"id": "a", "kind": "noop", "after": [2]}]}',
             "task 'a': task id 2 not found in the graph",
         ),
-        ('{"tasks": [{"kind": "noop", "id": "a"}, {"kind": "noop", "id": "a"}]}', "two tasks"),
+        ('{"tasks": [{"kind": "noop", "id": "a"}, {"kind": "noop", "id": "a"}]}', "duplicate task id"),
     ],
 )
 async def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, message: str) -> None:

@@ -78,7 +78,7 @@ def test_purge_includes_the_retries_of_single_tasks(shell: Shell, cluster: Threa
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED)
         shell("retry", task_id)
-    assert "have not finished" in shell("task", "purge", "j1").err
+    assert "unfinished task" in shell("task", "purge", "j1").err
     cluster.end("t3")
     assert shell("task", "purge", "j1").out == "deleted 3 records\n"
 
@@ -88,7 +88,7 @@ def test_purge_refuses_a_job_whose_reused_task_has_not_ended(shell: Shell, clust
     cluster.end("t1", pb.TASK_STATE_FAILED)
     shell("retry", "j1", "--failed")
     cluster.end("t3")
-    assert "have not finished" in shell("task", "purge", "j2").err
+    assert "unfinished task" in shell("task", "purge", "j2").err
     assert "t3" in cluster.tasks
 
 

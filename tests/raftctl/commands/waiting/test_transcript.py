@@ -105,7 +105,7 @@ def test_a_missing_part_of_stdout_is_an_error_and_one_of_stderr_is_not() -> None
     transcript.check_complete(SUCCEEDED)
     transcript.feed(chunk(b"", left_out_bytes=9))
     assert transcript.feed(chunk(b"end")) is None
-    with pytest.raises(OutputMismatch, match=r"t1 failed.*not kept"):
+    with pytest.raises(OutputMismatch, match=r"t1 failed.*discarded"):
         transcript.check_complete(FAILED)
 
 
