@@ -36,6 +36,7 @@ from raftd.scheduler.state.file_names import (
     SHELL_VARIABLE,
     SURROUNDINGS,
     SURROUNDINGS_VARIABLE,
+    USER_SHELLS,
 )
 from raftd.tasks.files import PINNED_PREFIX, input_files
 from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
@@ -150,8 +151,9 @@ def _encode_variable(name: Any, value: Any) -> tuple[str, bytes]:
 
 
 def _redact(env: _Variables) -> dict[str, str]:
-    """Blank the values for the task record, since they may be secret. `task info` needs the shell's."""
-    return {name: value.decode(errors="replace") if name == SHELL_VARIABLE else "" for name, value in env}
+    """Blank the values for the task record, since they may be secret. `task info` needs the shell's name."""
+    shell = os.path.basename(os.fsdecode(dict(env).get(SHELL_VARIABLE, b"")))
+    return {name: shell if name == SHELL_VARIABLE and shell in USER_SHELLS else "" for name, _ in env}
 
 
 def _extract_options(submission: Submission) -> _Options:
