@@ -482,8 +482,8 @@ class Task(ReadResult):
     replaced_by: str | None = None
     paused: bool = False
     surroundings_digest: str = ""
-    shell: tuple[str, ...] = ()
     read: ReadInfo | None = None
+    shell: tuple[str, ...] = ()
 
     @property
     def stdout_tail(self) -> bytes:

@@ -35,7 +35,7 @@ def test_lists_show_owners_and_words_mean_ones_own(
     assert "requires the operator role" in shell("cancel", "--all-owners").err
     assert shell("cancel", "all").out == "j1: 2 tasks cancelled\n"
     use_invitation(cluster, joined, "olga", "operator")
-    assert shell("cancel", "all").err == "nothing to cancel for the owner olga\n"
+    assert shell("cancel", "all").err == "nothing to cancel for owner olga\n"
     assert sorted(shell("cancel", "all", "--all-owners", "-q").out.split()) == ["j2", "t4"]
 
 

@@ -280,7 +280,7 @@ def test_a_project_is_sent_without_the_files_that_git_ignores(
     shell: Shell, cluster: ThreadedCluster, here: Path, tmp_path: Path
 ) -> None:
     words = ("submit", "--project", ".", "shell", "--", "python", "train.py")
-    assert shell(*words).err.startswith("error: . has neither uv.lock nor requirements.txt")
+    assert shell(*words).err.startswith("error: project . has neither uv.lock nor requirements.txt")
     for name in ("requirements.txt", ".venv/lib/x.py", "build/x"):
         (here / name).parent.mkdir(parents=True, exist_ok=True)
         (here / name).write_text(name)

@@ -194,7 +194,7 @@ def test_bad_input_is_refused_with_its_line_or_name(
         ("", ("--cwd", ".", "--stderr", "..", "true"), ".."),
         ("", ("--cwd", ".", "--stdout", "-", "true"), "--stdout -"),
         ("", ("--stdout", "/dev/stdout", "true"), "/dev/stdout"),
-        ("", ("--array", "0-10000000", "true"), "too many"),
+        ("", ("--array", "0-10000000", "true"), "too large"),
         ("", ("--in", "missing.txt", "true"), "missing.txt"),
         ("", ("--stdin", "missing.txt", "true"), "missing.txt"),
     ):
@@ -213,7 +213,10 @@ def test_run_does_not_print_what_goes_to_a_file(shell: Shell, cluster: ThreadedC
         cluster.end(task_id)
         return file
 
-    for task_id, array, file in (("t1", ("--each", "s=a.fq"), "logs/a.log"), ("t2", (), "logs/{s.}.log")):
+    for task_id, array, file in (
+        ("t1", ("--each", "s=a.fq"), "logs/a.log"),
+        ("t2", ("--literal-braces",), "logs/{s.}.log"),
+    ):
         with ThreadPoolExecutor(1) as node:
             played = node.submit(play, task_id)
             ran = shell("run", "-q", "--cwd", ".", "--stdout", "logs/{s.}.log", *array, "true")
