@@ -197,7 +197,7 @@ async def _await_state(processes: Collection[ProcessIdentity], state: ProcessSta
 
     async def poll() -> str:
         remaining = [process for process in wait_for_exit(processes, 0) if get_state(process) is not state]
-        return f"{len(remaining)} processes are left" if remaining else ""
+        return f"{len(remaining)} processes left" if remaining else ""
 
     with suppress(WaitTimedOut):
         await Poller(timeout_s).until(poll)

@@ -86,22 +86,20 @@ def parse_hosts(
         is_worker, match = position >= len(members), _HOST_RE.fullmatch(spec)
         if match is None or (match["port"] and (is_worker or not 0 < int(match["port"]) < 65535)):
             raise UsageError(
-                f"{spec!r} is not a host", "m1 or anna@m1; for a member also m1:7411, with the port of raftd"
+                f"invalid host {spec!r}", "m1 or anna@m1; members also accept a raftd port: m1:7411"
             )
         host, label = ssh.resolve_host(match["target"]), match["host"].split(".")[0]
         name = label if label_uses[label] == 1 and not label.isdecimal() else match["host"].replace(".", "-")
         if clash := next((n for n in (*existing, *nodes) if name == n.name or host == n.host), None):
-            raise UsageError(f"{spec}: this host is named twice, also as {clash.ssh}", "name each host once")
+            raise UsageError(f"duplicate host {spec} (same as {clash.ssh})", "name each host once")
         if check_name("the host", name) == LEADER:
-            raise UsageError(
-                f"{name!r} cannot be the name of a node", "give the host an alias in ~/.ssh/config"
-            )
+            raise UsageError(f"node name {name!r} is reserved", "give the host an alias in ~/.ssh/config")
         port = int(match["port"] or DEFAULT_PORT)
         nodes.append(NodeRecord(name, "", port, worker=is_worker, host=host, ssh=match["target"]))
     loopback = [node for node in nodes if is_loopback(node.host)]
     if len(loopback) < len(nodes) and (member := next((node for node in loopback if not node.worker), None)):
         raise UsageError(
-            f"other hosts cannot reach {member.name} at {member.host}", "the name by which they know it"
+            f"other hosts cannot reach {member.name} at {member.host}", "a host name that they can resolve"
         )
     return nodes
 
@@ -128,16 +126,14 @@ class SshBackend:
             elif preflight and self._record is not None:
                 await self._check_version(self._record, self._record.node(name))
 
-        self._progress(f"asking {', '.join(names)}")
+        self._progress(f"querying {', '.join(names)}")
         return await self._fan_out(names, refresh)
 
     async def _check_version(self, record: ClusterRecord, node: NodeRecord) -> None:
         raftd = record.options.raftd
         output = await self._connect(node.name, node.ssh).run(f"{_quote_path(raftd)} version || [ $? = 127 ]")
         if (versions := re.findall(r"^raftd (\S+)$", output, re.MULTILINE)) != [__version__]:
-            problem = (
-                f"it has raftd {versions[0]}, not {__version__}" if versions else f"it has no program {raftd}"
-            )
+            problem = f"it has raftd {versions[0]}, not {__version__}" if versions else f"{raftd} not found"
             raise ssh.HostError(
                 problem,
                 f"--raftd PATH; to install it there, in the source directory of raft-scheduler {__version__}: "
@@ -279,7 +275,7 @@ class SshBackend:
             await self._shells[name].stream(command, write)
 
         if failures := await self._fan_out([name] if self._directory.host_file(name).exists() else [], read):
-            raise HostsFailed(f"the log of {name} cannot be read", failures)
+            raise HostsFailed(f"cannot read the log of {name}", failures)
 
     def close(self) -> None:
         """Close all ssh connections."""
@@ -299,7 +295,7 @@ class SshBackend:
         failures = await self._fan_out(names, apply)
         applied = [name for name in names if name in changed]
         if failures:
-            summary = f"this was done only for {', '.join(applied)}" if applied else "this was not done"
+            summary = f"applied only to {', '.join(applied)}" if applied else "the operation failed"
             raise HostsFailed(summary, failures)
         return applied
 
@@ -325,7 +321,7 @@ class SshBackend:
             host = decode(read_small(self._directory.host_file(name)), HostFile)
         except ValueError as error:
             raise ssh.HostError(
-                f"its host.json is damaged: {error}", "raftctl cluster down --purge"
+                f"its host.json is corrupt: {error}", "raftctl cluster down --purge"
             ) from None
         return await self._connect(name, host.ssh).run(f"node={quote(host.path)}{_PRELUDE}{script}", extra_s)
 

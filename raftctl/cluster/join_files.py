@@ -74,8 +74,8 @@ def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
     existing = [str(file) for file in files if file.exists()]
     if existing and not force:
         raise CliError(
-            f"these files exist already, and contain keys of a cluster: {', '.join(existing)}",
-            "another directory, or --force if they are not needed any more",
+            f"files with cluster keys already exist: {', '.join(existing)}",
+            "another directory, or --force to overwrite them",
         )
 
 

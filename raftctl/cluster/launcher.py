@@ -95,7 +95,7 @@ class Launcher:
                     if not port_conflict or attempt == CREATE_ATTEMPTS:
                         _set_retry_hint(failure)
                         raise
-                self.progress("another program has taken a port: trying other ports")
+                self.progress("port conflict: trying other ports")
                 attempt += 1
 
     async def _create(self, overrides: UpOptions, *, wait: bool) -> StartResult:
@@ -207,7 +207,7 @@ class Launcher:
             with ports.reserve_ports(len(conflicts), self.timeout_s) as reserved:
                 for (node, busy_port), port in zip(conflicts.items(), reserved, strict=True):
                     record = record.with_node(replace(node, port=port))
-                    self.notify(f"another program uses port {busy_port}; {node.name} now uses port {port}")
+                    self.notify(f"port {busy_port} is in use; {node.name} now uses port {port}")
                 self.directory.write(record)
         return record
 
@@ -317,13 +317,13 @@ class Launcher:
         if tasks:
             self.notify(
                 f"waiting up to {format_duration(max(task.grace_ms for task in tasks))} for "
-                f"{', '.join(task.task_id for task in tasks)} to end (--grace); "
-                f"to end the wait: Ctrl-C, then {raftctl} node stop {nodes}"
+                f"{', '.join(task.task_id for task in tasks)} to exit (--grace); to skip: Ctrl-C, then "
+                f"{raftctl} node stop {nodes}"
             )
         else:
             await asyncio.sleep(STOP_GRACE_S)
             self.notify(
-                f"still waiting for the end of tasks and nodes; if they hang: {raftctl} node kill {nodes}"
+                f"still waiting for tasks and nodes to exit; if they hang: {raftctl} node kill {nodes}"
             )
 
     async def _stop_all(self, backend: Backend, names: Collection[str]) -> list[str]:
@@ -368,22 +368,20 @@ class Launcher:
                 await backend.delete(names)
             except HostsFailed as error:
                 if not purge:
-                    error.hint += (
-                        f"; if a host is gone for good: raftctl cluster down {directory.name} --purge"
-                    )
+                    error.hint += f"; if a host is lost: raftctl cluster down {directory.name} --purge"
                     raise
                 await backend.delete(
                     [name for name in names if directory.state(name) is not ProcessState.UNKNOWN]
                 )
                 directory.remove()
                 remote_path = f"~/.local/state/raftd/{directory.name}-{record.cluster_id if record else 'ID'}"
-                error.hint = f"all else is deleted; there, stop raftd and delete {remote_path}"
+                error.hint = f"stop raftd there and delete {remote_path}; everything else is deleted"
                 raise
         self._warn_mount_points(directory.remove())
 
     def _warn_mount_points(self, paths: Iterable[Path]) -> None:
         for path in paths:
-            self.notify(f"{path} is a mount point: it was emptied, but cannot be deleted while it is mounted")
+            self.notify(f"{path} is a mount point: emptied, but not deleted")
 
     # --- adding and removing nodes ------------------------------------------------------------------------------------
 
@@ -463,7 +461,7 @@ class Launcher:
     def check_alive(self, name: str) -> None:
         """Raise StartFailed, with the log tail, if a joining node has exited."""
         if self.directory.state(name) is ProcessState.GONE:
-            message = f"{name} ended before it had joined the cluster"
+            message = f"{name} exited before joining the cluster"
             raise StartFailed(name, message, start_errors.read_log_tail(self.directory, name), RETRY_HINT)
 
     async def remove(self, name: str, *, keep_data: bool = False) -> Path | None:
@@ -572,13 +570,11 @@ def _pick_name(directory: ClusterDirectory, record: ClusterRecord, name: str, wo
         names = (f"{prefix}{candidate}" for candidate in itertools.count(last_number + 1))
         return next(candidate for candidate in names if not directory.node(candidate).exists())
     if name == LEADER:
-        raise UsageError(f"{name!r} is reserved and cannot be the name of a node", "choose another name")
+        raise UsageError(f"node name {name!r} is reserved", "choose another name")
     if not record.uses_ssh and not re.fullmatch(NAME_PATTERN, name):
-        raise UsageError(
-            f"{name!r} is not a valid node name", "up to 40 lower-case letters, digits and dashes"
-        )
+        raise UsageError(f"invalid node name {name!r}", "up to 40 lower-case letters, digits and dashes")
     if name in record.names:
-        raise CliError(f"there is already a node {name}", "choose another name", ExitCode.REJECTED)
+        raise CliError(f"node {name} already exists", "choose another name", ExitCode.REJECTED)
     if (path := directory.node(name)).exists():
         raise CliError(
             f"the files of a removed node {name} still exist in {path}",

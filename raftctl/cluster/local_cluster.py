@@ -62,9 +62,9 @@ class LocalCluster:
             CliError: the cluster failed to start. Its files are deleted.
         """
         if not 1 <= nodes <= MAX_SIZE:
-            raise UsageError(f"a cluster cannot have {nodes} nodes", f"1 to {MAX_SIZE}")
+            raise UsageError(f"invalid node count {nodes}", f"1 to {MAX_SIZE}")
         if slots is not None and slots < 0:
-            raise UsageError(f"a node cannot have {slots} slots", "0 or more")
+            raise UsageError(f"invalid slot count {slots}", "0 or more")
         kinds = None if allow is None else tuple(allow)
         check_kinds(kinds or ())
         self.name = f"local-{secrets.token_hex(4)}"

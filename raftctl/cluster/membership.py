@@ -54,7 +54,7 @@ async def resolve_nodes(
         UsageError: a selector is empty, typically from an unset shell variable. ``heal ""`` must not heal all nodes.
     """
     if any(not selector.strip(",") for selector in selectors):
-        raise UsageError("the name of a node is empty", "n1, n2 or leader")
+        raise UsageError("empty node name", "n1, n2 or leader")
     parts = dict.fromkeys(part for selector in selectors for part in selector.split(",") if part)
     return list(dict.fromkeys([await resolve_node(client, part, timeout_s) for part in parts]))
 
@@ -80,13 +80,13 @@ async def check_member(client: AsyncClient, members: Membership, name: str) -> N
     hint = f"one of: {', '.join(member.name for member in members.members)}, leader"
     if await is_worker(client, name):
         raise CliError(f"{name} is a worker, not a member: it has no log", hint, ExitCode.REJECTED)
-    raise CliError(f"there is no member {name!r}", hint, ExitCode.NOT_FOUND)
+    raise CliError(f"member {name!r} not found", hint, ExitCode.NOT_FOUND)
 
 
 def check_name_is_free(members: Membership, name: str) -> None:
     """Raise CliError (exit code 6) if a member has this name."""
     if members.member(name) is not None:
-        raise CliError(f"there is already a member {name}", "choose another name", ExitCode.REJECTED)
+        raise CliError(f"member {name} already exists", "choose another name", ExitCode.REJECTED)
 
 
 # --- adding ----------------------------------------------------------------------------------------------------------
@@ -137,7 +137,7 @@ async def add_member(
         old_stays = (old_member := before.member(old)) is not None and not old_member.leaving
         if old_stays and member.replaces != old and not managed:
             hint = f"choose another name; if {name} is the new node: raftctl node remove {old}"
-            raise CliError(f"there is already a member {name}", hint, ExitCode.REJECTED)
+            raise CliError(f"member {name} already exists", hint, ExitCode.REJECTED)
         store_id = member.store_id
     else:
         store_id = (await _await_node(client, poller, name, address)).store_id
@@ -160,8 +160,8 @@ async def add_member(
         if members.member(name) is None:
             return f"{name} is not a member yet"
         if (info := infos.get(name)) is None:
-            return f"{name} does not answer"
-        if not learner and (reason := explain_non_voter(members, name)):
+            return f"{name} is not responding"
+        if not learner and (reason := explain_promotion(members, name)):
             leader, joiner = find_leader(infos.values()), members.member(name)
             if joiner and joiner.replaces and leader:
                 target_index = target_index or leader.last_applied
@@ -206,7 +206,7 @@ async def _await_node(client: AsyncClient, poller: Poller, name: str, address: s
     await poller.until(poll)
     # The client verified the certificate, so the node belongs to this cluster and is not a worker.
     if infos[0].name != name:
-        problem = f"the node {infos[0].name} runs at {address}, not a new member {name}"
+        problem = f"{address} belongs to node {infos[0].name}, not to the new member {name}"
         raise CliError(problem, "choose another address: --at HOST:PORT", ExitCode.REJECTED)
     return infos[0]
 
@@ -230,23 +230,23 @@ async def promote_member(client: AsyncClient, poller: Poller, name: str) -> Memb
     """Promote a learner once it has caught up, wait until it is a voter, and return the new membership."""
 
     async def poll(members: Membership) -> str:
-        return explain_non_voter(members, name)
+        return explain_promotion(members, name)
 
     member = (await client.admin.members()).member(name)
     if member is None or not member.voter:
-        poller.progress(f"waiting until {name} has caught up")
+        poller.progress(f"waiting for {name} to catch up")
         await client.admin.promote_member(name, timeout_s=poller.remaining_s)
     return await _poll_members(client, poller, poll)
 
 
-def explain_non_voter(members: Membership, name: str) -> str:
+def explain_promotion(members: Membership, name: str) -> str:
     """Return a user-facing reason why the node is not yet a voter, or "" if it is one."""
     member = members.member(name)
     if member is None:
         return f"{name} is not a member"
     if member.role != "voter":
         return f"{name} is a {member.role}"
-    return "the change is not complete yet" if members.joint else ""
+    return "the membership change is in progress" if members.joint else ""
 
 
 def describe_catch_up(leader: NodeInfo | None, name: str) -> str:
@@ -254,7 +254,7 @@ def describe_catch_up(leader: NodeInfo | None, name: str) -> str:
     if leader is None or (peer := next((p for p in leader.peers if p.name == name), None)) is None:
         return ""
     if peer.pending_snapshot is not None:
-        return f"{name} receives a snapshot of the log up to entry {peer.pending_snapshot}"
+        return f"{name} is receiving a snapshot up to log entry {peer.pending_snapshot}"
     return f"{name} has {peer.match_index} of {leader.last_index} log entries"
 
 
@@ -351,7 +351,7 @@ async def _await_removal(
         if members.member(name) is not None:
             return f"{name} is still a member" + ("" if members.leads else ", and there is no leader")
         if members.joint:
-            return "the change is not complete yet"
+            return "the membership change is in progress"
         if force and members.leads:
             return ""
         infos, _ = await client.admin.ask_all_nodes()
@@ -379,7 +379,7 @@ def explain_pending_removal(
     applied = [has_applied[voter.name] for voter in members.voters if voter.name in has_applied]
     if force:
         is_applied = any(applied) or not applied
-        return "" if is_applied else f"none of the voters that answer has applied the removal of {name}"
+        return "" if is_applied else f"no reachable voter has applied the removal of {name}"
     if sum(applied) > len(members.voters) // 2:
         return ""
     return f"{sum(applied)} of {len(members.voters)} voters have applied the removal of {name}"
@@ -391,7 +391,7 @@ async def wait_for_name_release(client: AsyncClient, poller: Poller, name: str) 
     async def poll() -> str:
         nodes = (await client.status(recent_count=0)).nodes
         is_listed = any(node.name == name for node in nodes)
-        return f"{name} is removed, but its tasks may still run until their leases end" if is_listed else ""
+        return f"{name} is removed, but its tasks may run until their leases expire" if is_listed else ""
 
     await poller.until(poll, interval_s=0.25)
 
@@ -410,7 +410,7 @@ async def remove_worker(client: AsyncClient, poller: Poller, name: str, *, is_de
                     await client.admin.declare_node_dead(name, timeout_s=PROBE_TIMEOUT_S)
                 await client.admin.forget_node(name, timeout_s=PROBE_TIMEOUT_S)
         except (errors.Unavailable, errors.Rejected) as error:
-            return f"{name} does not run, but the cluster still lists it: {error.message}"
+            return f"{name} is down but still registered: {error.message}"
         return ""
 
     await poller.until(poll)

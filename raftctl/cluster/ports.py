@@ -58,7 +58,7 @@ def find_free_ports(count: int, reserved: Collection[int] = ()) -> tuple[int, ..
         candidates = _candidates()
         while len(ports) < count:
             if (candidate := next(candidates, None)) is None:
-                raise CliError(f"{HOST} has not enough free ports", "stop some programs or local clusters")
+                raise CliError(f"not enough free ports on {HOST}", "stop some programs or local clusters")
             sock = stack.enter_context(socket.socket())
             if not _try_bind(sock, candidate):
                 sock.close()
@@ -85,7 +85,7 @@ def _try_bind(sock: socket.socket, port: int) -> bool:
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
             return False
         raise CliError(
-            f"local clusters need the address {HOST}, which this machine does not offer: {error.strerror}",
+            f"cannot bind {HOST}, which local clusters require: {error.strerror}",
             f"ip addr add {HOST}/8 dev lo",
         ) from error
     return True

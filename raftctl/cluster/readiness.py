@@ -16,7 +16,7 @@ from raftd.security.join_file import WORKER
 
 PROBE_TIMEOUT_S = 2.0
 REPAIR_TIMEOUT_S = 5.0
-UNREACHABLE = "does not answer"
+UNREACHABLE = "is not responding"
 NOT_STARTED = "is not started yet"
 _PLURALS = {"does": "do", "has": "have", "is": "are", "knows": "know", "follows": "follow"}
 

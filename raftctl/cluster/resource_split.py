@@ -92,7 +92,7 @@ def _read_split(directory: ClusterDirectory) -> ResourceSplit | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
-        problem = f"{directory.resource_split_file} cannot be read: {error}"
+        problem = f"cannot read {directory.resource_split_file}: {error}"
         raise CorruptState(problem, f"raftctl cluster restart {directory.name}") from None
 
 

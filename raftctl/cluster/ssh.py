@@ -41,7 +41,7 @@ class HostError(CliError):
 
 def _find_ssh() -> BaseCommand:
     if (program := shutil.which("ssh")) is None:
-        raise CliError("this machine has no program ssh", "install OpenSSH's client")
+        raise CliError("ssh not found on PATH", "install the OpenSSH client")
     # plumbum's import-time snapshot of the environment may be stale. BatchMode does not apply to jump hosts, so disable
     # graphical password prompts separately.
     return local[program].with_env(**{**os.environ, "SSH_ASKPASS_REQUIRE": "never"})
@@ -97,7 +97,7 @@ class Shell:
         code, text, _ = await self._call(lambda machine: machine.run(script), SCRIPT_TIMEOUT_S + extra_s)
         if code:
             raise HostError(
-                _last_line(text) or f"a command has ended with code {code}", f"ssh {self._target}"
+                _last_line(text) or f"remote command exited with code {code}", f"ssh {self._target}"
             )
         return text
 
@@ -131,7 +131,7 @@ class Shell:
             return await asyncio.wait_for(self._run_in_thread(lambda: func(machine)), timeout_s)
         except TimeoutError:
             self._kill()
-            raise HostError("its shell does not answer", f"ssh {self._target} true") from None
+            raise HostError("its shell is not responding", f"ssh {self._target} true") from None
         except (EOFError, BrokenPipeError) as error:  # plumbum's ssh errors subclass EOFError
             if isinstance(error, BrokenPipeError) and timeout_s is None:
                 raise  # the pipe behind `write` was closed
@@ -160,7 +160,7 @@ class Shell:
                 output += "\n" + stderr.read().decode(errors="replace")
         reason = _last_line(output) or "the connection was lost"
         if "Permission denied" in reason:
-            return HostError(f"it needs a password or another key ({reason})", f"ssh-copy-id {self._target}")
+            return HostError(f"key authentication failed ({reason})", f"ssh-copy-id {self._target}")
         return HostError(reason, f"ssh {self._target} true")
 
     def _track_process(self, process: "subprocess.Popen[bytes]") -> None:

@@ -76,7 +76,7 @@ class NotReady(NodesFailed):
         if unreachable := [name for name, reason in reasons.items() if reason == UNREACHABLE]:
             self.hint += f", or raftctl node restart {' '.join(unreachable)}"
             if directory.ssh_nodes():
-                self.hint += "; a firewall must let the port of each node through, and the next one"
+                self.hint += "; open each node's port and the next one in the firewall"
 
 
 class Degraded(NodesFailed):
@@ -90,7 +90,7 @@ class Degraded(NodesFailed):
             self.exit_code = ExitCode.DEGRADED
             return
         count = sum(node.name not in lost for node in record.members)
-        self.message = f"no quorum: {count} of {len(record.members)} members run; {self.message}"
+        self.message = f"no quorum: {count} of {len(record.members)} members running; {self.message}"
         self.exit_code = ExitCode.UNAVAILABLE
         # `node replace` needs a quorum (unlike --moved), so suggest recovery instead.
         remedies = {error.remedy for error in failures}
@@ -132,16 +132,14 @@ def early_exit_error(directory: ClusterDirectory, node: str, exit_code: int | No
         status = f" (exit code {exit_code})" if exit_code >= 0 else f" (signal {-exit_code})"
     log_lines = read_log_tail(directory, node)
     error = last_error.read(directory.error_file(node))
-    message = f"{node} exited during its start{status}" + (f": {error.message}" if error else "")
+    message = f"{node} exited during startup{status}" + (f": {error.message}" if error else "")
     if error is None and shutil.disk_usage(directory.path).free < _MIN_FREE_BYTES:
         # On a full disk raftd could not log why it exited, so the log lines are from an earlier run.
         message += f": {directory.path}: {os.strerror(errno.ENOSPC)}"
         return StartFailed(node, message, (), _disk_full_hint(node))
     if error is None and directory.ssh_nodes() and not _tail(directory.stderr(node), 1):
-        message += ", without an error: its host may end all processes when their ssh session ends"
-        hint = (
-            "add your user to KillExcludeUsers in the host's logind.conf, or run raftd as a unit of systemd"
-        )
+        message += ", without an error: its host may kill processes on ssh logout"
+        hint = "add your user to KillExcludeUsers in the host's logind.conf, or run raftd under systemd"
         return StartFailed(node, message, log_lines, hint)
     if error is None:
         return StartFailed(node, message, log_lines)
@@ -196,8 +194,8 @@ def _resolve_remedy(directory: ClusterDirectory, node: str, remedy: Remedy) -> t
     lost = {name for name, reason in absent.items() if reason == NO_FILES}
     if remedy is Remedy.MOVE and not lost:  # --moved needs a response from every member
         return (
-            "raftctl cluster start --moved, if the original files are gone for good; otherwise "
-            f"raftctl node replace {node}"
+            "raftctl cluster start --moved, if the original files are gone permanently; otherwise raftctl "
+            f"node replace {node}"
         ), remedy
     record = directory.require()
     if record.node(node).worker:  # `node replace` works only for members

@@ -59,9 +59,7 @@ class UpOptions:
 
     def __post_init__(self) -> None:
         if self.log_format not in (None, *LOG_FORMATS):
-            raise UsageError(
-                f"--log-format {self.log_format} is not a format", f"one of: {', '.join(LOG_FORMATS)}"
-            )
+            raise UsageError(f"invalid --log-format '{self.log_format}'", f"one of: {', '.join(LOG_FORMATS)}")
 
     def resolve(self) -> ClusterOptions:
         """Fill in the defaults for a new cluster. Raises OSError or UsageError if the config file is unreadable."""
@@ -69,7 +67,7 @@ class UpOptions:
         try:
             settings = decode(text, _Settings, toml=True, strict=False)
         except ValueError as error:
-            raise UsageError(f"{self.config} is not valid TOML, or has a wrong value: {error}") from None
+            raise UsageError(f"invalid config file {self.config}: {error}") from None
         digest = None if self.config is None else hashlib.sha256(text).hexdigest()
         allow = _normalize_kinds(settings.allow) if self.allow is None else ()
         if self.hosts:
@@ -90,9 +88,7 @@ class UpOptions:
         if options.raftd:
             self._reject_local_options()
         if self.raftd is not None and not (self.raftd and options.raftd):
-            raise UsageError(
-                "--raftd names the program on the hosts of --hosts", "--hosts m1,m2,m3 --raftd PATH"
-            )
+            raise UsageError("--raftd requires --hosts", "--hosts m1,m2,m3 --raftd PATH")
         kinds = self.allow or ()
         fields = ("slots", "fault_injection", "metrics", "log_format", "raftd")
         return replace(
@@ -103,15 +99,15 @@ class UpOptions:
 
     def _reject_local_options(self) -> None:
         for option, value, hint in (
-            ("-n", self.size, "leave it out: each host has one node"),
+            ("-n", self.size, "omit it: each host has one node"),
             ("--workers", self.workers, "--worker-hosts w1,w2"),
             ("--fault-injection", self.fault_injection, "raftctl kill NODE, or raftctl node freeze NODE"),
-            ("--slow", self.slow, "leave it out"),
+            ("--slow", self.slow, "omit it"),
             ("--metrics", self.metrics, 'for a new cluster: --config FILE, with metrics = "0.0.0.0:7413"'),
             ("--from", self.backup, "raftctl cluster prepare NAME HOST:PORT... --from FILE"),
         ):
             if value:
-                raise UsageError(f"{option} is only for clusters on this machine", hint)
+                raise UsageError(f"{option} is only for local clusters", hint)
 
     def check_matches(self, record: ClusterRecord) -> None:
         """Raise CliError (exit code 6) if an existing cluster conflicts with these options, or OldCluster."""
@@ -119,7 +115,7 @@ class UpOptions:
         problem, hint = "", "raftctl node add, or raftctl node remove NODE"
         new_cluster = f"choose another NAME, or raftctl cluster down {record.name}"
         if self.backup is not None:
-            problem, hint = "and a backup becomes a new cluster", "choose another NAME for the new cluster"
+            problem, hint = "but --from requires a new cluster", "choose another NAME for the new cluster"
         elif record.is_legacy:
             raise LegacyCluster(record)
         elif self.hosts and (diff := _placements(self.hosts) ^ _placements(record.nodes)):
@@ -130,11 +126,11 @@ class UpOptions:
         elif self.workers not in (None, workers):
             problem = f"with {pluralize(workers, 'worker')}, not {self.workers}"
         elif self.config is not None and self.resolve().config != current.config:
-            problem, hint = "with another settings file", new_cluster
+            problem, hint = "with a different config file", new_cluster
         elif self.slow and not current.slow:
             problem, hint = "with fast elections", new_cluster
         elif self.apply_to(current) != current:
-            problem, hint = "with other options", "to change them, give them to raftctl cluster restart"
+            problem, hint = "with other options", "pass them to raftctl cluster restart"
         if problem:
             raise CliError(f"cluster {record.name!r} already exists, {problem}", hint, ExitCode.REJECTED)
 
@@ -168,6 +164,5 @@ def check_kinds(kinds: Iterable[str]) -> None:
     for kind in unknown:
         if kind not in installed:
             raise UsageError(
-                f"{kind!r} is not a kind of task that can be allowed",
-                "one of: " + ", ".join((*builtin, *sorted(installed))),
+                f"invalid task kind {kind!r}", "one of: " + ", ".join((*builtin, *sorted(installed)))
             )

@@ -165,7 +165,7 @@ def test_a_paused_leader_is_replaced_and_follows_when_resumed(three: ProcessClus
     paused = "n1"  # the node that a client asks first
     three.run("raft", "transfer-leader", paused)
     three.run("node", "freeze", "leader")
-    assert "already paused" in three.run("node", "freeze", paused).stdout
+    assert "already frozen" in three.run("node", "freeze", paused).stdout
     wait_until(lambda: three.leader() != paused, 20, "another leader")
     assert three.nodes()[paused]["process"] == "paused"
     three.run("node", "thaw", paused)
@@ -201,7 +201,7 @@ def test_the_other_nodes_start_despite_used_ports_and_a_damaged_store(cluster: C
             thief.listen()
         started = made.run("cluster", "start", code=7)
     assert "started n1, n2 in" in started.stdout
-    assert f"another program uses port {ports[1]}; n2 now uses port" in started.stderr
+    assert f"port {ports[1]} is in use; n2 now uses port" in started.stderr
     assert started.stderr.endswith("\ntry: raftctl node replace n3\n")
     made.run("node", "replace", "n3")
     assert made.status()["quorum"] == {"voters": 3, "up": 3, "ok": True}
@@ -257,7 +257,7 @@ def test_the_directory_of_another_cluster_is_refused(cluster: ClusterFactory) ->
     other.run("cluster", "stop")
     (other.directory / "n1" / "data").rename(data)
     refused = made.run("node", "start", "n1", code=1)
-    assert "n1 exited during its start (exit code 3)" in refused.stderr
+    assert "n1 exited during startup (exit code 3)" in refused.stderr
     assert f"not to cluster {made.json('cluster', 'info')['cluster_id']}" in refused.stderr
     data.rename(other.directory / "n1" / "data")
     other.run("cluster", "start")

@@ -41,7 +41,7 @@ def test_a_flipped_bit_stops_only_its_node_and_the_error_has_advice(cluster: Clu
     refused = made.run("node", "start", victim, code=1)
     assert f"damage in {segment}" in refused.stderr
     assert f"try: raftctl node replace {victim}" in refused.stderr
-    assert f"{victim} exited during its start (exit code 3)" in refused.stderr
+    assert f"{victim} exited during startup (exit code 3)" in refused.stderr
     assert made.json("submit", "noop", "--wait")["state"] == "succeeded"
     again = made.run("node", "start", victim, code=1)
     assert segment.name in again.stderr, "the damaged log is not changed"

@@ -96,6 +96,6 @@ def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
         _, output = replay_commands(
             hosts, [("m2", start), ("m3", start), *commands[first + len(INITIAL_MEMBERS) :]]
         )
-        assert "new nodes get new tasks now" in output
+        assert "new nodes now accept tasks" in output
         settings = "export RAFTCTL_JOIN_FILE=m1.join"
         assert "succeeded" in hosts["m1"].run(f"{settings}; raftctl task wait t{task_id}")

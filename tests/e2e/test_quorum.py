@@ -139,4 +139,4 @@ def test_a_former_leader_is_uncordoned_by_its_name(five: ProcessCluster) -> None
     five.run("raft", "transfer-leader")
     refused = five.run("node", "uncordon", "leader", code=2)
     assert refused.stderr.endswith(f"\ntry: raftctl node uncordon {cordoned}\n")
-    assert five.run("node", "uncordon", cordoned).stdout == f"{cordoned} gets new tasks again\n"
+    assert five.run("node", "uncordon", cordoned).stdout == f"{cordoned} accepts new tasks again\n"

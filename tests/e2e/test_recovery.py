@@ -21,7 +21,7 @@ def test_the_work_survives_the_loss_of_two_disks(cluster: ClusterFactory) -> Non
     )
     before = {task["task_id"]: task["args"] for task in old.tasks()}
     recover = ("cluster", "recover", "--lost", ",".join(lost), "--into", "left.backup")
-    assert "these nodes still run: n1, n2, n3" in old.run(*recover, code=1).stderr
+    assert "nodes still running: n1, n2, n3" in old.run(*recover, code=1).stderr
     old.run("kill", "n1", "n2", "n3")
     one_lost = ("cluster", "recover", "--lost", lost[0], "--into", "x")
     assert "are intact, and a majority" in old.run(*one_lost, code=1).stderr

@@ -37,17 +37,14 @@ async def bench(
     client: AsyncClient,
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="NAME", help=f"Some of {', '.join(MEASUREMENTS)}. [default: all]"),
+        typer.Argument(metavar="NAME", help=f"Any of {', '.join(MEASUREMENTS)}. [default: all]"),
     ] = None,
     duration: Annotated[
-        str, typer.Option("--duration", metavar="20s", help="About how long all measurements take together.")
+        str, typer.Option("--duration", metavar="20s", help="Approximate total duration.")
     ] = "20s",
     kill_leader: Annotated[
         bool,
-        typer.Option(
-            "--kill-leader",
-            help="Also kill the leader, and measure how long the cluster accepts no tasks. Only for local clusters.",
-        ),
+        typer.Option("--kill-leader", help="Also kill the leader and measure failover time (local only)."),
     ] = False,
 ) -> None:
     """Measure how fast a cluster is, and say what limits it.
@@ -61,18 +58,18 @@ async def bench(
     """
     unknown = [name for name in names or () if name not in MEASUREMENTS]
     if unknown:
-        raise UsageError(f"there is no measurement {unknown[0]!r}", f"one of: {', '.join(MEASUREMENTS)}")
+        raise UsageError(f"unknown measurement {unknown[0]!r}", f"one of: {', '.join(MEASUREMENTS)}")
     duration_s = parse_duration_ms(duration) / 1000
     with open_launcher(options) if kill_leader else nullcontext() as launcher, progress(options) as show:
         status = await client.status(recent_count=0)
         if launcher is not None:
             _check_failover(status)
         if status.pending or status.running:
-            notify(options, f"note: the figures are lower than usual, because of {_describe_load(status)}")
+            notify(options, f"note: results are degraded by {_describe_load(status)}")
         selected, skipped = _select_measurements(status, names or (), is_local=options.target.is_local)
         budget_s = duration_s / (len(selected) + kill_leader)
         bench = Workbench(client)
-        show("looking at the disks")
+        show("checking disks")
         baseline = await measurements.probe_baseline(bench, local=options.target.is_local)
         results: dict[str, BenchResult] = {}
         rows: list[dict[str, Any]] = []
@@ -83,7 +80,7 @@ async def bench(
             rows.append(_result_to_json(name, measurement.description, results[name]))
         if launcher is not None:
             result = await _measure_failover(bench, launcher, budget_s, show)
-            rows.append(_result_to_json(FAILOVER, "from the leader's death to the next submission", result))
+            rows.append(_result_to_json(FAILOVER, "leader kill to next submission", result))
     findings = measurements.diagnose(baseline, results.get("commit"))
     report = {
         "cluster": client.cluster,
@@ -116,7 +113,7 @@ def _select_measurements(
         if kind in kinds:
             selected.append(name)
             continue
-        reason = f"no node allows tasks of the kind {kind}"
+        reason = f"no node allows {kind} tasks"
         hint = f"{'raftctl cluster restart' if is_local else 'start `raftd run` again with'} --allow {kind}"
         if names:
             raise CliError(f"{name} cannot be measured: {reason}", hint, ExitCode.REJECTED)
@@ -125,7 +122,7 @@ def _select_measurements(
 
 
 def _describe_load(status: Status) -> str:
-    return f"{status.running} running and {status.pending} waiting tasks"
+    return f"{status.running} running and {status.pending} pending tasks"
 
 
 def _check_failover(status: Status) -> None:
@@ -139,7 +136,7 @@ def _check_failover(status: Status) -> None:
     if status.quorum.up - 1 <= status.quorum.voters // 2:
         raise CliError(
             f"killing the leader would lose the quorum: {status.quorum.up} of {status.quorum.voters} voters are up",
-            "raftctl cluster start, or until three nodes are up: raftctl node add",
+            "raftctl cluster start, or raftctl node add until three nodes are up",
             ExitCode.REJECTED,
         )
 

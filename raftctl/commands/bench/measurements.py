@@ -202,7 +202,7 @@ MEASUREMENTS = {
     ),
     "call": Measurement("Python calls, one at a time", partial(_latency_round, Workbench.call), PYTHON),
     "calls": Measurement(
-        f"{BURST_SIZE:,} Python calls at once", partial(_burst_round, Workbench.call_many), PYTHON
+        f"{BURST_SIZE:,} concurrent Python calls", partial(_burst_round, Workbench.call_many), PYTHON
     ),
 }
 
@@ -272,18 +272,18 @@ def diagnose(baseline: Baseline, commit: BenchResult | None) -> list[Finding]:
     findings = []
     disks = [f"{name} {ms:.0f} ms" for name, ms in baseline.fsync_ms.items() if ms > SLOW_FSYNC_MS]
     if disks:
-        message = f"slow disk: a write with fsync takes {SLOW_FSYNC_MS:.0f} ms or more ({', '.join(disks)})"
+        message = f"slow disk: fsync takes {SLOW_FSYNC_MS:.0f} ms or more ({', '.join(disks)})"
         findings.append(Finding("slow_disk", message, "put the data directories on a faster disk"))
     symptoms = []
     if baseline.load is not None and baseline.load > BUSY_LOAD:
-        symptoms.append(f"{baseline.load:.1f} programs compete for each core")
+        symptoms.append(f"the load was {baseline.load:.1f} per core")
     if baseline.late_ms > LATE_MS:
         symptoms.append(f"a node reacted {baseline.late_ms:.0f} ms late")
     if symptoms:
         message = f"busy machine: before the measurements, {' and '.join(symptoms)}"
-        findings.append(Finding("busy_machine", message, "measure again when other programs have ended"))
+        findings.append(Finding("busy_machine", message, "rerun when the machine is idle"))
     if not findings:
-        findings.append(Finding("good", "good: neither the disks nor other programs slow the cluster down"))
+        findings.append(Finding("good", "good: no slow disks or competing load"))
     if commit is not None and commit.p50_ms is not None:
         findings.append(_find_bottleneck(baseline.commit_fsync_ms, commit.p50_ms))
     return findings
@@ -294,8 +294,8 @@ def _find_bottleneck(fsync_ms: float, commit_ms: float) -> Finding:
     disk_ms = min(fsync_ms, commit_ms)
     share = f"the disk takes {disk_ms:.1f} of {commit_ms:.1f} ms"
     if disk_ms >= commit_ms / 2:
-        return Finding("limit", f"a commit mostly waits for the disk: {share}", "a faster disk helps")
-    text = f"a commit mostly waits for processors and the network: {share}"
+        return Finding("limit", f"commits are disk-bound: {share}", "a faster disk helps")
+    text = f"commits are CPU- or network-bound: {share}"
     return Finding("limit", text, "a faster disk would help little")
 
 

@@ -32,7 +32,7 @@ from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 from raftd.security import join_file
 
-app = CommandGroup("Create and manage local clusters, and prepare clusters on several machines.")
+app = CommandGroup("Manage local clusters and prepare multi-host clusters.")
 
 WORKER_TIMEOUT_S = 2.0
 MIN_RESTORE_BYTES_PER_S = 5e6
@@ -48,9 +48,7 @@ NodeCount = Annotated[
 ]
 WorkerCount = Annotated[
     int | None,
-    typer.Option(
-        metavar="N", min=0, max=MAX_WORKERS, help="Additional nodes that only run tasks. [default: 0]"
-    ),
+    typer.Option(metavar="N", min=0, max=MAX_WORKERS, help="Number of additional workers. [default: 0]"),
 ]
 Slots = Annotated[
     int | None,
@@ -58,48 +56,35 @@ Slots = Annotated[
         metavar="N",
         min=0,
         max=1024,
-        help="Tasks that a node runs at once; at first 1, or all cores with -n 1 or --hosts. 0 is only for members.",
+        help="Concurrent tasks per node; 0 only for members. Initially 1, or all cores with -n 1 or --hosts.",
     ),
 ]
 Allow = Annotated[
-    list[str] | None,
-    typer.Option(metavar="KIND", help="Allow shell, python or none; a new cluster allows shell and python."),
+    list[str] | None, typer.Option(metavar="KIND", help="Allow shell, python or none. Initially both.")
 ]
 FaultInjection = Annotated[
     bool | None,
     typer.Option(
-        "--fault-injection/--no-fault-injection",
-        help="Allow `partition`, `isolate` and `cut`; a new cluster allows them by default.",
+        "--fault-injection/--no-fault-injection", help="Allow `partition`, `isolate` and `cut`. Initially on."
     ),
 ]
-Metrics = Annotated[
-    bool | None,
-    typer.Option("--metrics/--no-metrics", help="Serve metrics for Prometheus, and print their addresses."),
-]
+Metrics = Annotated[bool | None, typer.Option("--metrics/--no-metrics", help="Serve Prometheus metrics.")]
 LogFormat = Annotated[
-    str | None,
-    typer.Option(
-        metavar="FORMAT",
-        help="Log files of the nodes: text, or json for an object per line; a new cluster writes text.",
-    ),
+    str | None, typer.Option(metavar="FORMAT", help="Node log format: text or json. Initially text.")
 ]
 MemberHosts = Annotated[
-    str | None, typer.Option(metavar="m1,m2,m3", help="Start the members on these hosts, over ssh.")
+    str | None, typer.Option(metavar="m1,m2,m3", help="Start members on these ssh hosts.")
 ]
 WorkerHosts = Annotated[
-    str | None, typer.Option(metavar="w1,w2", help="With --hosts: start a worker on each of these.")
+    str | None, typer.Option(metavar="w1,w2", help="Start workers on these ssh hosts (requires --hosts).")
 ]
 Raftd = Annotated[
     str | None,
-    typer.Option("--raftd", metavar="PATH", help="The program on the hosts: ssh activates no environment."),
+    typer.Option("--raftd", metavar="PATH", help="Remote raftd path; ssh activates no virtualenv."),
 ]
 FromBackup = Annotated[
     Path | None,
-    typer.Option(
-        "--from",
-        metavar="FILE",
-        help="Make a new cluster from a backup. It starts no task until `node uncordon --all`.",
-    ),
+    typer.Option("--from", metavar="FILE", help="Restore a backup. Tasks wait for `node uncordon --all`."),
 ]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the cluster is ready.")]
 
@@ -118,15 +103,11 @@ async def up(
     fault_injection: FaultInjection = None,
     config: Annotated[
         Path | None,
-        typer.Option(
-            exists=True, dir_okay=False, metavar="FILE", help="A TOML file with settings for all nodes."
-        ),
+        typer.Option(exists=True, dir_okay=False, metavar="FILE", help="TOML config file for all nodes."),
     ] = None,
     metrics: Metrics = None,
     log_format: LogFormat = None,
-    slow: Annotated[
-        bool, typer.Option("--slow", help="Let elections take seconds, so that you can watch them.")
-    ] = False,
+    slow: Annotated[bool, typer.Option("--slow", help="Slow elections down so you can watch them.")] = False,
     from_: FromBackup = None,
     accept_loss: join_files.AcceptLoss = False,
     wait: Wait = True,
@@ -181,7 +162,7 @@ def _parse_host_options(members: str | None, workers: str | None) -> tuple[NodeR
     """Parse ``--hosts`` and ``--worker-hosts`` into node records."""
     if members is None:
         if workers is not None:
-            raise UsageError("--worker-hosts needs --hosts", "--hosts m1,m2,m3 --worker-hosts w1,w2")
+            raise UsageError("--worker-hosts requires --hosts", "--hosts m1,m2,m3 --worker-hosts w1,w2")
         return ()
     from raftctl.cluster.hosts import parse_hosts  # slow to import
 
@@ -203,7 +184,7 @@ async def down(
     cluster_name: Name = None,
     all_: Annotated[bool, typer.Option("--all", help="Delete all local clusters.")] = False,
     purge: Annotated[
-        bool, typer.Option("--purge", help="Delete clusters even if files are damaged, or hosts are gone.")
+        bool, typer.Option("--purge", help="Delete despite corrupt files or unreachable hosts.")
     ] = False,
 ) -> None:
     """Stop a cluster and delete its data.
@@ -215,7 +196,7 @@ async def down(
       raftctl cluster down --all
     """
     if all_ and cluster_name is not None:
-        raise UsageError("--all cannot be combined with a name", "raftctl cluster down --all")
+        raise UsageError("--all cannot be used with a name", "raftctl cluster down --all")
     names = cluster_names() if all_ else (options.cluster_name(),)
     for name in names:  # validate every cluster before deleting any
         local_directory(options.for_cluster(name))
@@ -224,7 +205,7 @@ async def down(
         with open_launcher(options.for_cluster(name)) as launcher:
             if await launcher.down(purge=purge):
                 deleted.append(name)
-    text = f"nothing to delete: there is no cluster {' or '.join(names)}"
+    text = f"nothing to delete: cluster {' or '.join(names)} not found"
     if deleted:
         text = f"deleted {', '.join(deleted)}"
     elif not names:
@@ -266,11 +247,9 @@ async def restart(
     client: AsyncClient,
     cluster_name: Name = None,
     rolling: Annotated[
-        bool, typer.Option("--rolling", help="One node at a time, so that the cluster stays available.")
+        bool, typer.Option("--rolling", help="Restart one node at a time, without downtime.")
     ] = False,
-    drain: Annotated[
-        bool, typer.Option("--drain", help="With --rolling: let the tasks of a node end before it stops.")
-    ] = False,
+    drain: Annotated[bool, typer.Option("--drain", help="With --rolling: drain each node first.")] = False,
     slots: Slots = None,
     allow: Allow = None,
     fault_injection: FaultInjection = None,
@@ -287,7 +266,7 @@ async def restart(
       raftctl cluster restart --allow shell --slots 2
     """
     if drain and not rolling:
-        raise UsageError("--drain needs --rolling", "raftctl cluster restart --rolling --drain")
+        raise UsageError("--drain requires --rolling", "raftctl cluster restart --rolling --drain")
     check_kinds(allow or ())
     overrides = UpOptions(
         slots=slots,
@@ -325,14 +304,14 @@ async def use(
             raise UsageError(f"{cluster_name} is for workers", "raftctl cluster invite NAME --role submitter")
     elif not ClusterDirectory(target := resolve_cluster(cluster_name)).exists():
         names = ", ".join(cluster_names()) or "none yet"
-        raise CliError(f"there is no local cluster {target!r}", f"one of: {names}", ExitCode.NOT_FOUND)
+        raise CliError(f"local cluster {target!r} not found", f"one of: {names}", ExitCode.NOT_FOUND)
     defaults.write_setting("cluster", target)
     variable = find_override_variable()
     active = os.environ.get(variable, target)
     if active == target:
         text = f"commands now use {target}"
     else:
-        text = f"{target} is chosen, but commands in this shell still use {active}, because {variable} is set"
+        text = f"selected {target}, but this shell still uses {active} because {variable} is set"
     emit(options, {"cluster": target}, [target], lambda: text)
     if active != target:
         notify(options, f"try: unset {variable}")
@@ -372,7 +351,7 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
         "elapsed_ms": round(elapsed_s * 1000),
         "nodes": listing.node_rows(directory, record),
     }
-    lines = [f"{directory.name}: {text}" + (f", {result.leader} leads" if result.leader else "")]
+    lines = [f"{directory.name}: {text}" + (f", {result.leader} is the leader" if result.leader else "")]
     if record.options.metrics:
         lines += [f"metrics of {node.name}: http://{metrics_address(node)}/metrics" for node in record.nodes]
     emit(options, payload, record.names, lambda: "\n".join(lines))
@@ -393,4 +372,4 @@ def _iter_warnings(record: ClusterRecord, result: StartResult) -> Iterator[str]:
                 f"{node.name} has not joined yet; to continue: {command}; to undo: raftctl node remove {node.name}"
             )
     for name, reason in result.partitioned.items():
-        yield f"{name} {reason}: fault injection has cut it off; to undo: raftctl heal"
+        yield f"{name} {reason}: partitioned by fault injection; to undo: raftctl heal"

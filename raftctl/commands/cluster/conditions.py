@@ -35,7 +35,7 @@ async def wait(
       raftctl cluster wait --for idle --timeout 10m
     """
     if for_ not in CONDITIONS:
-        raise UsageError(f"--for {for_} is not a state to wait for", f"one of: {', '.join(CONDITIONS)}")
+        raise UsageError(f"invalid --for '{for_}'", f"one of: {', '.join(CONDITIONS)}")
     latest: list[ClusterView] = []
 
     async def poll() -> str:
@@ -58,7 +58,9 @@ async def wait(
         "pending": status.pending,
         "running": status.running,
     }
-    emit(options, payload, [cluster], lambda: f"{cluster}: {for_}, {status.leader or 'no node'} leads")
+    emit(
+        options, payload, [cluster], lambda: f"{cluster}: {for_}, {status.leader or 'no node'} is the leader"
+    )
 
 
 def _check_leader(view: ClusterView) -> str:
@@ -70,7 +72,7 @@ def _check_healthy(view: ClusterView) -> str:
     if reason := _check_leader(view):
         return reason
     if view.silent:
-        return f"{', '.join(sorted(view.silent))} not answering"
+        return f"{', '.join(sorted(view.silent))} not responding"
     if view.lacking_blobs:
         return view.lacking_blobs
     if view.degraded:

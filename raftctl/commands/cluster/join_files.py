@@ -35,17 +35,16 @@ Force = Annotated[bool, typer.Option("--force", help="Replace existing files.")]
 AcceptLoss = Annotated[
     bool, typer.Option("--accept-loss", help="With --from: skip corrupt task records instead of failing.")
 ]
-InvitationName = Annotated[str, typer.Argument(metavar="NAME", help="The name of the invitation.")]
+InvitationName = Annotated[str, typer.Argument(metavar="NAME", help="Invitation name.")]
 
 
 async def prepare(
     options: GlobalOptions,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the new cluster.")],
-    addresses: Annotated[list[str], typer.Argument(metavar="HOST:PORT", help="The address of each member.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Cluster name.")],
+    addresses: Annotated[list[str], typer.Argument(metavar="HOST:PORT", help="Member addresses.")],
     allow: AllowOnly = None,
     from_: Annotated[
-        Path | None,
-        typer.Option("--from", metavar="FILE", help="Begin with a backup. Copy it to each machine, too."),
+        Path | None, typer.Option("--from", metavar="FILE", help="Restore a backup; copy it to every host.")
     ] = None,
     accept_loss: AcceptLoss = False,
     force: Force = False,
@@ -75,7 +74,7 @@ async def prepare(
         lambda: "\n".join(f"{row['file']}  for the machine at {row['address']}" for row in rows),
     )
     if not options.for_scripts:
-        notify(options, "each node uses its port and the next one; a firewall must let both through")
+        notify(options, "each node uses its port and the next one; open both in the firewall")
         backup_hint = "" if from_ is None else f", and {from_} into the same directory"
         command = members[0].command(str(files[0]))
         notify(options, f"try: copy each file to its machine{backup_hint}, and run there: {command}")
@@ -97,7 +96,7 @@ def verify_backup(
     from raftd.backup.restore import check_restorable  # slow to import
 
     if remote and not (path.name.isascii() and path.name.isprintable()):
-        raise UsageError(f"the name of {path} may only contain ASCII characters", "rename the file")
+        raise UsageError(f"the name of {path} must be ASCII", "rename the file")
     with interrupts.interruptible():
         info = check_restorable(path, accept_loss=accept_loss)
     if info.lost_task_count:
@@ -107,8 +106,7 @@ def verify_backup(
     if remote and info.one_machine and info.about.pending + info.about.running:
         notify(
             options,
-            "warning: tasks of a local cluster need files and directories of its machine, and fail on others; "
-            "cancel them, and submit them again",
+            "warning: tasks from a local cluster depend on its paths and fail elsewhere; cancel and resubmit them",
         )
     return Backup(path, info.checksum, accept_loss)
 
@@ -119,7 +117,7 @@ async def invite(
     name: InvitationName,
     role: Annotated[str, typer.Option(metavar="ROLE", help="worker, submitter, viewer or operator.")],
     expires: Annotated[
-        str | None, typer.Option(metavar="1d", help="How long the file is valid. [default: until `uninvite`]")
+        str | None, typer.Option(metavar="1d", help="Validity period. [default: until `uninvite`]")
     ] = None,
     allow: AllowOnly = None,
     force: Force = False,
@@ -134,9 +132,9 @@ async def invite(
       raftctl cluster invite anna --role operator
     """
     if role not in join_file.INVITED_ROLES:
-        raise UsageError(f"--role {role} is not a role", f"one of: {', '.join(join_file.INVITED_ROLES)}")
+        raise UsageError(f"invalid --role '{role}'", f"one of: {', '.join(join_file.INVITED_ROLES)}")
     if allow and role != join_file.WORKER:
-        raise UsageError("--allow is only for workers", "leave out --allow")
+        raise UsageError("--allow requires --role worker", "omit --allow")
     kinds = _parse_allow(allow)
     duration_ms = 0 if expires is None else parse_duration_ms(expires)
     file = Path(f"{name}.join")
@@ -173,7 +171,7 @@ def find_join_file(options: GlobalOptions) -> Path:
     if endpoints.join_file:
         return Path(endpoints.join_file)
     if not endpoints.cluster:
-        raise UsageError("this command needs a join file of the cluster", "add --join-file FILE")
+        raise UsageError("this command requires a join file", "add --join-file FILE")
     directory = ClusterDirectory(endpoints.cluster)
     return directory.newest_join_file(directory.require())
 
@@ -187,7 +185,7 @@ async def uninvite(
     options: GlobalOptions,
     client: AsyncClient,
     name: InvitationName,
-    now: Annotated[bool, typer.Option("--now", help="Lock out its workers at once.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Lock out its workers immediately.")] = False,
 ) -> None:
     """Withdraw an invitation. Its file cannot be used any more.
 
@@ -201,15 +199,15 @@ async def uninvite(
     workers = await client.admin.uninvite(name, now=now)
     if client.cluster:
         join_files.delete_invitation(ClusterDirectory(client.cluster), name)
-    text = f"withdrew the invitation {name}"
+    text = f"revoked invitation {name}"
     if workers:
-        effect = "are locked out" if now else "end after their running tasks"
+        effect = "are locked out" if now else "exit after their running tasks"
         labels = (f"{worker} ({count} running)" if count else worker for worker, count in workers.items())
         text += f"; these workers {effect}: {', '.join(labels)}"
     emit(options, {"name": name, "workers": list(workers)}, [name], lambda: text)
     if any(workers.values()):
-        hint = f"to lock them out at once: raftctl cluster uninvite {name} --now"
-        suggest(options, "note: their tasks start elsewhere when their leases have ended" if now else hint)
+        hint = f"to lock them out immediately: raftctl cluster uninvite {name} --now"
+        suggest(options, "note: their tasks restart elsewhere when their leases expire" if now else hint)
     if now and workers:
         await report_node_schedules(options, client, workers)
     with suppress(Unauthenticated):  # the caller may have revoked its own invitation
@@ -231,10 +229,7 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
     try:
         tasks = [task async for task in client.tasks(states=[TaskState.SCHEDULED])]
     except RaftdError as error:  # the lockout itself succeeded, so only warn
-        notify(
-            options,
-            f"warning: cannot list the schedules that tasks on {', '.join(nodes)} have submitted: {error}",
-        )
+        notify(options, f"warning: cannot list schedules submitted by tasks on {', '.join(nodes)}: {error}")
         suggest(options, "to look for submitted_on later: raftctl task list --state scheduled -o json")
         return
     ids = []
@@ -244,7 +239,7 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
             source = f"{schedule.submitted_by} on {schedule.submitted_on}"
             notify(
                 options,
-                f"note: {source} has submitted the schedule {task.task_id}, which goes on: {task.title}",
+                f"note: {source} submitted schedule {task.task_id}, which is still active: {task.title}",
             )
     if ids:
         suggest(options, f"to cancel these schedules: raftctl cancel {' '.join(ids)}")
@@ -260,7 +255,7 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
     entries = await client.admin.invitations()
 
     def render() -> Any:
-        table = views.style.make_table("Invitations", "NAME", "ROLE", "ENDS IN", "WORKERS")
+        table = views.style.make_table("Invitations", "NAME", "ROLE", "EXPIRES IN", "WORKERS")
         for entry in entries:
             expiry = "never" if entry.left_ms is None else format_duration(entry.left_ms)
             table.add_row(
@@ -272,7 +267,7 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
         return (
             table
             if entries
-            else qualify("no invitations; to make one: raftctl cluster invite NAME --role ROLE")
+            else qualify("no invitations; to create one: raftctl cluster invite NAME --role ROLE")
         )
 
     rows = [

@@ -49,9 +49,8 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
             return ""
         if not step.missing and certificates != step.certificates:
             raise CliError(
-                f"{find_join_file(options)} is a copy of a member's file, and stops working with the next step",
-                "continue on a member with its own file, or with the file that this writes: "
-                "raftctl cluster invite NAME --role operator",
+                f"{find_join_file(options)} is a copy of a member's file; the next step invalidates it",
+                "rerun on a member with its own file, or use: raftctl cluster invite NAME --role operator",
             )
         waiting = "".join(f"; waiting for {name}: {reason}" for name, reason in step.missing.items())
         return f"the old key is still accepted{qualify(waiting)}"
@@ -63,14 +62,14 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
     invitations = await client.admin.invitations()  # names are not unique
     roles = {entry.name: entry.role for entry in invitations}
     lines = (
-        "replaced the signing key and the cluster's token; check that you know all who still have access",
+        "rotated the signing key and cluster token; review who still has access",
         *(f"  member {name} at {address}" for name, address in members.items()),
         *(f"  invitation {entry.name} ({entry.role}), {entry.state}" for entry in invitations),
     )
     emit(options, {"members": members, "invitations": roles}, members, lambda: "\n".join(lines))
     if not options.for_scripts:
-        notify(options, "copies of members' files do not work any more: copy them again")
-        notify(options, "files of persons and workers have only the old key, but connected workers stay")
+        notify(options, "copies of members' join files are now invalid: copy them again")
+        notify(options, "user and worker join files have only the old key; connected workers stay connected")
         suggest(options, "try: raftctl cluster update-file FILE...")
 
 
@@ -92,7 +91,7 @@ def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates
 async def update_file(
     options: GlobalOptions,
     client: AsyncClient,
-    files: Annotated[list[Path], typer.Argument(metavar="FILE", help="Join files of persons or workers.")],
+    files: Annotated[list[Path], typer.Argument(metavar="FILE", help="User or worker join files.")],
 ) -> None:
     """Write the present keys and members into join files.
 
@@ -106,7 +105,7 @@ async def update_file(
     for path, content in contents.items():
         if content.role == join_file.MEMBER or content.cluster_id != credentials.cluster_id:
             raise UsageError(
-                f"{path} is not an invitation to this cluster", "leave it out; a member updates its own file"
+                f"{path} is not an invitation to this cluster", "omit it; a member updates its own file"
             )
     for path, content in contents.items():
         updated = replace(content, members=format_members(members), signing_certificates=members.certificates)

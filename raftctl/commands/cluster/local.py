@@ -17,7 +17,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 MAX_LOG_TAILS = 2
 
 Name = Annotated[
-    str | None, typer.Argument(metavar="NAME", help="The cluster. [default: -c, or RAFTCTL_CLUSTER]")
+    str | None, typer.Argument(metavar="NAME", help="Cluster name. [default: -c or RAFTCTL_CLUSTER]")
 ]
 Moved = Annotated[
     bool, typer.Option("--moved", help="Accept copied data directories; the originals must never run again.")
@@ -63,5 +63,5 @@ def open_launcher(
             print_error("\n  ".join((f"last log lines of {error.node}:", *error.log_lines)))
         raise
     except (asyncio.CancelledError, KeyboardInterrupt):
-        suggest(options, f"interrupted; to go on: {resume_hint or format_command(options.argv)}")
+        suggest(options, f"interrupted; to continue: {resume_hint or format_command(options.argv)}")
         raise

@@ -26,19 +26,15 @@ async def recover(
     options: GlobalOptions,
     cluster_name: Name = None,
     *,
-    lost: Annotated[
-        str, typer.Option(metavar="NODE,...", help="The nodes whose files are lost for good.")
-    ] = "",
+    lost: Annotated[str, typer.Option(metavar="NODE,...", help="Permanently lost nodes.")] = "",
     into: Annotated[Path, typer.Option(metavar="FILE", help="The backup to write.")],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what can be recovered.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only report what is recoverable.")] = False,
     accept_loss: Annotated[
         bool,
-        typer.Option(
-            "--accept-loss", help="Go on if a part of the log is lost on all disks, or cannot be applied."
-        ),
+        typer.Option("--accept-loss", help="Continue even if log entries are lost or cannot be applied."),
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Go on even if a majority of the nodes seems able to start.")
+        bool, typer.Option("--force", help="Continue even if a quorum seems able to start.")
     ] = False,
 ) -> None:
     """Save what is left after a majority of the disks is lost.
@@ -61,7 +57,7 @@ async def recover(
         if record.uses_ssh:
             raise UsageError(
                 f"the data directories of {record.name} are on its hosts, below ~/.local/state/raftd",
-                "stop it, copy them to one machine, and type there: raftd recover DIR... --into FILE",
+                "stop it, copy them to one machine, and run there: raftd recover DIR... --into FILE",
             )
         directories = _find_surviving_stores(directory, record, [node for node in lost.split(",") if node])
         arguments = ["recover", *directories, "--into", str(into), "-o", "json"]
@@ -85,9 +81,7 @@ def _find_surviving_stores(
     record.require_nodes(lost)
     running = [name for name in record.names if directory.state(name) is not ProcessState.GONE]
     if running:
-        raise CliError(
-            f"these nodes still run: {', '.join(running)}", f"raftctl cluster stop {directory.name}"
-        )
+        raise CliError(f"nodes still running: {', '.join(running)}", f"raftctl cluster stop {directory.name}")
     paths = []
     for node in record.nodes:
         if node.name in lost:
@@ -100,9 +94,7 @@ def _find_surviving_stores(
                 f"add it to the lost nodes: --lost {','.join([*lost, node.name])}",
             )
     if not paths:
-        raise CliError(
-            "no data directory is left, so nothing can be recovered", "raftctl cluster up NAME --from FILE"
-        )
+        raise CliError("no data directory is left to recover from", "raftctl cluster up NAME --from FILE")
     return paths
 
 
@@ -111,5 +103,5 @@ def _parse_error(code: int, stdout: str, stderr: str) -> CliError:
     try:
         error = decode(stdout.encode(), LastError)
     except ValueError:  # raftd was killed or crashed
-        return CliError(f"raftd has failed with exit code {code}: {stderr}")
+        return CliError(f"raftd failed with exit code {code}: {stderr}")
     return CliError(error.message, error.hint)

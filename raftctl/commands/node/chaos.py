@@ -18,16 +18,14 @@ from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local
 from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
 from raftctl.errors import CliError, UsageError
 
-app = CommandGroup(help="Cut connections between nodes, and heal them.")
+app = CommandGroup(help="Inject and heal network partitions.")
 
 
 @app.command()
 async def partition(
     options: GlobalOptions,
     client: AsyncClient,
-    groups: Annotated[
-        list[str], typer.Argument(metavar="GROUP", help="Nodes separated by commas, like n1,n2.")
-    ],
+    groups: Annotated[list[str], typer.Argument(metavar="GROUP", help="Comma-separated nodes, like n1,n2.")],
 ) -> None:
     """Cut groups of nodes off from each other.
 
@@ -63,8 +61,8 @@ async def isolate(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> 
 async def cut(
     options: GlobalOptions,
     client: AsyncClient,
-    sender: Annotated[str, typer.Argument(metavar="FROM", help="The node whose messages are dropped.")],
-    receiver: Annotated[str, typer.Argument(metavar="TO", help="The node that does not get these messages.")],
+    sender: Annotated[str, typer.Argument(metavar="FROM", help="Sender of the dropped messages.")],
+    receiver: Annotated[str, typer.Argument(metavar="TO", help="Their recipient.")],
 ) -> None:
     """Cut the connection between two nodes in one direction.
 
@@ -78,7 +76,7 @@ async def cut(
     source = await resolve_local_node(options, client, directory.require(), sender)
     target = await resolve_local_node(options, client, directory.require(), receiver)
     if source == target:
-        raise UsageError(f"{source} cannot be cut off from itself", "raftctl chaos cut n1 n2")
+        raise UsageError(f"{source} cannot be partitioned from itself", "raftctl chaos cut n1 n2")
     await _add_cuts(options, client, directory, [(source, target)])
 
 
@@ -87,7 +85,7 @@ async def heal(
     options: GlobalOptions,
     client: AsyncClient,
     nodes: Annotated[
-        list[str] | None, typer.Argument(metavar="NODE", help="Restore only the connections of these nodes.")
+        list[str] | None, typer.Argument(metavar="NODE", help="Reconnect only these nodes.")
     ] = None,
 ) -> None:
     """Restore all connections that were cut, or those of some nodes.
@@ -104,7 +102,7 @@ async def heal(
     except CorruptState:
         previous = []  # a bare `heal` repairs the corrupt file
     isolated = partitions.find_isolated(previous, record.names)
-    check_leader_alias(nodes or [], isolated, "cut off", "heal", names)
+    check_leader_alias(nodes or [], isolated, "partitioned", "heal", names)
     partitions.update_cuts(directory, remove=partitions.isolate(names, record.names), clear=not names)
     await _report_cuts(options, client, directory, previous)
 
@@ -121,7 +119,7 @@ async def _add_cuts(
     record = directory.require()
     if record.uses_ssh:
         raise CliError(
-            "connections between hosts cannot be cut", "raftctl node freeze NODE, or raftctl kill NODE"
+            "fault injection is not supported on ssh hosts", "raftctl node freeze NODE, or raftctl kill NODE"
         )
     if not record.options.fault_injection:
         problem = f"cluster {record.name!r} was started without fault injection"
@@ -132,8 +130,8 @@ async def _add_cuts(
     if groups and all(len(members.intersection(group)) <= len(members) // 2 for group in groups):
         output.suggest(
             options,
-            f"note: no group has a majority of the {len(members)} members, so the cluster accepts nothing now; "
-            "to connect them again: raftctl heal",
+            f"note: no group has a majority of the {len(members)} members, so the cluster is unavailable; to "
+            "undo: raftctl heal",
         )
     await _report_cuts(options, client, directory)
 
@@ -170,5 +168,5 @@ async def _report_cuts(
     text = "healed; " if set(previous).difference(cuts) else ""
     kind = "partitioned" if groups else "cut"
     text += f"{kind}: {partitions.format_cuts(cuts, record.names)}" if cuts else "no cuts"
-    text += f"  (silent: {', '.join(unreachable)})" if unreachable else ""
+    text += f"  (unreachable: {', '.join(unreachable)})" if unreachable else ""
     output.emit(options, payload, [f"{sender}->{receiver}" for sender, receiver in cuts], lambda: text)

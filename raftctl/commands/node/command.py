@@ -45,7 +45,7 @@ async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
     _, rows = await _fetch_nodes(options, client)
     name = await resolve_node(client, node)
     if name not in rows:
-        raise CliError(f"there is no node {name!r}", f"one of: {', '.join(rows)}, leader", ExitCode.NOT_FOUND)
+        raise CliError(f"node {name!r} not found", f"one of: {', '.join(rows)}, leader", ExitCode.NOT_FOUND)
     output.emit(options, rows[name], [name], lambda: views.nodes.format_details(rows[name]))
 
 

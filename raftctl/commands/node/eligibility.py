@@ -47,7 +47,7 @@ async def uncordon(
     nodes: Annotated[
         list[str] | None, typer.Argument(metavar="NODE", help="A node like n1, or leader.")
     ] = None,
-    all_: Annotated[bool, typer.Option("--all", help="All nodes, and those that join later.")] = False,
+    all_: Annotated[bool, typer.Option("--all", help="All nodes, including future ones.")] = False,
 ) -> None:
     """Give cordoned or drained nodes new tasks again.
 
@@ -58,7 +58,7 @@ async def uncordon(
       raftctl node uncordon --all
     """
     if all_ == bool(nodes):
-        raise UsageError("name the nodes, or use --all", "raftctl node uncordon --all")
+        raise UsageError("specify either nodes or --all", "raftctl node uncordon --all")
     if all_:  # clear the setting first, or a node joining in between would stay cordoned
         await client.admin.set_settings({"cordon_new_nodes": 0})
     rows = (await client.status(recent_count=0)).nodes
@@ -70,7 +70,7 @@ async def uncordon(
         names = [name for name in names if not any(name in workers for workers in leaving)]
     running = {name: await client.admin.set_eligibility(name, "ready") for name in names}
     if all_:
-        text = f"{', '.join(names) or 'no other node'} and new nodes get new tasks now"
+        text = f"{', '.join(names) or 'no other node'} and new nodes now accept tasks"
         output.emit(options, [{"node": name, "eligibility": "ready"} for name in names], names, lambda: text)
     else:
         _report_eligibility(options, "ready", running)
@@ -82,10 +82,9 @@ async def drain(
     client: AsyncClient,
     nodes: Nodes,
     deadline: Annotated[
-        str | None,
-        typer.Option("--deadline", metavar="5m", help="After this time, return running tasks to the queue."),
+        str | None, typer.Option("--deadline", metavar="5m", help="Requeue running tasks after this time.")
     ] = None,
-    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the nodes run no task.")] = True,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the nodes are idle.")] = True,
 ) -> None:
     """Give nodes no new tasks, and wait for the running ones.
 
@@ -104,7 +103,7 @@ async def drain(
             await _wait_until_drained(options, client, names, timeout_s)
         except errors.WaitTimedOut:
             raise errors.WaitTimedOut(
-                f"timed out after {timeout_s:g} s; tasks still run on {', '.join(names)}, and the drain continues",
+                f"timed out after {timeout_s:g} s; still draining {', '.join(names)}",
                 f"raftctl node drain {' '.join(names)}",
             ) from None
         running = dict.fromkeys(names, 0)
@@ -161,7 +160,7 @@ async def label(
             remove.append(arg.removesuffix("-"))
         else:
             raise UsageError(
-                f"{arg!r} is not a label: write K=V to set one, K- to remove it",
+                f"invalid label {arg!r}: expected K=V, or K- to remove",
                 f"raftctl node label {node} gpu=yes zone-",
             )
     name = await resolve_node(client, node)
@@ -224,10 +223,10 @@ def _report_eligibility(options: GlobalOptions, eligibility: str, running: dict[
 
     def describe(name: str, count: int) -> str:
         if eligibility == "ready":
-            return f"{name} gets new tasks again"
+            return f"{name} accepts new tasks again"
         if eligibility == "draining":
             return f"{name} is draining: {pluralize(count, 'task')} left" if count else f"{name} is drained"
-        return f"{name} gets no new tasks" + (
+        return f"{name} accepts no new tasks" + (
             f", but finishes {pluralize(count, 'running task')}" if count else ""
         )
 

@@ -25,9 +25,7 @@ async def logs(
     options: GlobalOptions,
     client: AsyncClient,
     node: Node,
-    follow: Annotated[
-        bool, typer.Option("-f", "--follow", help="Continue with new lines until Ctrl-C.")
-    ] = False,
+    follow: Annotated[bool, typer.Option("-f", "--follow", help="Stream new lines until Ctrl-C.")] = False,
     lines: Annotated[
         int, typer.Option("-n", "--lines", metavar="N", min=0, help="Print only the last N lines; 0: all.")
     ] = 0,

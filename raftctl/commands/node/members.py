@@ -43,20 +43,14 @@ TIMEOUT_S = 60.0
 MANUAL_TIMEOUT_S = 600.0
 """The default timeout when an operator has to start the node manually."""
 
-KeepData = Annotated[bool, typer.Option("--keep-data", help="Keep the files of the removed node.")]
+KeepData = Annotated[bool, typer.Option("--keep-data", help="Keep the removed node's files.")]
 Force = Annotated[
     bool,
-    typer.Option(
-        "--force", help="Replace a member and delete its files even if some of its blobs lack copies."
-    ),
+    typer.Option("--force", help="Replace a member and delete its files despite under-replicated blobs."),
 ]
 Address = Annotated[
     str | None,
-    typer.Option(
-        "--at",
-        metavar="HOST:PORT",
-        help="The address of the new node, for clusters on other machines. [default: NAME:7411]",
-    ),
+    typer.Option("--at", metavar="HOST:PORT", help="Address of a remote node. [default: NAME:7411]"),
 ]
 
 app = CommandGroup()
@@ -67,14 +61,10 @@ async def add(
     options: GlobalOptions,
     client: AsyncClient,
     name: Annotated[
-        str | None, typer.Argument(metavar="NAME", help="A new name, like n4. [default: the next number]")
+        str | None, typer.Argument(metavar="NAME", help="Node name. [default: the next number, like n4]")
     ] = None,
-    worker: Annotated[
-        bool, typer.Option("--worker", help="A worker: it only runs tasks, and has no log.")
-    ] = False,
-    learner: Annotated[
-        bool, typer.Option("--learner", help="Add a learner, which gets the log but has no vote.")
-    ] = False,
+    worker: Annotated[bool, typer.Option("--worker", help="Add a worker, which only runs tasks.")] = False,
+    learner: Annotated[bool, typer.Option("--learner", help="Add a learner (non-voting member).")] = False,
     replaced: Annotated[
         str | None,
         typer.Option("--replace", metavar="OLD", help="Remove OLD when the new node becomes a voter."),
@@ -94,13 +84,11 @@ async def add(
       raftctl node add --worker
     """
     if worker and (learner or replaced is not None):
-        raise UsageError(
-            "--worker cannot be combined with --learner or --replace", "raftctl node add --worker"
-        )
+        raise UsageError("--worker cannot be used with --learner or --replace", "raftctl node add --worker")
     if learner and replaced is not None:
-        raise UsageError("--learner and --replace cannot be combined", "only one of them")
+        raise UsageError("--learner cannot be used with --replace", "only one of them")
     if force and replaced is None:
-        raise UsageError("--force needs --replace", "leave out --force")
+        raise UsageError("--force requires --replace", "omit --force")
     command = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
     _check_new_node(options, name, at, command)
     if worker:
@@ -115,10 +103,8 @@ async def add(
 async def replace(
     options: GlobalOptions,
     client: AsyncClient,
-    old: Annotated[
-        str, typer.Argument(metavar="OLD", help="The node to remove: a name, or the word 'leader'.")
-    ],
-    new: Annotated[str | None, typer.Argument(metavar="NEW", help="The name of the new node.")] = None,
+    old: Annotated[str, typer.Argument(metavar="OLD", help="Node to remove, or 'leader'.")],
+    new: Annotated[str | None, typer.Argument(metavar="NEW", help="New node name.")] = None,
     at: Address = None,
     force: Force = False,
     keep_data: KeepData = False,
@@ -150,7 +136,7 @@ async def promote(options: GlobalOptions, client: AsyncClient, node: Node) -> No
     """
     name, members = await membership.resolve_node(client, node), await client.admin.members()
     await membership.check_member(client, members, name)
-    promoted = [name] if membership.explain_non_voter(members, name) else []
+    promoted = [name] if membership.explain_promotion(members, name) else []
     if promoted:
         with _begin_change(options, f"node promote {name}") as (_, poller):
             members = await membership.promote_member(client, poller, name)
@@ -167,10 +153,7 @@ async def remove(
     node: Node,
     force: Annotated[
         bool,
-        typer.Option(
-            "--force",
-            help="Remove a member even if the quorum or some data is lost. Lock out a worker at once.",
-        ),
+        typer.Option("--force", help="Remove a member despite quorum or data loss; lock out a worker now."),
     ] = False,
     keep_data: KeepData = False,
 ) -> None:
@@ -240,8 +223,8 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
         await client.admin.forget_node(name, force=True, timeout_s=poller.remaining_s)
     output.suggest(
         options,
-        f"note: {name} is locked out; its tasks start elsewhere when their leases have ended. Its join file may still "
-        f"admit new workers; to prevent that: raftctl cluster uninvite {invitation}",
+        f"note: {name} is locked out; its tasks restart elsewhere when their leases expire. Its join file "
+        f"may still admit new workers; to revoke it: raftctl cluster uninvite {invitation}",
     )
 
 
@@ -251,18 +234,16 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
 def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, command: str) -> None:
     """Raise UsageError if a new node's name or address is missing or invalid. `command` appears in hints."""
     if name == "":  # typically an unset shell variable
-        raise UsageError("the name of the new node is empty", format_command([*command.split(), "NAME"]))
+        raise UsageError("empty node name", format_command([*command.split(), "NAME"]))
     if options.target.is_local and at is not None:
-        raise UsageError("--at is only for clusters that raftctl has not started", "leave out --at")
+        raise UsageError("--at is only for manually started clusters", "omit --at")
     if name is None and (
         not options.target.is_local or any(node.ssh for node in _read_local_nodes(options).values())
     ):
         suffix = "; NAME may be the old name" * command.startswith("node replace")
-        raise UsageError(
-            "a node on another machine needs a name", format_command([*command.split(), "NAME"]) + suffix
-        )
+        raise UsageError("a remote node requires a name", format_command([*command.split(), "NAME"]) + suffix)
     if at is not None and not re.fullmatch(r"\S+:[0-9]+", at):
-        raise UsageError(f"--at {at} is not an address", "--at HOST:PORT")
+        raise UsageError(f"invalid --at '{at}'", "--at HOST:PORT")
 
 
 async def _add_member(
@@ -343,7 +324,7 @@ def _print_start_steps(options: GlobalOptions, name: str, file: Path, *, reuses_
     suffix = ", with an empty data directory" * reuses_name
     notify(
         options,
-        f"copy {file} to the machine of {name}, and type there{suffix}:\n  raftd run --join-file {file}",
+        f"copy {file} to the machine of {name}, and run there{suffix}:\n  raftd run --join-file {file}",
     )
 
 
@@ -373,9 +354,7 @@ async def _release_name(
     members, local_nodes = await client.admin.members(), _read_local_nodes(options)
     old, local = members.member(name), local_nodes.get(name)
     if keep_data:
-        raise UsageError(
-            "--keep-data needs another name for the new node", f"raftctl node replace {name} NEW"
-        )
+        raise UsageError("--keep-data requires a new node name", f"raftctl node replace {name} NEW")
     if local_nodes and (local is None or local.worker):
         await membership.check_member(client, members, name)
     info = old and await membership.probe_node(client, old.address, membership.SLOW_PROBE_TIMEOUT_S)
@@ -383,7 +362,7 @@ async def _release_name(
     if (local and not local.joined) or (old and old.promote and is_up):
         return members  # already done by an interrupted command
     if is_up:
-        hint = f"if its data is damaged, stop it first; to move it: raftctl node replace {name} NEW"
+        hint = f"if its data is corrupt, stop it first; to move it: raftctl node replace {name} NEW"
         raise CliError(f"{name} is up, and has its data", hint, ExitCode.REJECTED)
     if not local_nodes:  # fail early if this command's join file cannot add members
         _write_join_file(options, name, address, members, reuses_name=True)
@@ -396,7 +375,7 @@ async def _release_name(
         deficit = await membership.decommission(client, poller, name) if launcher and not force else None
         if deficit and (count := deficit.blob_count):
             raise CliError(
-                f"{name} is removed, but its files are kept: {count} of its blobs have too few copies elsewhere",
+                f"removed {name} but kept its files: {count} of its blobs are under-replicated",
                 f"raftctl doctor, then repeat the command; to delete the files: raftctl {command} --force",
                 ExitCode.REJECTED,
             )
@@ -429,7 +408,7 @@ async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) ->
         invite = "raftctl cluster invite workers --role worker"
         output.suggest(
             options,
-            f"copy workers.join to the machine of {name} (to make it: {invite}), and type there:\n"
+            f"copy workers.join to the machine of {name} (to create it: {invite}), and run there:\n"
             f"  raftd run --join-file workers.join --name {shlex.quote(name)}",
         )
     command = f"node add {name} --worker" if name else "node add --worker"
@@ -481,8 +460,8 @@ def _write_join_file(
     path, template_path = Path(f"{name}.join"), find_join_file(options)
     template = join_file.read(template_path)
     if template.role != join_file.MEMBER:
-        problem = f"{template_path} has no key to sign the certificate of a new node"
-        raise UsageError(problem, "the join file of a member")
+        problem = f"{template_path} has no key to sign node certificates"
+        raise UsageError(problem, "a member's join file")
     peers = tuple(peer for peer in format_members(members) if not peer.startswith(f"{name}="))
     content = template.for_new_member(name, address, peers or format_members(members))
     existing = join_file.read(path) if path.exists() else None
@@ -494,7 +473,7 @@ def _write_join_file(
             template.role,
             name,
         ):
-            raise CliError(f"{path} exists already, and is not for this node", f"mv {path} another-name")
+            raise CliError(f"{path} already exists and is not for this node", f"mv {path} another-name")
         notify(options, f"note: {path} is replaced; the old file cannot start {name} again")
     with attach_filename(path):
         join_file.write(path, content, replace=existing is not None)
@@ -529,7 +508,7 @@ def _begin_change(
         raise
     except asyncio.CancelledError:
         if not options.target.is_local:  # `open_launcher` prints this for a local cluster
-            output.suggest(options, f"interrupted; to go on: {resume_hint}")
+            output.suggest(options, f"interrupted; to continue: {resume_hint}")
         raise
 
 
@@ -550,9 +529,7 @@ def _format_voters(members: Membership) -> str:
 def _warn_stale_secrets(options: GlobalOptions, removed: str) -> None:
     if removed and not options.for_scripts:
         renew = "raftctl cluster renew-key"
-        output.suggest(
-            options, f"note: {removed} still knows the secrets of the cluster; to replace them: {renew}"
-        )
+        output.suggest(options, f"note: {removed} still knows the cluster secrets; to rotate them: {renew}")
 
 
 def _warn_even_voters(options: GlobalOptions, members: Membership) -> None:
@@ -564,19 +541,19 @@ def _warn_even_voters(options: GlobalOptions, members: Membership) -> None:
 def _warn_missing_output(options: GlobalOptions, name: str, count: int | None) -> None:
     if name and count != 0:
         problem = (
-            f"could not hand over the output of up to {count} of the attempts"
+            f"could not hand over the output of up to {count} attempts"
             if count
-            else "has not handed over the output of tasks"
+            else "did not hand over its task output"
         )
-        notify(options, f"note: {name} {problem}; only the copies that other nodes have can still be read")
+        notify(options, f"note: {name} {problem}; only replicas on other nodes remain readable")
 
 
 def _warn_kept_files(options: GlobalOptions, name: str, kept_dir: Path | None, blob_count: int) -> None:
     if blob_count:
         output.suggest(
             options,
-            f"note: {blob_count} of the blobs of {name} have too few copies elsewhere; keep its files until "
-            "`raftctl doctor` finds no such blobs",
+            f"note: {blob_count} blobs of {name} are under-replicated; keep its files until `raftctl doctor` "
+            "reports none",
         )
     if kept_dir is not None:
         notify(

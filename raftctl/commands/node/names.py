@@ -30,7 +30,7 @@ async def resolve_local_node(
     """Resolve a selector to a single local node. Raises UsageError if it matches several."""
     names = await resolve_local_nodes(options, client, record, [selector])
     if len(names) > 1:
-        problem = f"{selector} names {len(names)} nodes, but this command takes one"
+        problem = f"expected one node, but {selector} selects {len(names)}"
         raise UsageError(problem, "run it once for each node")
     return names[0]
 

@@ -26,7 +26,7 @@ async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes, moved
       raftctl node start n2 n3
     """
     with open_launcher(options, START_TIMEOUT_S, moved=moved) as launcher:
-        check_leader_alias(nodes, _select_nodes(launcher, "down", "paused"), "down or paused", "node start")
+        check_leader_alias(nodes, _select_nodes(launcher, "down", "paused"), "down or frozen", "node start")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         await _start(options, launcher, names, "started")
 
@@ -83,7 +83,7 @@ async def freeze(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
     """
     with open_launcher(options) as launcher:
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        _report(options, names, await launcher.signal(names, signal.SIGSTOP), "paused", "already paused")
+        _report(options, names, await launcher.signal(names, signal.SIGSTOP), "paused", "already frozen")
 
 
 @app.command()
@@ -97,7 +97,7 @@ async def thaw(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
     with open_launcher(options) as launcher:
         check_leader_alias(nodes, _select_nodes(launcher, "paused"), "paused", "node thaw")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        _report(options, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not paused")
+        _report(options, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not frozen")
 
 
 def _select_nodes(launcher: Launcher, *states: str) -> list[str]:

@@ -33,36 +33,35 @@ def _option(name: str, metavar: str, help: str, **limits: Any) -> Any:
 async def pool(
     options: GlobalOptions,
     client: AsyncClient,
-    system: Annotated[str, typer.Argument(metavar="slurm|kubernetes", help="What starts the workers.")],
-    name: Annotated[str, typer.Argument(metavar="NAME", help="In Slurm, its jobs are called raft-NAME.")],
+    system: Annotated[str, typer.Argument(metavar="slurm|kubernetes", help="Resource manager.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Pool name; Slurm jobs are named raft-NAME.")],
     engine_options: Annotated[
-        list[str] | None, typer.Argument(metavar="-- OPTION", help="For sbatch, or for each kubectl.")
+        list[str] | None, typer.Argument(metavar="-- OPTION", help="Options for sbatch or kubectl.")
     ] = None,
     *,
-    max_size: Annotated[
-        int, _option("--max", "N", "Have at most N allocations, each with one worker.", min=1)
-    ],
-    slots: Annotated[int, _option("--slots", "N", "Slots (cores) of each worker.", min=1, max=1024)] = 1,
-    mem: Annotated[str, _option("--mem", "64G", "Memory of each worker.")] = "",
-    gpus: Annotated[int, _option("--gpus", "N", "GPUs of each worker.", min=0, max=MAX_GPUS)] = 0,
-    label: Annotated[
-        list[str] | None, _option("--label", "K=V", "A label of each worker; repeatable.")
-    ] = None,
+    max_size: Annotated[int, _option("--max", "N", "Maximum allocations (one worker each).", min=1)],
+    slots: Annotated[int, _option("--slots", "N", "Slots (cores) per worker.", min=1, max=1024)] = 1,
+    mem: Annotated[str, _option("--mem", "64G", "Memory per worker.")] = "",
+    gpus: Annotated[int, _option("--gpus", "N", "GPUs per worker.", min=0, max=MAX_GPUS)] = 0,
+    label: Annotated[list[str] | None, _option("--label", "K=V", "Worker label; repeatable.")] = None,
     inherit_env: Annotated[
-        list[str] | None,
-        _option("--inherit-env", "NAME", "Give all tasks this variable, or 'AWS_*'; repeatable."),
+        list[str] | None, _option("--inherit-env", "NAME", "Pass a variable or 'AWS_*' to tasks; repeatable.")
     ] = None,
-    time_limit: Annotated[str, _option("--time-limit", "8h", "Each worker ends after this time.")] = "",
-    idle_timeout: Annotated[str, _option("--idle-timeout", "TIME", "An idle worker ends after this.")] = "5m",
+    time_limit: Annotated[str, _option("--time-limit", "8h", "Wall time limit per worker.")] = "",
+    idle_timeout: Annotated[
+        str, _option("--idle-timeout", "TIME", "Idle time before a worker exits.")
+    ] = "5m",
     worker_file: Annotated[
-        str, _option("--worker-file", "FILE", "Their join file (workers.join) or secret (raft-workers).")
+        str, _option("--worker-file", "FILE", "Join file (workers.join) or secret (raft-workers).")
     ] = "",
-    image: Annotated[str, _option("--image", "IMAGE", "The image of the pods.")] = "",
-    interval: Annotated[str, _option("--interval", "TIME", "The time between two rounds.")] = "30s",
+    image: Annotated[str, _option("--image", "IMAGE", "Pod image.")] = "",
+    interval: Annotated[str, _option("--interval", "TIME", "Polling interval.")] = "30s",
     submit: Annotated[str, _option("--submit", "LINE", "Reads a script or manifest; prints an id.")] = "",
     list_: Annotated[str, _option("--list", "LINE", "Prints `ID STATE` for each allocation of {name}.")] = "",
     cancel: Annotated[str, _option("--cancel", "LINE", "Cancels the allocation {id}.")] = "",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print and check what it would submit.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Print and validate without submitting.")
+    ] = False,
 ) -> None:
     """Start workers in Slurm or Kubernetes while tasks wait.
 
@@ -76,11 +75,11 @@ async def pool(
     engine = _build_engine(system, submit, list_, cancel)
     is_slurm = engines.ENGINES[system] is engines.SLURM
     if not re.fullmatch(NAME_PATTERN, name):
-        raise UsageError(f"{name!r} is not a valid name", "up to 40 lower-case letters, digits and dashes")
+        raise UsageError(f"invalid pool name {name!r}", "up to 40 lower-case letters, digits and dashes")
     if is_slurm == bool(image):
-        raise UsageError("kubernetes needs --image, and slurm takes none", "raftctl pool --help")
+        raise UsageError("--image is required for kubernetes and invalid for slurm", "raftctl pool --help")
     if inherit_env and not is_slurm:
-        raise UsageError("pods get no variables of the pool", "raftctl run --inherit-env NAME, for each task")
+        raise UsageError("--inherit-env requires slurm", "raftctl run --inherit-env NAME, for each task")
     limits_ms = (
         time_limit and _parse_ms("--time-limit", time_limit),
         is_slurm and parse_slurm_time_ms(engine_options or ()),
@@ -105,7 +104,9 @@ async def pool(
 
 def _build_engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
     if system not in engines.ENGINES:
-        raise UsageError(f"{system!r} is not slurm or kubernetes", "raftctl pool slurm NAME --max 10")
+        raise UsageError(
+            f"invalid engine {system!r}: expected slurm or kubernetes", "raftctl pool slurm NAME --max 10"
+        )
     engine = engines.ENGINES[system]
     if submit:
         engine = replace(engine, submit=submit if "{options}" in submit else submit + " {options}", check="")
@@ -116,14 +117,14 @@ def _build_engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
 
 def _parse_ms(option: str, text: str) -> int:
     if not (ms := parse_duration_ms(text)):
-        raise UsageError(f"{option} must be longer than 0", f"{option} 5m")
+        raise UsageError(f"{option} must be positive", f"{option} 5m")
     return ms
 
 
 def _parse_labels(args: list[str]) -> dict[str, str]:
     labels = dict(parse_pair("--label", arg) for arg in args)
     if reserved := labels.keys() & {POOL_LABEL, TICKET_LABEL}:
-        raise UsageError(f"the pool sets the label {min(reserved)} itself", "choose another name")
+        raise UsageError(f"label {min(reserved)} is reserved for the pool", "choose another name")
     check_labels(labels.items())
     return labels
 

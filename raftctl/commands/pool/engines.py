@@ -146,7 +146,7 @@ SLURM = Engine(
     cancel="scancel --state=PENDING {id}",
     check="sbatch --test-only {options} --job-name={name}",
     output="tail -n 3 {name}-{id}.out",
-    output_hint="start the pool in a directory that the compute nodes share, and put the join file there",
+    output_hint="start the pool in a shared directory that contains the join file",
 )
 KUBERNETES = Engine(
     _render_manifest,
@@ -206,7 +206,7 @@ class EngineClient:
         """Submit an allocation for one worker and return its id."""
         fields = (await self.run(self.engine.submit, stdin=self.engine.render(spec))).split()
         if not fields:
-            raise CommandFailed(f"`{self.format_command(self.engine.submit)}` has printed no id")
+            raise CommandFailed(f"`{self.format_command(self.engine.submit)}` printed no id")
         return fields[-1].partition(";")[0]  # Slurm may append its cluster name
 
     async def run(self, template: str, allocation: str = "", stdin: str = "") -> str:
@@ -224,10 +224,10 @@ class EngineClient:
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
             if isinstance(error, TimeoutError):
-                raise CommandFailed(f"`{command}` has not ended within {COMMAND_TIMEOUT_S} s") from None
+                raise CommandFailed(f"`{command}` timed out after {COMMAND_TIMEOUT_S} s") from None
             raise
         stdout, stderr = (data.decode(errors="replace").strip() for data in outputs)
-        message = f"`{command}` has failed with exit code {process.returncode}: {stderr or stdout}"
+        message = f"`{command}` failed with exit code {process.returncode}: {stderr or stdout}"
         if process.returncode == _EXIT_NOT_FOUND and template not in self._succeeded:
             raise UsageError(message, "run the pool where this program is on PATH, such as a login node")
         if process.returncode:

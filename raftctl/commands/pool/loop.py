@@ -95,12 +95,12 @@ class PoolLoop:
             if not allocations:
                 await self._validate_options()
             self._is_validated = True
-            self._log("the pool runs. After its end, its workers stay until they are idle")
+            self._log("pool started; if it stops, its workers run until idle")
         plan = await self._plan(allocations)
         for allocation in plan.cancel:
             await self._engine_client.run(self._engine.cancel, allocation)
             self._pool.record_cancelled(allocation)
-            self._log(f"cancelled {allocation}, which had not started")
+            self._log(f"cancelled pending allocation {allocation}")
         for _ in range(plan.submit):
             ticket = secrets.token_hex(4)
             spec = replace(self._spec, labels={**self._spec.labels, TICKET_LABEL: ticket})
@@ -113,14 +113,14 @@ class PoolLoop:
             try:
                 await self._engine_client.run(self._engine.check, stdin=self._engine.render(self._spec))
             except CommandFailed as error:
-                raise UsageError(error.message, "correct the options of the pool") from None
+                raise UsageError(error.message, "fix the pool options") from None
 
     async def _plan(self, allocations: dict[str, bool]) -> Plan:
         await self._poll_nodes()
         spec = self._spec
         if any(node.name == os.environ.get("RAFTD_NODE") for node in self._pool.workers):
             raise UsageError(
-                "the pool runs as a task on one of its own workers, which would never become idle",
+                "the pool is running on one of its own workers, which would never become idle",
                 "submit it with --require and a label that only other nodes have",
             )
         demand = await self._client.demand(
@@ -150,19 +150,19 @@ class PoolLoop:
         failed = [*self._pool.failed]
         if (last := self._pool.failed[failed[-1]]).has_joined:
             return CliError(
-                f"the allocations {', '.join(failed)} have ended without running a task, "
-                f"although tasks like {min(last.task_ids, default='')} waited all the time",
-                "correct --gpus, --mem or --time-limit: the workers get less than the pool counts on, or are cordoned",
+                f"allocations {', '.join(failed)} exited without running a task while tasks like "
+                f"{min(last.task_ids, default='')} were pending",
+                "fix --gpus, --mem or --time-limit: the workers get less than expected, or are cordoned",
             )
         command = self._engine_client.format_command(self._engine.output, failed[-1])
         hint = f"read their output, from {os.getcwd()}: {command}"
         try:
             detail = f"The last one wrote: {await self._engine_client.run(self._engine.output, failed[-1])}"
         except CliError as error:
-            detail = f"Their output is not in the usual place: {error.message}"
+            detail = f"Output not found: {error.message}"
             hint = self._engine_client.format_command(self._engine.output_hint, failed[-1])
         return CliError(
-            f"the allocations {', '.join(failed)} have ended, and their workers never joined. {detail}", hint
+            f"allocations {', '.join(failed)} exited and their workers never joined. {detail}", hint
         )
 
     def _log(self, text: str) -> None:

@@ -55,17 +55,13 @@ Seed = Annotated[
     typer.Option("--seed", "--scene-seed", metavar="N", min=0, help="Seed for the scene and the noise."),
 ]
 RequestId = Annotated[
-    str, typer.Option("--request-id", metavar="ID", help="Wait for the rendering with this request id.")
+    str, typer.Option("--request-id", metavar="ID", help="Resume the render with this request id.")
 ]
 Samples = Annotated[
-    int | None,
-    typer.Option(
-        "--samples", metavar="N", min=1, help="Rays per pixel: more give less noise but take longer."
-    ),
+    int | None, typer.Option("--samples", metavar="N", min=1, help="Samples per pixel; more reduce noise.")
 ]
 Define = Annotated[
-    list[str] | None,
-    typer.Option("--define", "-D", metavar="K=V", help="Set a parameter of the scene; repeatable."),
+    list[str] | None, typer.Option("--define", "-D", metavar="K=V", help="Set a scene parameter; repeatable.")
 ]
 
 
@@ -86,7 +82,7 @@ async def render(
     ] = 0,
     assemble: Annotated[
         Path | None,
-        typer.Option("--assemble", metavar="FILE", help="Create the picture from this file of tiles."),
+        typer.Option("--assemble", metavar="FILE", help="Assemble the image from this tile file."),
     ] = None,
 ) -> None:
     """Render a picture, with one task per tile, and write it to -o FILE (.png or .exr).
@@ -101,7 +97,7 @@ async def render(
     file = options.output_file or DEFAULT_FILE
     parameters = dict(parse_pair("--define", text) for text in define or ())
     if parameters and scene is None:
-        raise UsageError("--define is for your own scene", "raftctl render SCENE.xml -D NAME=VALUE")
+        raise UsageError("--define requires SCENE", "raftctl render SCENE.xml -D NAME=VALUE")
     bundle = None if scene is None else _pack_scene(scene, parameters)
     try:
         image.check_output(file)
@@ -144,7 +140,7 @@ def _inspect_scene(
     size = _resolve_size(read_frame_settings(elements), frame.width, frame.height, frame.samples)
     notes, hint = find_differences(elements), suggest_mitsuba(scene, parameters, elements)
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
-        notes.append(f"the defaults of this command, not those of Mitsuba, are used for: {', '.join(unset)}")
+        notes.append(f"using raftctl's defaults instead of Mitsuba's for: {', '.join(unset)}")
     for note in notes and [*notes, hint]:
         output.notify(options, f"note: {note}")
     return FrameOptions(*size, frame.tiles, frame.seed), hint
@@ -173,7 +169,7 @@ def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:
     except (BundleError, UsageError) as error:
         if scene.suffix == ".xml":
             raise UsageError(str(error), suggest_mitsuba(scene, parameters)) from None
-        message = f"{scene} is not a Mitsuba scene, which is an XML file"
+        message = f"{scene} is not a Mitsuba scene (XML)"
         hint = f"run its renderer as a program, for example: raftctl run blender -b {shlex.quote(str(scene))} -f 1"
         raise UsageError(str(error) if isinstance(error, UsageError) else message, hint) from None
 
@@ -252,7 +248,7 @@ async def _collect_tiles(
         try:
             tiles.append(image.read_tile(data))
         except TileError as error:
-            raise CliError(f"the result of {task.task_id} is not a valid tile: {error}") from None
+            raise CliError(f"invalid tile from {task.task_id}: {error}") from None
 
     def on_ended(task: Task) -> None:
         if task.state is not TaskState.SUCCEEDED:
@@ -282,7 +278,7 @@ async def _cancel_remaining(client: AsyncClient, job_id: str) -> None:
         await client.cancel(job_id)
     except Unavailable as error:
         raise CliError(
-            f"a tile failed, and the other tiles could not be cancelled: {error.message}",
+            f"a tile failed; cannot cancel the others: {error.message}",
             f"raftctl cancel {job_id}",
             ExitCode.TASK_FAILED,
         ) from error
@@ -300,5 +296,9 @@ def format_summary(summary: Mapping[str, Any]) -> str:
     return (
         f"{summary['output']}: {summary['width']}x{summary['height']}, {pluralize(summary['tiles'], 'tile')} in "
         f"{format_duration(summary['elapsed_ms'])} on {pluralize(len(summary['nodes']), 'node')}"
-        + (f"; {pluralize(rerendered, 'tile')} rendered again after a node was lost" if rerendered else "")
+        + (
+            f"; {pluralize(rerendered, 'tile')} rendered again (node lost or out of memory)"
+            if rerendered
+            else ""
+        )
     )

@@ -22,13 +22,13 @@ def find_differences(elements: Sequence[Element]) -> list[str]:
     if polarizing := _find_types(elements, _POLARIZING_TYPES):
         notes.append(f"tiles have no polarization, so these materials look wrong: {', '.join(polarizing)}")
     if _has_spectra(elements):
-        notes.append("tiles are rendered in RGB, so the spectra of the scene are reduced to three colours")
+        notes.append("spectra are reduced to RGB")
     first, *rest = (element for element in elements if element.tag == "sensor")
     if rest:
         notes.append(f"only the first of the {1 + len(rest)} sensors is rendered")
     notes += _describe_overrides(first)
     if any(node.tag == "integrator" and node.find("*[@name='timeout']") is not None for node in elements):
-        notes.append("the timeout of the integrator is ignored")
+        notes.append("the integrator timeout is ignored")
     return notes
 
 
@@ -59,7 +59,7 @@ def suggest_mitsuba(scene: Path, parameters: Mapping[str, str], elements: Sequen
     caveat = "" if elements else f" (if it has spectra or polarization, use -m {_POLARIZED_VARIANT})"
     defines = (f"-D{name}={value}" for name, value in parameters.items())
     argv = ("raftctl", "run", "mitsuba", "-m", variant, *defines, str(scene))
-    return f"Mitsuba as a program renders the scene as it is{caveat}: {shlex.join(argv)}"
+    return f"run Mitsuba directly to render the scene unchanged{caveat}: {shlex.join(argv)}"
 
 
 def _find_types(elements: Sequence[Element], types: frozenset[str]) -> list[str]:

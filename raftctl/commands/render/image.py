@@ -74,7 +74,7 @@ def read_tile(data: bytes) -> Tile:
     """
     tile, end = _read_at(data, 0)
     if end != len(data):
-        raise TileError(f"there are {len(data) - end} more bytes after tile {tile.number}")
+        raise TileError(f"{len(data) - end} trailing bytes after tile {tile.number}")
     return tile
 
 
@@ -119,16 +119,12 @@ def assemble(tiles: Iterable[Tile]) -> Image:
 
 def _read_at(data: bytes, offset: int) -> tuple[Tile, int]:
     if len(data) - offset < HEADER.size:
-        raise TileError(
-            f"a tile is incomplete: it has {len(data) - offset} bytes, but its header has {HEADER.size}"
-        )
+        raise TileError(f"incomplete tile header: {len(data) - offset} of {HEADER.size} bytes")
     magic, version, *geometry, digest = HEADER.unpack_from(data, offset)
     if magic != MAGIC:
-        raise TileError("this is not a tile: it does not begin with RAFTTILE")
+        raise TileError("not a tile: missing RAFTTILE signature")
     if version != FORMAT_VERSION:
-        raise TileError(
-            f"the tile has format version {version}, but this version of raftctl reads version {FORMAT_VERSION}"
-        )
+        raise TileError(f"unsupported tile format version {version}: expected {FORMAT_VERSION}")
     start = offset + HEADER.size
     frame_width, frame_height, tile_count, number, x, y, width, height = geometry
     end = start + width * height * PIXEL_BYTES
@@ -143,7 +139,7 @@ def _read_at(data: bytes, offset: int) -> tuple[Tile, int]:
 def _check_placement(tile: Tile) -> None:
     inside = tile.x + tile.width <= tile.frame_width and tile.y + tile.height <= tile.frame_height
     if not inside or tile.number >= tile.tile_count or not tile.width or not tile.height:
-        raise TileError(f"tile {tile.number} of {tile.tile_count} is outside of its frame")
+        raise TileError(f"tile {tile.number} of {tile.tile_count} is outside its frame")
 
 
 def _check_same_frame(tile: Tile, first: Tile, placed: set[int]) -> None:
@@ -200,7 +196,7 @@ def parse_tiles(text: str) -> tuple[int, int]:
     """Parse COLUMNSxROWS, such as ``8x8``. Raises ValueError if it is malformed."""
     match = re.fullmatch(r"(?ai)(0*[1-9]\d*)x(0*[1-9]\d*)", text)
     if match is None:
-        raise ValueError(f"tiles {text!r} is not of the form COLUMNSxROWS, for example 8x8")
+        raise ValueError(f"invalid tiles {text!r}: expected COLUMNSxROWS, like 8x8")
     return int(match[1]), int(match[2])
 
 
@@ -216,11 +212,11 @@ def check_output(path: Path) -> None:
         CliError: Mitsuba is not installed.
     """
     if find_spec(PACKAGE) is None:
-        raise CliError(f"pictures need the package {PACKAGE}, which is not installed here", INSTALL)
+        raise CliError(f"images require {PACKAGE}, which is not installed", INSTALL)
     if path.suffix.lower() not in SUFFIXES:
-        raise ValueError(f"{path.name}: a picture must end in .png or .exr")
+        raise ValueError(f"{path.name}: an image must end in .png or .exr")
     if not path.absolute().parent.is_dir():
-        raise ValueError(f"{path.parent}: there is no such directory")
+        raise ValueError(f"{path.parent}: no such directory")
 
 
 def write_image(image: Image, path: Path) -> None:
@@ -273,7 +269,7 @@ def _to_bitmap(image: Image) -> Any:
     mi = load_mitsuba()
     stride = image.width * PIXEL_BYTES
     if len(image.pixels) != stride * image.height:
-        raise TileError(f"a picture of {image.width}x{image.height} cannot have {len(image.pixels)} bytes")
+        raise TileError(f"an image of {image.width}x{image.height} cannot have {len(image.pixels)} bytes")
     rows = [image.pixels[start : start + stride] for start in range(0, len(image.pixels), stride)]
     # PFM: a three-line text header, then float32 rows from the bottom up.
     stream = mi.MemoryStream()

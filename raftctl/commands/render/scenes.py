@@ -120,7 +120,7 @@ def _pack_document(
     """
     if depth > MAX_INCLUDE_DEPTH:
         raise BundleError(
-            f"{document}: includes are nested more than {MAX_INCLUDE_DEPTH} deep; does a file include itself?"
+            f"{document}: includes nested over {MAX_INCLUDE_DEPTH} deep; does a file include itself?"
         )
     try:
         tree = ET.fromstring(read_file(document, max_bytes=MAX_XML_BYTES))
@@ -131,9 +131,7 @@ def _pack_document(
     _set_parameters(tree, parameters, document)
     for element in tree.iter():
         if element.tag == "path":
-            raise BundleError(
-                f"{document}: search paths (<path>) are not supported; name files relative to the scene"
-            )
+            raise BundleError(f"{document}: search paths (<path>) are not supported; use relative paths")
         attribute = filename_attribute(element)
         if attribute is None:
             continue
@@ -145,8 +143,7 @@ def _pack_document(
         name = _archive_name(source, content)
         if Path(name).suffix.casefold() not in DATA_SUFFIXES:
             raise BundleError(
-                f"{document}: names {source.name}, which is not scene data "
-                f"(allowed: {' '.join(sorted(DATA_SUFFIXES))})"
+                f"{document}: {source.name} is not scene data (allowed: {' '.join(sorted(DATA_SUFFIXES))})"
             )
         files[name] = content
         element.set(attribute, name)
@@ -156,14 +153,12 @@ def _pack_document(
 
 def _resolve_file(name: str, document: Path, root: Path) -> Path:
     if not name or "$" in name:
-        raise BundleError(
-            f"{document}: {name!r} cannot be used as a file name: only a path without parameters is supported"
-        )
+        raise BundleError(f"{document}: invalid file name {name!r}: expected a path without parameters")
     for directory in (root, document.parent):
         candidate = directory / name
         if candidate.is_file():
             return candidate
-    raise BundleError(f"{document}: names a file that does not exist: {name}")
+    raise BundleError(f"{document}: file not found: {name}")
 
 
 def _archive_name(source: Path, content: bytes) -> str:

@@ -152,7 +152,7 @@ def test_the_search_of_another_command_is_not_taken_for_a_node(hosts: Path, raft
 
 def test_the_first_start_ends_with_the_error_of_a_member(hosts: Path, raftctl: Raftctl) -> None:
     ran = raftctl(f"cluster up --hosts b:{free_port()},failing --raftd ./idle", ExitCode.ERROR)
-    assert "failing exited during its start: the port is in use" in ran.err
+    assert "failing exited during startup: the port is in use" in ran.err
 
 
 @pytest.mark.ci  # it starts two real nodes
@@ -169,4 +169,4 @@ def test_a_host_that_ends_the_node_with_its_session_is_noticed(hosts: Path, raft
     (hosts / "setsid").write_text('#!/bin/sh\nexec "$@"')  # so the node is killed together with ssh
     (hosts / "setsid").chmod(0o700)
     ran = raftctl(f"cluster up --hosts b:{free_port()} --raftd ./idle", ExitCode.ERROR)
-    assert "its host may end all processes when their ssh session ends" in ran.err
+    assert "its host may kill processes on ssh logout" in ran.err

@@ -46,13 +46,13 @@ def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, director
     first = directory.processes()["n1"]
     raftctl("cluster start", ExitCode.NOT_FOUND)
     ran = raftctl("cluster up -n 1")
-    assert re.fullmatch(r"c: 1 node up in \S+ s, n1 leads\n", ran.out)
+    assert re.fullmatch(r"c: 1 node up in \S+ s, n1 is the leader\n", ran.out)
     assert ran.err.startswith("try: raftctl run echo hello\n")
     assert not is_alive(first)
 
     second = directory.live_process("n1")
     directory.remove_pid_file("n1")  # as if the command was killed before it had written this file
-    assert raftctl("cluster up").out == "c: already running, 1 node, n1 leads\n"
+    assert raftctl("cluster up").out == "c: already running, 1 node, n1 is the leader\n"
     assert directory.live_process("n1") == second
     assert raftctl("node freeze n1").out == "paused n1\n"
     assert raftctl("cluster start").err == "note: resumed n1\n"
@@ -73,10 +73,10 @@ def test_nothing_is_left_of_a_new_cluster_after_ctrl_c_or_a_timeout(
     raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:
     said = interrupt("cluster up -n 1", signal.SIGINT, lambda: directory.live_process("n1"))
-    assert said == "interrupted; to go on: raftctl cluster up -n 1\n"
+    assert said == "interrupted; to continue: raftctl cluster up -n 1\n"
     assert not directory.exists()
     said = raftctl("cluster up -n 1 --timeout 1ms", ExitCode.WAIT_TIMED_OUT).err
-    assert said.endswith("n1 does not answer\ntry: run the same command again, with a longer --timeout\n")
+    assert said.endswith("n1 is not responding\ntry: run the same command again, with a longer --timeout\n")
     assert not directory.exists()
 
 
@@ -93,10 +93,10 @@ def test_nodes_get_new_ports_and_run_although_another_one_fails(
     (directory.data("w1") / "identity.json").write_text("damaged")
     with socket.create_server((HOST, free[0])):
         ran = raftctl("cluster restart --rolling --slots 2", ExitCode.DEGRADED)
-    assert re.fullmatch(r"c: started n1 in \S+ s, n1 leads\n", ran.out)
-    assert ran.err.startswith(f"note: another program uses port {free[0]}; n1 now uses port ")
+    assert re.fullmatch(r"c: started n1 in \S+ s, n1 is the leader\n", ran.out)
+    assert ran.err.startswith(f"note: port {free[0]} is in use; n1 now uses port ")
     assert "\nlast log lines of w1:\n" in ran.err
-    assert "\nerror: c is degraded: w1 exited during its start (exit code 3)" in ran.err
+    assert "\nerror: c is degraded: w1 exited during startup (exit code 3)" in ran.err
     assert raftctl("node info n1 -o json").value["slots"] == 2
 
     def full(path: Path, _: str) -> None:
@@ -116,7 +116,7 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
     with on_terminal(monkeypatch) as terminal:
         raftctl("cluster up -n 1 --workers 1")
-    assert re.fullmatch(r"c: 1 node and 1 worker up in \S+ s, n1 leads", terminal.screen()[0]), (
+    assert re.fullmatch(r"c: 1 node and 1 worker up in \S+ s, n1 is the leader", terminal.screen()[0]), (
         "no progress is left"
     )
     raftctl("node freeze w1")  # if it were only resumed, it would keep its old version and options
@@ -131,7 +131,7 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
 
 
 async def test_a_local_cluster_works_where_an_event_loop_runs(directory: ClusterDirectory) -> None:
-    with pytest.raises(CliError, match=r"^not ready in time: n1 does not answer$"):
+    with pytest.raises(CliError, match=r"^not ready in time: n1 is not responding$"):
         LocalCluster(1, timeout_s=0.001)
     with LocalCluster(1) as cluster, cluster.client() as client:
         assert client.status().leader == "n1"
@@ -168,7 +168,7 @@ def test_a_start_goes_on_without_nodes_that_are_cut_off_silent_or_removed(
         assert identity is not None
         directory.write_process("n3", identity)
         said = raftctl("cluster start --timeout 10s", ExitCode.DEGRADED).err
-        assert said.endswith("n3 is not ready in time: it does not answer\ntry: raftctl node restart n3\n")
+        assert said.endswith("n3 is not ready in time: it is not responding\ntry: raftctl node restart n3\n")
         raftctl("node restart n3")
     with Client("c") as client:
         client.admin.remove_member("n3")  # as an interrupted `node remove n3` does

@@ -3,7 +3,7 @@
 import pytest
 
 from raftctl.client.nodes import Member, Membership
-from raftctl.cluster.membership import check_quorum_without, explain_non_voter, explain_pending_removal
+from raftctl.cluster.membership import check_quorum_without, explain_pending_removal, explain_promotion
 from raftctl.discovery.endpoints import local_start_hint
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
@@ -44,7 +44,7 @@ def test_a_removal_that_would_lose_the_quorum_names_a_voter_to_start() -> None:
         ({"n1": True, "n2": True, "n4": True}, False, "1 of 2 voters have applied the removal of n1"),
         ({"n2": True}, True, ""),
         ({"n1": True}, True, ""),
-        ({"n1": True, "n2": False}, True, "none of the voters that answer has applied the removal of n1"),
+        ({"n1": True, "n2": False}, True, "no reachable voter has applied the removal of n1"),
     ],
 )
 def test_a_removed_node_is_needed_until_enough_voters_know_of_it(
@@ -54,6 +54,6 @@ def test_a_removed_node_is_needed_until_enough_voters_know_of_it(
 
 
 def test_a_node_votes_only_when_the_change_is_complete() -> None:
-    assert explain_non_voter(members("n1", "n2"), "n2") == "n2 is a learner"
-    assert explain_non_voter(members("n1 n2", joint=True), "n2") == "the change is not complete yet"
-    assert explain_non_voter(members("n1 n2"), "n2") == ""
+    assert explain_promotion(members("n1", "n2"), "n2") == "n2 is a learner"
+    assert explain_promotion(members("n1 n2", joint=True), "n2") == "the membership change is in progress"
+    assert explain_promotion(members("n1 n2"), "n2") == ""

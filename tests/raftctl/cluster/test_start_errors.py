@@ -28,7 +28,7 @@ LOST = NotInitialised("data", "it is empty")
     [
         (FOLLOWER, LEADER, ""),
         (replace(FOLLOWER, role="worker", last_applied=0), LEADER, ""),
-        (None, LEADER, "does not answer"),
+        (None, LEADER, "is not responding"),
         (replace(FOLLOWER, leader=None), None, "knows no leader"),
         (FOLLOWER, None, "follows n1, which is not the leader"),
         (replace(FOLLOWER, leader="n3"), LEADER, "does not follow n1"),
@@ -62,7 +62,7 @@ def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
     directory: ClusterDirectory, stopped: ClusterRecord
 ) -> None:
     failure = make_start_error(directory, "n3", LOST)
-    assert failure.message == f"n3 exited during its start (exit code 3): {LOST.message}"
+    assert failure.message == f"n3 exited during startup (exit code 3): {LOST.message}"
     assert (failure.log_lines, failure.hint) == (("error: refused",), "raftctl node replace n3")
     assert directory.recovery_hint("n3") == "raftctl node replace n3"
     assert directory.recovery_hint("n2") == "raftctl node start n2"
@@ -76,7 +76,7 @@ def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
     second = lost_store_error(directory, stopped, "n2")
     assert second.hint.endswith("raftctl cluster recover c --into FILE")
     without_quorum = Degraded(stopped, [second, failure])
-    assert without_quorum.message.startswith("no quorum: 1 of 3 members run; n2 cannot be started")
+    assert without_quorum.message.startswith("no quorum: 1 of 3 members running; n2 cannot be started")
     assert (without_quorum.exit_code, without_quorum.hint) == (ExitCode.UNAVAILABLE, second.hint)
 
 
@@ -119,10 +119,10 @@ def test_a_node_on_a_full_disk_cannot_write_why_it_has_ended(
 
 @pytest.mark.usefixtures("stopped")
 def test_late_nodes_are_named_with_those_that_have_ended(directory: ClusterDirectory) -> None:
-    missing = {"n1": "does not answer", "n2": "does not answer", "w1": "knows no leader"}
+    missing = {"n1": "is not responding", "n2": "is not responding", "w1": "knows no leader"}
     late = NotReady(directory, missing, [early_exit_error(directory, "n3", -9)])
     assert late.message == (
-        "not ready in time: n1, n2 do not answer; w1 knows no leader; n3 exited during its start (signal 9)"
+        "not ready in time: n1, n2 are not responding; w1 knows no leader; n3 exited during startup (signal 9)"
     )
     assert late.hint == "run the same command again, with a longer --timeout, or raftctl node restart n1 n2"
     assert late.exit_code is ExitCode.WAIT_TIMED_OUT

@@ -76,7 +76,7 @@ def test_a_name_and_use_choose_the_cluster(raftctl: Raftctl, monkeypatch: pytest
     monkeypatch.setenv("RAFTCTL_CLUSTER", "d")
     assert raftctl("cluster info c").out.startswith("c  stopped  leader none")
     said = raftctl("cluster use c").out
-    assert said == "c is chosen, but commands in this shell still use d, because RAFTCTL_CLUSTER is set\n"
+    assert said == "selected c, but this shell still uses d because RAFTCTL_CLUSTER is set\n"
     monkeypatch.delenv("RAFTCTL_CLUSTER")
     assert raftctl("cluster info -o json").value["cluster"] == "c"
 
@@ -248,7 +248,7 @@ def test_an_interrupted_deletion_continues(
         patch.setattr("raftctl.discovery.cluster_files.remove_tree", interrupted)
         assert (
             raftctl("cluster down", ExitCode.INTERRUPTED).err
-            == "interrupted; to go on: raftctl cluster down\n"
+            == "interrupted; to continue: raftctl cluster down\n"
         )
     assert raftctl("cluster down").out == "deleted c\n"
     assert not directory.path.exists()

@@ -49,14 +49,14 @@ def test_a_settings_file_has_the_defaults_of_options_and_must_stay_the_same(tmp_
     assert UpOptions(slots=3, allow=("none",), config=file).resolve() == replace(options, slots=3, allow=())
     UpOptions(config=file).check_matches(replace(RECORD, options=options))
     file.write_text("tick_ms = 60\n")
-    with pytest.raises(CliError, match="another settings file"):
+    with pytest.raises(CliError, match="different config file"):
         UpOptions(config=file).check_matches(replace(RECORD, options=options))
 
 
-@pytest.mark.parametrize(("text", "problem"), [("allow = [", "not valid TOML"), ("slots = []", "slots")])
+@pytest.mark.parametrize(("text", "problem"), [("allow = [", "Invalid value"), ("slots = []", "slots")])
 def test_a_wrong_settings_file_is_refused(tmp_path: Path, text: str, problem: str) -> None:
     (tmp_path / "raftd.toml").write_text(text)
-    with pytest.raises(UsageError, match=rf"raftd\.toml .*{problem}"):
+    with pytest.raises(UsageError, match=rf"raftd\.toml: .*{problem}"):
         UpOptions(config=tmp_path / "raftd.toml").resolve()
 
 
@@ -84,7 +84,7 @@ def test_up_accepts_a_cluster_that_has_what_it_asks_for() -> None:
         (UpOptions(fault_injection=False), "other options", "raftctl cluster restart"),
         (UpOptions(log_format="json"), "other options", "raftctl cluster restart"),
         (UpOptions(slow=True), "fast elections", "another NAME"),
-        (UpOptions(backup=Backup(Path("a.backup"), "")), "a backup", "another NAME"),
+        (UpOptions(backup=Backup(Path("a.backup"), "")), "--from", "another NAME"),
     ],
 )
 def test_up_refuses_a_cluster_that_differs(request_: UpOptions, difference: str, hint: str) -> None:

@@ -364,7 +364,7 @@ def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
         "rendered_again": 1,
         "nodes": {"n1": 1},
     }
-    line = "a.png: 4x2, 1 tile in 1.0s on 1 node; 1 tile rendered again after a node was lost"
+    line = "a.png: 4x2, 1 tile in 1.0s on 1 node; 1 tile rendered again (node lost or out of memory)"
     assert format_summary(summary) == line
 
 

@@ -228,9 +228,9 @@ def test_a_node_that_has_not_joined_is_not_counted_but_clients_ask_it(
 def test_without_the_loopback_address_no_command_waits_for_a_port(monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine may have only IPv6. Then every port fails, and always will."""
     monkeypatch.setattr(ports, "HOST", "192.0.2.1")  # reserved for documentation, so no machine has it
-    with pytest.raises(CliError, match=r"need the address 192\.0\.2\.1, which this machine does not offer"):
+    with pytest.raises(CliError, match=r"cannot bind 192\.0\.2\.1"):
         ports.find_free_ports(1)
-    with pytest.raises(CliError, match="does not offer"):
+    with pytest.raises(CliError, match="cannot bind"):
         ports.find_port_conflict(21_000)
 
 

@@ -60,7 +60,7 @@ def test_calls_need_a_node_that_allows_them(
     ran = shell("bench", "calls")
     assert ran.code == ExitCode.REJECTED
     assert ran.err == (
-        "error: calls cannot be measured: no node allows tasks of the kind python\n"
+        "error: calls cannot be measured: no node allows python tasks\n"
         "try: start `raftd run` again with --allow python\n"
     )
 
@@ -73,7 +73,7 @@ def test_other_work_goes_on_and_is_mentioned(
     ran = shell("bench", "commit", "--duration", "0s", "-q")
     assert (ran.out, ran.err) == ("commit\n", "")
     ran = shell("bench", "commit", "--duration", "0s")
-    assert "because of 0 running and 1 waiting tasks" in ran.err
+    assert "0 running and 1 pending tasks" in ran.err
     assert list(cluster.tasks) == ["t1"]
 
 
@@ -98,7 +98,7 @@ async def test_an_interrupted_run_leaves_nothing(cluster: ThreadedCluster, slots
 
 
 def test_unknown_measurements_are_refused(shell: Shell) -> None:
-    assert "there is no measurement 'speed'" in shell("bench", "speed").err
+    assert "unknown measurement 'speed'" in shell("bench", "speed").err
     ran = shell("bench", "--kill-leader")
     assert ran.code == ExitCode.USAGE
     assert "requires a local cluster" in ran.err
@@ -119,7 +119,7 @@ def test_slow_disks_and_busy_machines_are_reported(
     found = Baseline({"n1": 0.4, "n2": fsync_ms, "n3": fsync_ms}, fsync_ms, late_ms, load)
     said = diagnose(found, BenchResult(times_ms=[2.0]))
     assert [one.code for one in said] == codes
-    waits_for_disk = "waits for the disk" in said[-1].message
+    waits_for_disk = "disk-bound" in said[-1].message
     assert waits_for_disk == (fsync_ms > 1)
 
 

@@ -73,13 +73,13 @@ def test_prepare_warns_about_tasks_that_need_the_machine_of_a_local_cluster(
         build_archive(encode_manifest(MANIFEST), STATE, encode_member("one-machine", b""))
     )
     assert run(["cluster", "prepare", "farm", *HOSTS, "--from", "local.backup"]) == ExitCode.OK
-    assert "warning: tasks of a local cluster need" in capsys.readouterr().err
+    assert "warning: tasks from a local cluster depend" in capsys.readouterr().err
 
 
 def test_prepare_replaces_files_only_with_force(capsys: pytest.CaptureFixture[str]) -> None:
     Path("m2.join").write_text("keys")
     assert run(["cluster", "prepare", "farm", *HOSTS]) == ExitCode.ERROR
-    assert "these files exist already, and contain keys of a cluster: m2.join" in capsys.readouterr().err
+    assert "files with cluster keys already exist: m2.join" in capsys.readouterr().err
     assert (Path("m1.join").exists(), Path("m2.join").read_text()) == (False, "keys")
     assert run(["cluster", "prepare", "farm", *HOSTS, "--force"]) == ExitCode.OK
     assert join_file.read(Path("m2.join")).name == "m2"
@@ -159,7 +159,7 @@ def test_an_invitation_is_written_to_a_file_and_can_be_withdrawn(
     rows = shell("cluster", "invitations", "-o", "json").value
     left_ms = {row["name"]: row["expires_in_ms"] for row in rows}
     assert left_ms == {"gpu": pytest.approx(86_400_000, rel=0.01), "anna": None}
-    assert shell("cluster", "uninvite", "gpu").out == "withdrew the invitation gpu\n"
+    assert shell("cluster", "uninvite", "gpu").out == "revoked invitation gpu\n"
     assert shell("cluster", "uninvite", "gpu").code == ExitCode.NOT_FOUND
     assert shell("cluster", "invitations", "-o", "name").out == "anna\n"
 
@@ -171,7 +171,7 @@ def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
     add = ["--join-file", "n1.join", "node", "add", "n4", "--at", "n4:7421", "--timeout", "1s"]
     assert run(add) == ExitCode.WAIT_TIMED_OUT
     assert (
-        "copy n4.join to the machine of n4, and type there:\n  raftd run --join-file n4.join"
+        "copy n4.join to the machine of n4, and run there:\n  raftd run --join-file n4.join"
         in capsys.readouterr().err
     )
     found = join_file.read(Path("n4.join"))
@@ -187,7 +187,7 @@ def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
     person = msgspec.structs.replace(used, role="operator", name="anna", signing_key="")
     join_file.write(Path("n1.join"), person, replace=True)
     assert run(add) == ExitCode.USAGE
-    assert "n1.join has no key to sign the certificate of a new node" in capsys.readouterr().err
+    assert "n1.join has no key to sign node certificates" in capsys.readouterr().err
 
 
 def test_an_invitation_contains_the_certificates_and_no_key(
@@ -203,8 +203,8 @@ def test_an_invitation_contains_the_certificates_and_no_key(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("--role", "root"), "--role root is not a role"),
-        (("--role", "viewer", "--allow", "python"), "--allow is only for workers"),
+        (("--role", "root"), "invalid --role"),
+        (("--role", "viewer", "--allow", "python"), "--allow requires --role worker"),
         (("--role", "viewer", "--expires", "soon"), "'soon' is not a duration"),
         ((), "--role"),
     ],

@@ -97,7 +97,7 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
     cluster.start("t1", on="w1")
-    assert "end after their running tasks: w1 (1 running)" in shell("cluster", "uninvite", "for-w1").out
+    assert "exit after their running tasks: w1 (1 running)" in shell("cluster", "uninvite", "for-w1").out
     assert "was withdrawn" in shell("node", "uncordon", "w1").err
     assert shell("node", "uncordon", "--all").code == 0
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""

@@ -54,7 +54,7 @@ def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> 
 def test_nodes_are_paused_resumed_and_killed(raftctl: Raftctl) -> None:
     assert raftctl("node", "freeze", "n2,n3").out == "paused n2, n3\n"
     assert raftctl("node", "thaw", "n2", "n3").out == "resumed n2, n3\n"
-    assert raftctl("node", "thaw", "n2").out == "n2: not paused\n"
+    assert raftctl("node", "thaw", "n2").out == "n2: not frozen\n"
     assert raftctl("kill", "leader").out == "killed n1\n"
     assert raftctl("node", "kill", "n1", "n2") == CommandResult(0, "killed n2\n", "n1: already down\n")
     assert [row["process"] for row in raftctl("node", "list", "-o", "json").value] == [
@@ -103,7 +103,7 @@ def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
     assert raftctl("heal").out == "healed; no cuts\n"
     assert raftctl("heal").out == "no cuts\n"
     raftctl("kill", "n2")
-    assert raftctl("chaos", "cut", "leader", "n3").out == "cut: n1 -> n3  (silent: n2)\n"
+    assert raftctl("chaos", "cut", "leader", "n3").out == "cut: n1 -> n3  (unreachable: n2)\n"
 
 
 def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirectory) -> None:

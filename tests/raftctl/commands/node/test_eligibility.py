@@ -9,12 +9,14 @@ from tests.raftctl.harness.shell import Shell
 
 @pytest.mark.cluster(2)
 def test_nodes_are_cordoned_and_uncordoned(shell: Shell) -> None:
-    assert shell("node", "cordon", "leader,n2", "n1").out == "n1 gets no new tasks\nn2 gets no new tasks\n"
-    assert shell("node", "uncordon", "leader").out == "n1 gets new tasks again\n"
+    assert (
+        shell("node", "cordon", "leader,n2", "n1").out == "n1 accepts no new tasks\nn2 accepts no new tasks\n"
+    )
+    assert shell("node", "uncordon", "leader").out == "n1 accepts new tasks again\n"
     assert shell("node", "uncordon", "leader").err == (
         "error: the leader is not cordoned, but n2 is\ntry: raftctl node uncordon n2\n"
     )
-    assert shell("node", "uncordon", "--all").out == "n2 and new nodes get new tasks now\n"
+    assert shell("node", "uncordon", "--all").out == "n2 and new nodes now accept tasks\n"
     assert shell("node", "uncordon").code == ExitCode.USAGE
 
 
@@ -30,7 +32,7 @@ def test_a_drain_continues_after_a_timeout(shell: Shell, cluster: ThreadedCluste
     cluster.start("t1")
     ran = shell("node", "drain", "leader", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
-    assert ran.err.endswith("tasks still run on n1, and the drain continues\ntry: raftctl node drain n1\n")
+    assert ran.err.endswith("still draining n1\ntry: raftctl node drain n1\n")
 
 
 def test_labels_are_set_and_removed(shell: Shell) -> None:

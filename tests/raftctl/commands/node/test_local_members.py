@@ -86,7 +86,7 @@ def test_a_replacement_and_a_removal_continue_after_their_answers_were_lost(raft
     with inject_admin_error("remove_member", KeyboardInterrupt(), has_effect=True):
         ran = raftctl("node remove n3 --keep-data")
     assert ran.code == ExitCode.INTERRUPTED
-    assert ran.err.endswith("to go on: raftctl node remove n3 --keep-data\n")
+    assert ran.err.endswith("to continue: raftctl node remove n3 --keep-data\n")
     assert nodes() == ["n2", "n3"]
     kept = raftctl("node remove n3 --keep-data -o json").value["data_dir"]
     assert (Path(kept) / "data").exists()

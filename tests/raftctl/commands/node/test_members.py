@@ -118,20 +118,24 @@ def test_a_wrong_name_or_address_is_an_error(shell: Shell, cluster: ThreadedClus
     for words, code, said in (
         ("add", ExitCode.USAGE, "try: raftctl node add NAME\n"),
         ("add --worker", ExitCode.USAGE, "try: raftctl node add --worker NAME\n"),
-        ("add --worker --learner", ExitCode.USAGE, "error: --worker cannot be combined"),
+        ("add --worker --learner", ExitCode.USAGE, "error: --worker cannot be used"),
         (
             "add n2 --learner --replace n1",
             ExitCode.USAGE,
-            "error: --learner and --replace cannot be combined",
+            "error: --learner cannot be used with --replace",
         ),
         ("replace n1", ExitCode.USAGE, "try: raftctl node replace n1 NAME; "),
-        ("add n2 --at n2", ExitCode.USAGE, "error: --at n2 is not an address\n"),
+        ("add n2 --at n2", ExitCode.USAGE, "error: invalid --at 'n2'\n"),
         ("add n1 --worker", ExitCode.REJECTED, "error: there is already a member n1\n"),
         ("replace n1 n1", ExitCode.REJECTED, "error: n1 is up, and has its data\n"),
-        ("replace n9 n9", ExitCode.NOT_FOUND, "error: there is no member 'n9'"),
-        (f"add n2 --at {n1}", ExitCode.REJECTED, f"error: the node n1 runs at {n1}, not a new member n2\n"),
-        ("promote n9", ExitCode.NOT_FOUND, "error: there is no member 'n9'\ntry: one of: n1, leader\n"),
-        ("remove n1,n2", ExitCode.NOT_FOUND, "error: there is no member 'n1,n2'\n"),
+        ("replace n9 n9", ExitCode.NOT_FOUND, "error: member 'n9' not found"),
+        (
+            f"add n2 --at {n1}",
+            ExitCode.REJECTED,
+            f"error: {n1} belongs to node n1, not to the new member n2\n",
+        ),
+        ("promote n9", ExitCode.NOT_FOUND, "error: member 'n9' not found\ntry: one of: n1, leader\n"),
+        ("remove n1,n2", ExitCode.NOT_FOUND, "error: member 'n1,n2' not found\n"),
     ):
         ran = shell("node", *words.split())
         assert (ran.code, said in ran.err) == (code, True), ran

@@ -267,7 +267,7 @@ def test_after_a_failure_the_pool_waits_twice_as_long_and_a_failed_list_is_not_e
 
 def test_a_command_that_hangs_is_ended(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engines, "COMMAND_TIMEOUT_S", 0.01)
-    assert "has not ended" in engine.run("--dry-run", list_="sleep 1000 | cat").err
+    assert "timed out" in engine.run("--dry-run", list_="sleep 1000 | cat").err
 
 
 def test_the_pool_ends_with_the_error_of_workers_that_never_join(
@@ -285,7 +285,7 @@ def test_without_the_output_of_workers_a_shared_directory_is_suggested(
     engine: Engine, cluster: ThreadedCluster
 ) -> None:
     cluster.submit()
-    assert "try: start the pool in a directory that" in engine.run(list_="true", rounds=9).err
+    assert "try: start the pool in a shared directory" in engine.run(list_="true", rounds=9).err
 
 
 @pytest.mark.usefixtures("engine")

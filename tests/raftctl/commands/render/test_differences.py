@@ -94,7 +94,7 @@ def test_the_command_prints_the_changes_and_the_other_way(
         ('"path"', '"aov"', "'aov'"),
         ('"path"', '"stokes"', "mitsuba -m scalar_spectral_polarized"),
         ('value="1"', 'value="100000"', "samples 100000"),
-        ('<bsdf type="$material"/>', '<string name="filename" value="big.ply"/>', "big.ply has more"),
+        ('<bsdf type="$material"/>', '<string name="filename" value="big.ply"/>', "big.ply exceeds"),
         ('"perspective"', '"distant"', "'distant'"),
         ('"diffuse"', '"my_plugin"', "my_plugin"),
         ("</scene>", '<path value="."/></scene>', "<path>"),

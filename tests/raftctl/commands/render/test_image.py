@@ -60,13 +60,13 @@ def test_damaged_tiles_are_refused() -> None:
     huge = bytearray(good)
     huge[36:44] = b"\xff" * 8
     for data, message in (
-        (b"", "incomplete: it has 0 bytes"),
-        (good[:75], "incomplete: it has 75 bytes"),
+        (b"", "incomplete tile header: 0 of"),
+        (good[:75], "incomplete tile header: 75 of"),
         (good[:-1], "tile 4 is incomplete"),
-        (good + b"x", "there are 1 more bytes after tile 4"),
-        (b"X" + good[1:], "does not begin with RAFTTILE"),
-        (bytes(version), "format version 2, but this version of raftctl reads version 1"),
-        (bytes(far), "tile 4 of 6 is outside of its frame"),
+        (good + b"x", "1 trailing bytes after tile 4"),
+        (b"X" + good[1:], "missing RAFTTILE"),
+        (bytes(version), "format version 2: expected 1"),
+        (bytes(far), "tile 4 of 6 is outside its frame"),
         (bytes(huge), "incomplete"),
     ):
         with pytest.raises(TileError, match=message):
