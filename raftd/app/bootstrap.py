@@ -49,12 +49,12 @@ def open_member(
     if config.name != join_file.name:
         raise ConfigError(
             f"{config.join_file} is the join file of {join_file.name}, not of {config.name}",
-            hint="leave out --name: only workers can choose their names",
+            hint="omit --name, which is only for workers",
         )
     if config.idle_timeout or config.time_limit:
         raise ConfigError(
-            f"{join_file.name} is a member, and only workers can end by themselves",
-            hint="leave out --idle-timeout and --time-limit",
+            f"{join_file.name} is a member; only workers can exit automatically",
+            hint="omit --idle-timeout and --time-limit",
         )
     is_initial = not join_file.address
     if not has_store(path):
@@ -194,5 +194,5 @@ def _parse_members(specs: Sequence[str]) -> tuple[Member, ...]:
     ):
         duplicate = next((value for value in values if values.count(value) > 1), None)
         if duplicate is not None:
-            raise ConfigError(f"two members have the {field} {duplicate}")
+            raise ConfigError(f"duplicate member {field} {duplicate}")
     return members

@@ -53,7 +53,9 @@ async def confirm_first_start(config: NodeConfig, join_file: JoinFile) -> None:
     def check(remote: RemoteNode, start: Start, peers: Sequence[RemoteNode]) -> None:
         if start.incarnation:
             raise LostStore(
-                config.data_dir, identity.name, f"{remote.name} knows start {start.incarnation} of this node"
+                config.data_dir,
+                identity.name,
+                f"{remote.name} has seen incarnation {start.incarnation} of this node",
             )
         peer_ids = {member.store_id for member in peers}
         removed = [member.name for member in members if member.store_id not in peer_ids]
@@ -72,7 +74,7 @@ async def confirm_first_start(config: NodeConfig, join_file: JoinFile) -> None:
         load_member(config, identity),
         members,
         latest=lambda _: Start(),
-        reason="waits until all members of the new cluster are up",
+        reason="is waiting for all initial members to start",
         check=check,
         on_missing=log_missing,
     )

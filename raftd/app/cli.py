@@ -65,7 +65,7 @@ app = typer.Typer(
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    help="A node of a fault-tolerant scheduler: Raft peer, scheduler and executor in one process.",
+    help="Run a scheduler node: Raft peer, scheduler and executor in one process.",
 )
 
 
@@ -118,36 +118,32 @@ def _show_all_options(context: typer.Context) -> None:
 def run(
     context: typer.Context,
     join_file: Annotated[
-        Path | None,
-        typer.Option(help="A file from `cluster prepare` or `cluster invite`, with all that a node needs."),
+        Path | None, typer.Option(help="Join file from `cluster prepare` or `cluster invite`.")
     ] = None,
-    config: Annotated[Path | None, typer.Option(help="A TOML file with settings.")] = None,
+    config: Annotated[Path | None, typer.Option(help="TOML settings file.")] = None,
     moved: Annotated[bool, typer.Option("--moved", help=MOVED_HELP, hidden=True)] = False,
     error_file: Annotated[
-        Path | None,
-        typer.Option(help="If an error ends the node, write it to this file as JSON.", hidden=True),
+        Path | None, typer.Option(help="Write a fatal error to this file as JSON.", hidden=True)
     ] = None,
     help_all: Annotated[bool, typer.Option("--help-all", help="Show all options and exit.")] = False,
 ) -> None:
     """Run a node until SIGTERM or Ctrl-C.
 
-    Only --join-file is necessary. The first start of a member creates its data directory, below
-    ~/.local/state/raftd unless --data-dir names another. It waits until all members are up. A worker without
-    --data-dir has a temporary directory, and leaves the cluster when it ends. At the signal, running tasks get their
-    --grace; a second signal ends the wait.
+    Only --join-file is required. On first start, a member creates its data directory (by default under
+    ~/.local/state/raftd) and waits for all other members. A worker without --data-dir uses a temporary directory and
+    leaves the cluster on exit. At shutdown, running tasks get their --grace period; a second signal skips it.
 
-    --help shows the settings that people change first, and --help-all shows all. Each setting is also an
-    environment variable and a key of the --config file: --log-level is RAFTD_LOG_LEVEL and log_level. (--label and
-    --peer are labels and peers there.) An option overrides a variable, which overrides the file.
+    Each setting (see --help-all) is also an environment variable and a --config key: --log-level is RAFTD_LOG_LEVEL
+    and log_level; --label and --peer are labels and peers. Options override variables, which override the file.
 
-    You can leave out the word "run": raftd --join-file FILE
+    You can omit "run": raftd --join-file FILE
     """
     if help_all:
         _show_all_options(context)
         return
     try:
         if join_file is None:
-            raise ConfigError("a node needs its join file", hint=JOIN_HINT)
+            raise ConfigError("a join file is required", hint=JOIN_HINT)
         join = read(join_file, verify=True)
         settings = load(context.obj, os.environ, config, join.node_settings(join_file), join.nodes_dir)
         from raftd.app.process import serve
@@ -161,36 +157,29 @@ def run(
 
 @app.command()
 def recover(
-    directories: Annotated[
-        list[Path], typer.Argument(metavar="DIR", help="The data directories that are left.")
-    ],
-    into: Annotated[Path, typer.Option(metavar="FILE", help="The backup to write.")],
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only say what can be recovered, and write nothing.")
-    ] = False,
+    directories: Annotated[list[Path], typer.Argument(metavar="DIR", help="Surviving data directories.")],
+    into: Annotated[Path, typer.Option(metavar="FILE", help="Backup file to write.")],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only report what can be recovered.")] = False,
     accept_loss: Annotated[
         bool,
-        typer.Option(
-            "--accept-loss", help="Go on if a part of the log is lost on all disks, or cannot be applied."
-        ),
+        typer.Option("--accept-loss", help="Continue even if log entries are lost or cannot be applied."),
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Go on even if a majority of the nodes seems able to start.")
+        bool, typer.Option("--force", help="Continue even if a quorum seems able to start.")
     ] = False,
     output: Annotated[str, typer.Option("--output", "-o", help="Output format: plain or json.")] = "plain",
 ) -> None:
-    """Write a backup with what is left after a majority of the disks is lost.
+    """Create a backup from the surviving disks after quorum loss.
 
-    Use this only if the lost disks cannot be repaired: tasks that only they know are missing in the backup. The
-    directories are only read. All of their nodes must be stopped.
+    This is a last resort: tasks stored only on the lost disks will be missing. Stop the nodes first. Their
+    directories are not modified.
 
-    This also helps if the members are unable to apply an entry of the log. With --accept-loss, the backup contains
-    everything before this entry.
+    If the members cannot apply a log entry, --accept-loss backs up everything before it.
 
-    `raftctl cluster up NAME --from FILE` makes a new cluster from the backup.
+    To restore: raftctl cluster up NAME --from FILE
     """
     if output not in ("plain", "json"):
-        raise ConfigError(f"--output must be plain or json, not {output}")
+        raise ConfigError(f"invalid --output '{output}': expected plain or json")
     from raftd.backup.recover import recover as recover_stores
 
     try:

@@ -182,9 +182,7 @@ class NodeComponents:
             if not error.full:
                 raise
             # Retrying is safe even after a failed fsync, because each call writes and syncs a new file.
-            raise DiskFull(
-                error.message, hint="free some space; the node then continues by itself"
-            ) from error
+            raise DiskFull(error.message, hint="free disk space; the node resumes automatically") from error
 
     async def mark_stopped(self) -> None:
         """Record a clean shutdown, which marks later copies of the data directory as complete."""

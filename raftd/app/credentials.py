@@ -135,7 +135,7 @@ async def _join(data_dir: str, pem: bytes, invitation: JoinFile, tls: TlsConfig)
             _store_certificate(data_dir, pem, credentials)
             return
     raise Unavailable(
-        f"none of {', '.join(addresses)} answers: {reason}",
+        f"cannot reach any of {', '.join(addresses)}: {reason}",
         hint="start a member first. If the members have moved: raftctl cluster invite NAME --role worker",
     )
 

@@ -57,17 +57,16 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
                 [RemoteNode(member.name, member.store_id, member.address) for member in replayed.members],
                 removed_stores=replayed.state.removed_stores,
                 latest=latest,
-                reason="waits until the other members have confirmed its copied data directory",
+                reason="is waiting for the other members to verify its copied data directory",
                 check=lambda remote, start, _: _check_not_stale(directory, remote, start),
                 on_missing=record_missing,
             )
     except TimeoutError:
         details = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
         raise UnconfirmedCopy(
-            f"the data directory of {identity.name} is a copy, and some members have not confirmed that it is "
-            f"complete: {details}",
-            hint=f"start all other members, then {MOVED_HINT} again. If one of them is lost for good, replace that "
-            "one first: raftctl node replace NODE. If too few members can start for that: raftd recover",
+            f"some members have not verified the copied data directory of {identity.name}: {details}",
+            hint=f"start all other members, then {MOVED_HINT} again. Replace a lost member first: raftctl "
+            "node replace NODE. Without a quorum: raftd recover",
             remedy=Remedy.MOVE,
         ) from None
 
@@ -76,10 +75,9 @@ def _check_not_stale(directory: DataDirectory, remote: RemoteNode, start: Start)
     """Raise ``UnconfirmedCopy`` if a member has seen a start that is missing from the copy."""
     if directory.starts.predates(start):
         raise UnconfirmedCopy(
-            f"{directory.path} is an old copy of the data directory of {directory.identity.name}: the copy was made "
-            f"after start {directory.incarnation} of this store, and lacks a start that {remote.name} knows. So votes "
-            "and entries may be missing in it",
-            hint="start the node in the original directory. If that is gone, replace the node: "
-            "raftctl node replace NODE",
+            f"{directory.path} is a stale copy of the data directory of {directory.identity.name} "
+            f"(incarnation {directory.incarnation}): {remote.name} has seen another start, so votes and "
+            "entries may be missing",
+            hint="use the original directory or, if it is lost: raftctl node replace NODE",
             remedy=Remedy.REPLACE,
         )

@@ -110,5 +110,5 @@ async def _query(client: PeerClient, remote: RemoteNode, server: StartupServer) 
     await fetch_latest_start(client, remote, _RPC_TIMEOUT_S)
     report = await fetch_latest_start(client, remote, _RPC_TIMEOUT_S)
     if remote.store_id == client.local.store_id and not server.reached_self:
-        raise WrongIdentity(f"the address of this node, {remote.address}, leads to another process")
+        raise WrongIdentity(f"another process responds at this node's address {remote.address}")
     return report

@@ -67,9 +67,7 @@ def _check_local(address: str) -> None:
                 if error.errno == errno.EADDRNOTAVAIL:
                     continue
             return
-    raise Unavailable(
-        f"{host} is not a name or an address of this machine", hint="correct --listen or --metrics"
-    )
+    raise Unavailable(f"{host} is not a local hostname or address", hint="correct --listen or --metrics")
 
 
 def _source_address(addresses: Sequence[str]) -> str:
@@ -85,7 +83,4 @@ def _source_address(addresses: Sequence[str]) -> str:
                     probe.connect(sockaddr)  # sends no packet; the kernel only selects a source address
                     ip: str = probe.getsockname()[0]
                     return f"[{ip}]" if ":" in ip else ip
-    raise Unavailable(
-        f"this machine has no way to {', '.join(addresses)}",
-        hint="check the names and the network of this machine",
-    )
+    raise Unavailable(f"no route to {', '.join(addresses)}", hint="check the hostnames and the network")

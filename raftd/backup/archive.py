@@ -162,7 +162,9 @@ class ArchiveMember:
     def data(self) -> bytes:
         """Read the data into memory. Raises ``StorageError``."""
         if self.size_bytes > MAX_DATA_BYTES:
-            raise corrupt_error(self._reader.path, f"its member {self.section!r} has {self.size_bytes} bytes")
+            raise corrupt_error(
+                self._reader.path, f"invalid size of {self.section!r}: {self.size_bytes} bytes"
+            )
         return b"".join(self.chunks())
 
 
@@ -180,7 +182,7 @@ class _Reader:
                 stored = member.data().decode(errors="replace")
                 end = padding(member.size_bytes) + _END_OF_ARCHIVE
                 if stored != checksum or self._file.read(len(end) + 1) != end:
-                    raise corrupt_error(self.path, "its checksum is wrong")
+                    raise corrupt_error(self.path, "checksum mismatch")
                 return
             yield member
             for _ in member.chunks():  # drain unread data, which the checksum also covers
@@ -193,14 +195,14 @@ class _Reader:
         except tarfile.HeaderError as error:
             raise corrupt_error(self.path, str(error)) from None
         if member.size < 0:
-            raise corrupt_error(self.path, f"its member {member.name!r} has {member.size} bytes")
+            raise corrupt_error(self.path, f"invalid size of {member.name!r}: {member.size} bytes")
         return ArchiveMember(self, member.name, member.size)
 
     def read(self, size_bytes: int) -> bytes:
         """Read exactly ``size_bytes``."""
         data = self._file.read(size_bytes)
         if len(data) < size_bytes:
-            raise corrupt_error(self.path, "its end is missing")
+            raise corrupt_error(self.path, "missing trailer")
         self._hash.update(data)
         return data
 
@@ -236,7 +238,7 @@ def decode_manifest(path: Path, member: ArchiveMember) -> About:
         check_format(str(path), info.format, info.version)
         return decode(data, About)
     except ValueError as error:
-        raise corrupt_error(path, f"{ABOUT} cannot be read: {error}") from None
+        raise corrupt_error(path, f"cannot read {ABOUT}: {error}") from None
 
 
 def check_backup(path: Path) -> Checked:
@@ -270,7 +272,7 @@ def check_replaceable(path: Path, cluster_id: str, hint: str) -> None:
             if decode_manifest(path, next(members)).cluster_id == cluster_id:
                 return
             problem = "is a backup of another cluster"
-    raise Rejected(f"{path} exists already, and {problem}", hint=hint)
+    raise Rejected(f"{path} already exists and {problem}", hint=hint)
 
 
 @contextmanager
@@ -332,7 +334,7 @@ class RestoreSource:
         epoch, _, rest = text.partition(":")
         checksum, _, path = rest.partition(":")
         if not epoch.isdecimal() or len(epoch) > 14 or not path.isprintable() or not path:
-            raise ConfigError(f"the backup must be EPOCH:CHECKSUM:FILE, not {text!r:.200}")
+            raise ConfigError(f"invalid backup {text!r:.200}: expected EPOCH:CHECKSUM:FILE")
         return cls(
             int(epoch), checksum.removesuffix(_ACCEPT_LOSS), directory / path, checksum.endswith(_ACCEPT_LOSS)
         )
@@ -348,14 +350,12 @@ class RestoreSource:
             UnknownFormat: it is too old or too new for this version.
         """
         hint = (
-            f"copy the backup with which the cluster was prepared to {self.path}; or, if this node has run before, it "
-            "has lost its data: raftctl node replace NODE"
+            f"copy the cluster's initial backup to {self.path}. If this node has run before, its data is "
+            "lost: raftctl node replace NODE"
         )
         try:
             if read_checksum(self.path) != self.checksum:
-                raise StorageError(
-                    f"{self.path} is not the backup from which this cluster is made", hint=hint
-                )
+                raise StorageError(f"{self.path} is not this cluster's initial backup", hint=hint)
             yield from read_backup(self.path)
         except OSError as error:
             raise StorageError(f"cannot read the backup {self.path}: {error.strerror}", hint=hint) from None

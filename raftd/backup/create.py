@@ -115,9 +115,9 @@ class BackupCreator:
         if absent and not allow_missing:
             lost_count = sum(not record.holders for record in absent)
             raise BlobNotFound(
-                f"no node can send {len(absent)} inputs or results now, for example blob {absent[0].ref.digest[:12]}"
+                f"{len(absent)} inputs or results are unavailable, such as blob {absent[0].ref.digest[:12]}"
                 + (f" ({lost_count} lost)" if lost_count else ""),
-                hint="add --allow-missing for a backup without them; to get them back: raftctl doctor",
+                hint="add --allow-missing to skip them; to recover them: raftctl doctor",
             )
         yield archive.encode_member(archive.MISSING, "".join(f"{digest}\n" for digest in missing).encode())
 

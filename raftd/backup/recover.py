@@ -90,15 +90,15 @@ class Recovery:
     def text(self) -> str:
         """Return the human-readable report."""
         dt = datetime.fromtimestamp(self.last_date_ms / 1000, UTC).astimezone()
-        headline = f"All entries up to {self.index:,} are here; the last is from {dt:%Y-%m-%d %H:%M:%S}."
+        headline = f"The log is complete up to entry {self.index:,}, written at {dt:%Y-%m-%d %H:%M:%S}."
         lines = [
-            f"{headline} Tasks that were accepted later may be missing.",
+            f"{headline} Tasks accepted later may be missing.",
             f"{_describe_counts(self.counts)}.",
         ]
         if self.failure:
             # Hide the no-op that each failed restart appended.
             rows = [f"  {index}: {summary}" for index, summary in self.left_out.items() if summary != NO_OP]
-            lines.append(f"warning: {self.failure}. It is left out, with all later entries:")
+            lines.append(f"warning: {self.failure}. Skipping it and all later entries:")
             lines += rows[:MAX_LISTED]
             if len(rows) > MAX_LISTED:
                 lines.append(f"  and {len(rows) - MAX_LISTED} more; -o json shows all")
@@ -106,35 +106,34 @@ class Recovery:
             lines.append(f"warning: entries {last_intact + 1:,} to {self.end_index:,} are lost.")
         if self.commit_index < self.index:
             lines.append(
-                f"The entries after {self.commit_index:,} are included, but perhaps no client was told that they were "
-                "accepted."
+                f"Entries after {self.commit_index:,} are included, but may never have been acknowledged."
             )
         lines += [
             f"warning: {name} cannot start from this directory: {reason}"
             for name, reason in self.unusable.items()
         ]
         lines += [
-            f"warning: the log of {name} ends with other entries, and these disks do not prove which are right. "
-            f"The directory of {name} alone gives {_describe_counts(counts)}."
+            f"warning: the log of {name} diverges, and either version may be the committed one. Recovering "
+            f"from {name} alone gives {_describe_counts(counts)}."
             for name, counts in self.other_logs.items()
         ]
         if self.tasks_without_files:
             lines.append(
-                f"warning: inputs or results of tasks are missing: {_abbreviate(self.tasks_without_files)}"
+                f"warning: tasks with missing inputs or results: {_abbreviate(self.tasks_without_files)}"
             )
         if self.missing_names:
-            lines.append(f"warning: blobs are missing: {_abbreviate([*map(repr, self.missing_names)])}")
+            lines.append(f"warning: missing blobs: {_abbreviate([*map(repr, self.missing_names)])}")
         if self.lost_nodes:
             lines.append(
-                f"Never start {', '.join(self.lost_nodes)} again: they cannot join the new cluster, but they could run "
-                "the same tasks again."
+                f"Never start {', '.join(self.lost_nodes)} again: they cannot join the new cluster, but "
+                "could run tasks twice."
             )
         return "\n".join(lines)
 
 
 def _describe_counts(counts: queries.TaskCounts) -> str:
     finished = counts.succeeded + counts.failed + counts.cancelled
-    return f"{counts.pending} pending, {counts.running} running and {finished} ended tasks"
+    return f"{counts.pending} pending, {counts.running} running and {finished} finished tasks"
 
 
 def _abbreviate(names: Sequence[str]) -> str:
@@ -162,9 +161,7 @@ def recover(
     try:
         return _recover(SalvageFileSystem(), directories, into, accept_loss, force)
     except OSError as error:
-        raise StorageError(
-            f"{error.filename or 'a data directory'} cannot be read: {error.strerror}"
-        ) from error
+        raise StorageError(f"cannot read {error.filename or 'a data directory'}: {error.strerror}") from error
 
 
 def _recover(
@@ -181,12 +178,12 @@ def _recover(
         _check_identities(identities)
         stores = [salvage_store(fs, path, node) for path, node in identities.items() if not node.worker]
         if not stores:
-            raise ConfigError("none of the directories belongs to a member: workers have no log")
+            raise ConfigError("no member data directory given; workers have no log")
         merged = _merge(stores, accept_loss)
         replayed, failure = _replay(fs, stores, merged, merged.last.index)
         state = replayed.state
         if not state.applied_index:
-            raise StorageError("nothing can be recovered: the beginning of the log is damaged or missing")
+            raise StorageError("cannot recover: the start of the log is corrupt or missing")
         commit = max(merged.base.index, *(store.log.commit_index for store in stores))
         committed = replayed if commit >= state.applied_index else _replay(fs, stores, merged, commit)[0]
         unusable = _find_unusable(stores, committed)
@@ -232,12 +229,12 @@ def _check_identities(identities: Mapping[str, Identity]) -> None:
             raise WrongIdentity(
                 f"{first[0]} and {path} belong to different clusters, {first[1].cluster_id:016x} and "
                 f"{identity.cluster_id:016x}",
-                hint="name only directories of one cluster",
+                hint="pass directories of one cluster only",
             )
         if identity.store_id in seen:
             raise WrongIdentity(
-                f"{seen[identity.store_id]} and {path} are copies of the same directory, that of {identity.name}",
-                hint="name only the newer one",
+                f"{seen[identity.store_id]} and {path} are copies of the same directory ({identity.name})",
+                hint="pass only the newer one",
             )
         seen[identity.store_id] = path
 
@@ -251,7 +248,7 @@ def _merge(stores: list[SalvagedStore], accept_loss: bool) -> MergedLog:
         return merged
     if not accept_loss:
         raise StorageError(
-            f"only {diverged[0].identity.name} has a snapshot, and this node has ended because its state was wrong",
+            f"only {diverged[0].identity.name} has a snapshot, and its state has diverged",
             hint="find another copy of a data directory; or add --accept-loss to use this snapshot",
         )
     return merge_logs(logs, [key for store in stores for key in store.snapshots])
@@ -280,12 +277,10 @@ def _find_unusable(stores: Sequence[SalvagedStore], committed: InitialState) -> 
     for store, peer in permutations(stores, 2):
         store_id = store.identity.store_id
         if store.starts and peer.starts and store.starts.predates(peer.starts.latest(store_id)):
-            reasons[store.identity.name] = (
-                f"it is an old copy: it lacks a start that {peer.identity.name} knows"
-            )
+            reasons[store.identity.name] = f"stale copy: {peer.identity.name} has seen another start"
     usable = {store.identity.store_id for store in stores if store.identity.name not in reasons}
     if absent := ", ".join(member.name for member in committed.members if member.store_id not in usable):
-        reason = f"it is a copy, and --moved needs the answers of all members, also of {absent}"
+        reason = f"it is a copy, and --moved requires all members, including {absent}"
         reasons = {store.identity.name: reason for store in stores if store.is_moved} | reasons
     return reasons
 
@@ -296,7 +291,7 @@ def _check_majority(stores: Sequence[SalvagedStore], unusable: Container[str], c
     usable = {node.store_id: node.name for node in identities if node.name not in unusable}
     if has_quorum(config, usable):
         raise StorageError(
-            f"nothing has to be recovered: {', '.join(sorted(usable.values()))} are intact, and a majority",
+            f"no recovery needed: {', '.join(sorted(usable.values()))} are intact and form a quorum",
             hint="start these nodes, then replace the others: raftctl node replace NODE. If they do not start: add "
             "--force",
         )
@@ -306,21 +301,21 @@ def _check_loss(stores: Sequence[SalvagedStore], merged: MergedLog, failure: Ent
     """Raise ``StorageError`` if the recovery would lose entries that these disks once held."""
     if failure is not None:
         raise StorageError(
-            f"{failure.message}. So entries {failure.index:,} to {merged.end_index:,} cannot be recovered",
-            hint="add --accept-loss to write everything before them to a backup, and to see what they contain",
+            f"{failure.message}; entries {failure.index:,} to {merged.end_index:,} cannot be recovered",
+            hint="add --accept-loss to back up the earlier entries and list the lost ones",
         )
     hint = "find another copy of a data directory; or add --accept-loss"
     if merged.lost_index:
         raise StorageError(
-            f"it is not certain which entry {merged.lost_index:,} is valid, because these disks are damaged. So "
-            f"entries {merged.last.index + 1:,} to {merged.end_index:,} are lost",
+            f"disk corruption makes entry {merged.lost_index:,} ambiguous; entries {merged.last.index + 1:,} "
+            f"to {merged.end_index:,} are lost",
             hint=hint,
         )
     for store in stores:
         if store.log.is_truncated:
             raise StorageError(
-                f"the end of the log of {store.identity.name} is damaged or missing. Entries after "
-                f"{store.log.last.index:,} may be lost if no other of these logs has them. Everything up to "
+                f"the log tail of {store.identity.name} is corrupt or missing. Entries after "
+                f"{store.log.last.index:,} may be lost unless another log has them. Everything up to "
                 f"{merged.last.index:,} can be recovered",
                 hint=hint,
             )
@@ -407,14 +402,14 @@ async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -
                 pass
             return None
         try:
-            check_replaceable(into, f"{state.cluster_id:016x}", "name another file with --into")
+            check_replaceable(into, f"{state.cluster_id:016x}", "choose another file with --into")
             with create_backup(into) as file:
                 async for chunk in chunks:
                     file.write(chunk)
                 return finish_backup(file)
         except OSError as error:
             raise StorageError(
-                f"{into} cannot be written: {error.strerror}", hint="name another file with --into"
+                f"cannot write {into}: {error.strerror}", hint="choose another file with --into"
             ) from error
 
 

@@ -76,7 +76,7 @@ def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.Checke
     try:
         state, lost_count = _initial_state(source, genesis, _check_blobs)
         if not 0 < decode_snapshot(encode_snapshot(state)).applied_index < 1 << 63:
-            raise ValueError("its log index is not valid")
+            raise ValueError("invalid log index")
     except (UnknownFormat, MemoryError):
         raise
     except Exception as error:  # inconsistent records can fail anywhere in the state machine

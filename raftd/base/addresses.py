@@ -29,8 +29,8 @@ def split_address(address: str) -> tuple[str, int]:
     match = re.fullmatch(_ADDRESS, address)
     if match is None or int(match["port"]) > MAX_PORT:
         raise ConfigError(
-            f"not a host:port address: {address[:MAX_TEXT_CHARS]!r}",
-            hint="write it like 127.0.0.1:7411 or [::1]:7411",
+            f"invalid address {address[:MAX_TEXT_CHARS]!r}: expected HOST:PORT",
+            hint="127.0.0.1:7411 or [::1]:7411",
         )
     return match["v6"] or match["host"], int(match["port"])
 

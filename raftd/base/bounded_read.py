@@ -35,9 +35,9 @@ def read_small(path: Path) -> bytes:
     with open_input(path) as file:
         data = file.read(MAX_BYTES + 1)
     if len(data) > MAX_BYTES:
-        raise OSError(errno.EFBIG, f"it has more than {MAX_BYTES >> 20} MiB", str(path))
+        raise OSError(errno.EFBIG, f"file exceeds {MAX_BYTES >> 20} MiB", str(path))
     if not data and path.is_fifo():
-        raise OSError(errno.ENODATA, "it is a pipe to which no program writes", str(path))
+        raise OSError(errno.ENODATA, "pipe has no writer", str(path))
     return data
 
 
@@ -54,11 +54,11 @@ def decode(data: bytes, expected: type[T], *, toml: bool = False, strict: bool =
         if not toml:
             return msgspec.json.decode(data, type=expected, strict=strict)
         if len(data) > MAX_TOML_BYTES or data.count(b".") > MAX_TOML_DOTS:
-            raise ValueError(f"it has more than {MAX_TOML_BYTES >> 10} KiB or {MAX_TOML_DOTS} dots")
+            raise ValueError(f"file exceeds {MAX_TOML_BYTES >> 10} KiB or {MAX_TOML_DOTS} dots")
         document = tomllib.loads(data.decode())
         repr(document)  # fail early: errors quote values, and Python cannot print a 5,000-digit integer
         return msgspec.convert(document, expected, strict=strict)
     except RecursionError:
-        raise ValueError("it is nested too deeply") from None
+        raise ValueError("nested too deeply") from None
     except (ValueError, msgspec.DecodeError) as error:
         raise ValueError("".join(filter(str.isprintable, str(error)[:200]))) from None

@@ -75,37 +75,33 @@ class NodeConfig(msgspec.Struct, frozen=True):
         error_file: where to record a fatal error (``raftd.base.last_error``).
     """
 
-    data_dir: Annotated[Path, Meta(description="The directory for the node's log, blobs and output.")]
-    name: Annotated[str, Meta(description="The name of a worker, if it is not that of its machine.")] = ""
-    listen: Annotated[str, Meta(description="HOST:PORT for clients. Other nodes call the next port.")] = (
+    data_dir: Annotated[Path, Meta(description="Directory for the Raft log, blobs and task output.")]
+    name: Annotated[str, Meta(description="Worker name. [default: hostname]")] = ""
+    listen: Annotated[str, Meta(description="HOST:PORT for clients. Peers use the next port.")] = (
         f"127.0.0.1:{DEFAULT_PORT}"
     )
-    advertise: Annotated[str, Meta(description="HOST:PORT that others call, if it is not --listen.")] = ""
+    advertise: Annotated[str, Meta(description="HOST:PORT to advertise. [default: --listen]")] = ""
     slots: Annotated[
         int,
-        Meta(ge=0, le=MAX_SLOTS, description="How many tasks run at once; 0 for none. [default: all cores]"),
+        Meta(ge=0, le=MAX_SLOTS, description="Maximum concurrent tasks; 0 for none. [default: all cores]"),
     ] = msgspec.field(default_factory=default_slots)
     allow: Annotated[
-        tuple[str, ...],
-        Meta(description="Allow a kind of task that is off by default: shell, python or all."),
+        tuple[str, ...], Meta(description="Enable an opt-in task kind: shell, python or all.")
     ] = ()
     labels: Annotated[
-        Mapping[str, str], Meta(description="A label that tasks can require, as KEY=VALUE.", title="label")
+        Mapping[str, str], Meta(description="Node label that tasks can require, as KEY=VALUE.", title="label")
     ] = {}
     idle_timeout: Annotated[
-        Duration, Meta(description="End this worker when it has had no task for this long, such as 5m.")
+        Duration, Meta(description="Stop this worker after this idle time, such as 5m.")
     ] = Duration()
     time_limit: Annotated[
-        Duration, Meta(description="End this worker after this time, such as 1h. Slurm's limit counts, too.")
+        Duration, Meta(description="Stop this worker after this time, such as 1h, or at Slurm's limit.")
     ] = Duration()
-    log_file: Annotated[Path | None, Meta(description="Log to this file, not to stderr.")] = None
+    log_file: Annotated[Path | None, Meta(description="Log to this file instead of stderr.")] = None
     log_level: Annotated[
-        Literal["debug", "info", "warning", "error"], Meta(description="The lowest level that is logged.")
+        Literal["debug", "info", "warning", "error"], Meta(description="Minimum log level.")
     ] = "info"
-    metrics: Annotated[
-        str,
-        Meta(description="Serve metrics for Prometheus at HOST:PORT, to everyone: without a token."),
-    ] = ""
+    metrics: Annotated[str, Meta(description="Serve Prometheus metrics at HOST:PORT, unauthenticated.")] = ""
 
     # Identity and cluster membership.
     join_file: Path = Path()
@@ -123,37 +119,30 @@ class NodeConfig(msgspec.Struct, frozen=True):
     ] = ()
     certificate_s: Annotated[
         int,
-        Meta(
-            ge=0,
-            le=1 << 40,
-            description="Sign certificates for this many seconds; 0: a year for members, a day for workers.",
-        ),
+        Meta(ge=0, le=1 << 40, description="Certificate lifetime; 0: a year for members, a day for workers."),
     ] = 0
     one_machine: Annotated[
-        bool, Meta(description="All nodes run on this machine, so its sleep does not count for leases.")
+        bool, Meta(description="All nodes share this machine, so leases ignore system suspend.")
     ] = False
     cuts_file: Annotated[
-        Path | None,
-        Meta(
-            description="Simulate the network failures in this file, which commands such as `partition` write."
-        ),
+        Path | None, Meta(description="File of simulated network faults, as written by `partition`.")
     ] = None
 
     # Raft. Each election timeout is drawn from election_ticks to 2 x election_ticks - 1 (Raft paper, section 5.2).
-    tick_ms: Annotated[int, Meta(ge=1, le=10_000, description="Length of a tick of Raft's clock.")] = 50
-    heartbeat_ticks: Annotated[int, Meta(ge=1, le=1_000, description="Ticks between two heartbeats.")] = 9
+    tick_ms: Annotated[int, Meta(ge=1, le=10_000, description="Raft tick interval.")] = 50
+    heartbeat_ticks: Annotated[int, Meta(ge=1, le=1_000, description="Heartbeat interval, in ticks.")] = 9
     election_ticks: Annotated[
-        int, Meta(ge=2, le=10_000, description="Shortest election timeout, in ticks.")
+        int, Meta(ge=2, le=10_000, description="Minimum election timeout, in ticks.")
     ] = 20
     vote_delay_ms: Annotated[
-        int, Meta(ge=0, le=60_000, description="Delay each message of an election, so that people can watch.")
+        int, Meta(ge=0, le=60_000, description="Delay election messages, for demonstrations.")
     ] = 0
-    trace: Annotated[Path | None, Meta(description="Write each step of Raft to this file, as JSON.")] = None
+    trace: Annotated[Path | None, Meta(description="Write a JSON trace of Raft to this file.")] = None
 
     # Log, snapshots and state.
-    segment_bytes: Annotated[
-        int, Meta(ge=64 * _KIB, le=_GIB, description="Size of each file of the Raft log.")
-    ] = 16 * _MIB
+    segment_bytes: Annotated[int, Meta(ge=64 * _KIB, le=_GIB, description="Raft log segment size.")] = (
+        16 * _MIB
+    )
     snapshot_entries: Annotated[
         int, Meta(ge=1, le=1 << 40, description="Take a snapshot after this many log entries.")
     ] = 20_000
@@ -162,38 +151,28 @@ class NodeConfig(msgspec.Struct, frozen=True):
         Meta(ge=4 * _KIB, le=1 << 40, description="Take a snapshot after this many bytes of log entries."),
     ] = 64 * _MIB
     kept_entries: Annotated[
-        int, Meta(ge=0, le=1 << 40, description="Keep this many entries of a snapshot, for slow followers.")
+        int, Meta(ge=0, le=1 << 40, description="Entries kept after compaction, for slow followers.")
     ] = 5_000
     comparison_s: Annotated[
-        int, Meta(ge=0, le=1 << 40, description="Compare the states of all nodes this often; 0: never.")
+        int, Meta(ge=0, le=1 << 40, description="Consistency check interval; 0 to disable.")
     ] = 600
 
     # Tasks. Limits apply per attempt, and 0 means unlimited (docs/writing-tasks.md).
-    slot_nice: Annotated[
-        int, Meta(ge=0, le=19, description="Niceness of tasks; 19 is the lowest priority.")
-    ] = 5
+    slot_nice: Annotated[int, Meta(ge=0, le=19, description="Task niceness; 19 is the lowest priority.")] = 5
     stop_grace_ms: Annotated[
-        int, Meta(ge=0, le=3_600_000, description="Time between SIGTERM and SIGKILL of a task.")
+        int, Meta(ge=0, le=3_600_000, description="Grace period between SIGTERM and SIGKILL.")
     ] = 5_000
     output_limit_bytes: Annotated[
-        int,
-        Meta(ge=_KIB, le=_GIB, description="Keep this much of each stdout and stderr: its start and end."),
+        int, Meta(ge=_KIB, le=_GIB, description="Output kept per stream (head and tail).")
     ] = _MIB
     unread_output_bytes: Annotated[
-        int,
-        Meta(ge=_KIB, le=1 << 40, description="A program waits if this much output waits for `raftctl run`."),
+        int, Meta(ge=_KIB, le=1 << 40, description="Output unread by `raftctl run` before a task blocks.")
     ] = 256 * _MIB
-    task_cpu_ms: Annotated[
-        int, Meta(ge=0, le=1 << 40, description="Stop a task that uses more CPU time.")
-    ] = 0
-    task_memory_bytes: Annotated[
-        int, Meta(ge=0, le=1 << 50, description="Stop a task that uses more memory.")
-    ] = 0
-    task_file_bytes: Annotated[
-        int, Meta(ge=0, le=1 << 50, description="Stop a task that writes a larger file.")
-    ] = 0
-    task_output_bytes: Annotated[int, Meta(ge=0, le=1 << 40, description="Stop a task that prints more.")] = 0
-    task_processes: Annotated[int, Meta(ge=0, le=1 << 20, description="Stop a task with more processes.")] = 0
+    task_cpu_ms: Annotated[int, Meta(ge=0, le=1 << 40, description="CPU time limit per task.")] = 0
+    task_memory_bytes: Annotated[int, Meta(ge=0, le=1 << 50, description="Memory limit per task.")] = 0
+    task_file_bytes: Annotated[int, Meta(ge=0, le=1 << 50, description="File size limit for tasks.")] = 0
+    task_output_bytes: Annotated[int, Meta(ge=0, le=1 << 40, description="Output limit per task.")] = 0
+    task_processes: Annotated[int, Meta(ge=0, le=1 << 20, description="Process limit per task.")] = 0
 
     # Logging.
     log_file_bytes: Annotated[
@@ -201,7 +180,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         Meta(ge=4 * _KIB, le=1 << 40, description="Rotate --log-file at this size; one old file is kept."),
     ] = 16 * _MIB
     log_format: Annotated[
-        Literal["text", "json"], Meta(description="With json, each log message is one JSON object.")
+        Literal["text", "json"], Meta(description="Log format; json writes one object per message.")
     ] = "text"
 
     @property
@@ -243,12 +222,12 @@ class Setting:
             *choices, last_choice = get_args(self.type)
             return "|".join((*choices, last_choice)), f"{', '.join(choices)} or {last_choice}"
         return {
-            int: ("N", f"a whole number from {self._meta.ge} to {self._meta.le}"),
+            int: ("N", f"an integer from {self._meta.ge} to {self._meta.le}"),
             bool: ("", "true or false"),
             Duration: ("TIME", "a duration of at most a year, such as 90s, 5m or 1h30m"),
             Path: ("PATH", "a path"),
             Path | None: ("PATH", "a path"),
-            tuple[str, ...]: ("TEXT", "a list of words"),
+            tuple[str, ...]: ("TEXT", "a list of strings"),
             Mapping[str, str]: ("TEXT", "a list of KEY=VALUE"),
         }.get(self.type, ("TEXT", "text"))
 
@@ -312,8 +291,8 @@ def check_name(source: str, name: str) -> str:
     """Validate and return a node name. Raises ``ConfigError`` unless it matches ``NAME``."""
     if not re.fullmatch(NAME, name):
         raise ConfigError(
-            f"{source} {name[:MAX_TEXT_CHARS]!r} is not a valid name: use at most 64 letters, digits, dots, dashes and "
-            "underscores, and begin with a letter or digit"
+            f"{source} {name[:MAX_TEXT_CHARS]!r} is not a valid name: expected up to 64 letters, digits, "
+            "dots, dashes and underscores, starting with a letter or digit"
         )
     return name
 
@@ -326,14 +305,14 @@ def split_reachable_address(source: str, address: str) -> tuple[str, int]:
     """
     host, port = split_address(address)
     if len(address) > MAX_TEXT_CHARS:
-        raise ConfigError(f"{source}: an address can have at most {MAX_TEXT_CHARS} characters")
+        raise ConfigError(f"{source}: address exceeds {MAX_TEXT_CHARS} characters")
     try:
         host.encode("idna")  # as the socket module does
     except UnicodeError:
-        raise ConfigError(f"{source}: {host!r} is not the name or the address of a machine") from None
+        raise ConfigError(f"{source}: invalid host {host!r}") from None
     if not port or node_port(port) > MAX_PORT:
         raise ConfigError(
-            f"{source} = {address}: a node needs a fixed port, and also the next one",
+            f"{source} = {address}: a node requires two consecutive fixed ports",
             hint=f"use a port from 1 to {MAX_PORT - node_port(0)}",
         )
     return host, port
@@ -347,12 +326,12 @@ def parse_member(source: str, text: str) -> tuple[str, int, str]:
     """
     match = _MEMBER.fullmatch(text)
     if match is None:
-        raise ConfigError(f"{source} {text!r} is not of the form NAME=STORE_ID@HOST:PORT")
+        raise ConfigError(f"invalid {source} {text!r}: expected NAME=STORE_ID@HOST:PORT")
     host, _ = split_reachable_address(f"{source} {match['name']}", match["address"])
     if _is_wildcard(host):
         raise ConfigError(
-            f"{source} {text} does not tell other nodes which address to call",
-            hint=f"replace {host} by the name or an address of the machine of {match['name']}",
+            f"{source} {text} is a wildcard address, which peers cannot connect to",
+            hint=f"replace {host} with the hostname or IP address of {match['name']}",
         )
     return match["name"], parse_hex_id("store id", match["store"]), match["address"]
 
@@ -437,7 +416,7 @@ def read_labels(file: Path) -> dict[str, str]:
 def _suggest(key: str) -> str:
     """Return a hint for an unknown setting, suggesting the closest match if there is one."""
     matches = difflib.get_close_matches(key.lower().replace("-", "_"), SETTINGS, n=1, cutoff=0.75)
-    return f"did you mean {matches[0]}?" if matches else "raftd run --help-all lists the settings"
+    return f"did you mean {matches[0]}?" if matches else "raftd run --help-all"
 
 
 def _read_file(file: Path) -> dict[str, Any]:
@@ -457,9 +436,9 @@ def _validate_addresses(config: NodeConfig, sources: Mapping[str, str]) -> None:
     host, port = split_address(config.address)
     if _is_wildcard(host):
         raise ConfigError(
-            f"{sources['advertise' if config.advertise else 'listen']} = {config.address} does not tell other nodes "
-            "which address to call",
-            hint=f"add --advertise HOST:{port}, with the name or an address of this machine",
+            f"{sources['advertise' if config.advertise else 'listen']} = {config.address} is a wildcard "
+            "address, which peers cannot connect to",
+            hint=f"add --advertise HOST:{port} with this machine's hostname or IP address",
         )
 
 
@@ -486,7 +465,7 @@ def _validate(config: NodeConfig, sources: Mapping[str, str]) -> None:
             "mem, gpus and python always count"
         )
     if config.metrics and not split_address(config.metrics)[1]:
-        raise ConfigError(f"{sources['metrics']} = {config.metrics} needs a fixed port")
+        raise ConfigError(f"{sources['metrics']} = {config.metrics} requires a fixed port")
     for key in LINUX_ONLY:
         if getattr(config, key) and not sys.platform.startswith("linux"):
-            raise ConfigError(f"{sources[key]}: this limit works only on Linux", hint="remove this setting")
+            raise ConfigError(f"{sources[key]} requires Linux", hint="remove this setting")

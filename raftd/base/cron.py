@@ -35,11 +35,11 @@ def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
     from cronsim import CronSim  # lazy: few raftctl commands need it
 
     if len(cron) > MAX_CHARS:
-        raise InvalidRequest(f"a cron expression can have {MAX_CHARS} characters, not {len(cron)}", _EXAMPLE)
+        raise InvalidRequest(f"cron expression has {len(cron)} characters (limit: {MAX_CHARS})", _EXAMPLE)
     if (cron := cron.strip()) == "@reboot":
         raise InvalidRequest(
-            "@reboot has no dates, and a schedule does not belong to one machine",
-            "put `raftctl run -d PROGRAM` into the crontab of that machine",
+            "@reboot is not supported: schedules are not tied to a machine",
+            "add `raftctl run -d PROGRAM` to that machine's crontab",
         )
     tz = _load_zone(zone)
     try:
@@ -48,7 +48,7 @@ def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
             if (fire_time_ms := int(fire_time.timestamp()) * 1000) > after_ms:
                 yield (after_ms := fire_time_ms)
     except Exception as error:  # an uncaught error would crash every leader that evaluates this schedule
-        raise InvalidRequest(f"{cron!r} is not a cron expression: {str(error).lower()}", _EXAMPLE) from None
+        raise InvalidRequest(f"invalid cron expression {cron!r}: {str(error).lower()}", _EXAMPLE) from None
     raise InvalidRequest(f"no date matches the cron expression {cron!r}", _EXAMPLE)
 
 
@@ -68,7 +68,7 @@ def local_zone() -> str:
     if match := re.search(r"/zoneinfo[^/]*/(.+)", os.path.realpath(setting)):
         return match[1]
     if time.timezone or time.daylight:
-        raise InvalidRequest(f"{setting} does not say which time zone it is", "add --timezone Europe/Berlin")
+        raise InvalidRequest(f"cannot determine the time zone from {setting}", "add --timezone Europe/Berlin")
     return "UTC"
 
 

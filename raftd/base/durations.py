@@ -23,7 +23,7 @@ def parse_duration_ms(text: str) -> int:
     else:
         parts = re.findall(_PART, stripped)
         if not parts or "".join(number + unit for number, unit in parts) != stripped:
-            raise ConfigError(f"{text!r} is not a duration", "500ms, 10s, 5m, 1h30m, or a number of seconds")
+            raise ConfigError(f"invalid duration {text!r}", "500ms, 10s, 5m, 1h30m, or a number of seconds")
         total = sum(float(number) * _UNIT_MS[unit] for number, unit in parts)
     if total > MAX_MS:
         raise ConfigError(f"{text!r} is longer than a year", "a shorter duration")

@@ -52,7 +52,7 @@ def check_format(subject: str, format_version: int, version: str) -> None:
         )
     if format_version > FORMAT:
         raise UnknownFormat(
-            f"{subject} has format {format_version} of raftd {version or '(unknown version)'}; "
-            f"this is raftd {__version__}, which knows the formats up to {FORMAT}",
+            f"{subject} has format {format_version} of raftd {version or '(unknown version)'}; raftd "
+            f"{__version__} supports formats up to {FORMAT}",
             hint=f"install raftd {version or 'in the version of the other nodes'} on this node",
         )

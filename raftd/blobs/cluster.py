@@ -198,7 +198,7 @@ class ClusterBlobs:
         """Like ``put``, but for a file. Also raises ``OSError`` unless it is a readable regular file."""
         # A device or pipe might never reach EOF.
         if not stat.S_ISREG(mode := (await asyncio.to_thread(path.stat)).st_mode):
-            raise OSError(errno.EINVAL, f"it is not a regular file (mode {mode:o})", str(path))
+            raise OSError(errno.EINVAL, f"not a regular file (mode {mode:o})", str(path))
         with await asyncio.to_thread(path.open, "rb") as file:
             size_bytes = os.fstat(file.fileno()).st_size
             blob = await self.local.receive(_read_frames(file, size_bytes), None, size_bytes)
@@ -409,7 +409,7 @@ class ClusterBlobs:
             try:
                 await self._peers.renew(node, (), timeout_s)
             except RaftdError as error:
-                errors[node] = f"{node} does not answer ({error.message})"
+                errors[node] = f"{node} is not responding ({error.message})"
 
         await asyncio.gather(*(probe(node) for node in self.directory.members() if node != self._node))
         return errors
@@ -457,7 +457,7 @@ class ClusterBlobs:
             records = [record for record in group if record.ref in missing and node in record.holders]
             if not records:
                 continue
-            failure: RaftdError = BlobNotFound("it has no copy")
+            failure: RaftdError = BlobNotFound("no replica")
             try:
                 # If our own link is slow, every holder appears to stall, so give the last one more time.
                 timeout_s = self._timeouts.timeout_s if node == nodes[-1] else self._timeouts.stall_s
@@ -506,7 +506,7 @@ class ClusterBlobs:
 
     async def _open_local(self, digest: str) -> BlobReader:
         if not (blobs := await self.local.load([digest])):
-            raise BlobNotFound(f"the copy of blob {digest[:12]} on this node is corrupt or unreadable")
+            raise BlobNotFound(f"the local replica of blob {digest[:12]} is corrupt or unreadable")
         return await self.local.open(blobs[0])
 
     async def _ensure_verified(self, digest: str, verify: Callable[[str], Awaitable[T]]) -> T:
@@ -561,9 +561,9 @@ class ClusterBlobs:
                 await self._fetch_replica(cached)
                 return
         if (latest := await self.directory.latest_record(digest)) is None:
-            raise BlobNotFound(f"there is no blob {digest[:12]} in this cluster")
+            raise BlobNotFound(f"blob {digest[:12]} not found")
         if not latest.holders:
-            raise BlobNotFound(f"blob {digest[:12]} is lost: no member has a copy", hint=LOST_BLOB_HINT)
+            raise BlobNotFound(f"blob {digest[:12]} is lost: no member has a replica", hint=LOST_BLOB_HINT)
         await self._fetch_replica(latest)
 
     async def _fetch_replica(self, record: BlobRecord) -> None:
@@ -575,9 +575,11 @@ class ClusterBlobs:
 
 
 def _fetch_error(ref: BlobRef, failures: dict[str, RaftdError]) -> RaftdError:
-    reasons = "; ".join(f"{node}: {error}" for node, error in failures.items()) or "no other node has a copy"
+    reasons = (
+        "; ".join(f"{node}: {error}" for node, error in failures.items()) or "no other node has a replica"
+    )
     cls = PeerUnreachable if any(error.retryable for error in failures.values()) else BlobNotFound
-    return cls(f"blob {ref.digest[:12]} cannot be copied to this node ({reasons})", hint="raftctl doctor")
+    return cls(f"cannot fetch blob {ref.digest[:12]} ({reasons})", hint="raftctl doctor")
 
 
 async def _read_frames(file: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:

@@ -111,8 +111,7 @@ def storage_error(action: str, error: OSError) -> StorageError | Unavailable:
     """Convert an I/O error to a ``RaftdError``."""
     if is_exhausted(error):
         return Unavailable(
-            f"{action} failed: {error.strerror}",
-            hint="wait until connections or files have been closed, and repeat this",
+            f"{action} failed: {error.strerror}", hint="retry when fewer files and connections are open"
         )
     return StorageError(
         f"{action} failed: {error.strerror or error}", hint=DISK_FULL_HINT if _is_disk_full(error) else ""
@@ -175,7 +174,7 @@ class Upload:
         """
         with self._lock:
             if self._fd is None:
-                raise ValueError("the upload has ended")
+                raise ValueError("the upload is closed")
             self.received_bytes += len(frame)
             check_size(self.received_bytes, self._limit_bytes)
             if self._expected_bytes is not None and self.received_bytes > self._expected_bytes:
@@ -197,7 +196,7 @@ class Upload:
         """Verify the blob and store it durably. Raises ``ContentMismatch``, ``DiskFull``, ``StorageError``."""
         with self._lock:
             if self._fd is None:
-                raise ValueError("the upload has ended")
+                raise ValueError("the upload is closed")
             ref = BlobRef(self._hash.digest(), self.received_bytes)
             check_content(ref, self._expected_digest, self._expected_bytes)
             try:
@@ -320,10 +319,10 @@ class DiskBlobs:
                 self._evict(self.cached_bytes - missing_bytes)
             if needed_bytes > self._free_bytes(self._temp_dir):
                 raise DiskFull(
-                    f"there is no space for a blob of {size_bytes or write_bytes} bytes", hint=DISK_FULL_HINT
+                    f"no space for a blob of {size_bytes or write_bytes} bytes", hint=DISK_FULL_HINT
                 )
         except OSError as error:
-            raise storage_error("making room for a blob", error) from error
+            raise storage_error("freeing space for a blob", error) from error
 
     def put(
         self, data: bytes, *, digest: str | None = None, size_bytes: int | None = None, pinned: bool = True

@@ -195,7 +195,7 @@ class LocalBlobs:
                 if is_small(ref):
                     # Small blobs are buffered until the group is complete, so bound their memory use.
                     if len(blobs) >= GROUP_COUNT or size_bytes > 2 * GROUP_BYTES:
-                        raise ContentMismatch("received more small blobs than one group can have")
+                        raise ContentMismatch("blob group exceeds the size limit")
                     size_bytes += len(data)
                     blobs.append(_verify_small(data, ref.digest, ref.size_bytes))
                 else:
@@ -243,7 +243,7 @@ class LocalBlobs:
             digest = ref.digest
             stat = self.stat(digest)
             if stat is None or stat.ref != ref or not (self.packs.touch(digest) or self.disk.touch(digest)):
-                raise BlobNotFound(f"it does not have blob {ref.digest[:12]}")
+                raise BlobNotFound(f"no replica of blob {ref.digest[:12]}")
 
     @contextmanager
     def protect(self, refs: Iterable[BlobRef]) -> Iterator[None]:

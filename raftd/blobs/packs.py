@@ -123,7 +123,7 @@ class PackStore:
         try:
             self._load()
         except OSError as error:
-            raise storage_error(f"opening the small blobs in {directory}", error) from error
+            raise storage_error(f"opening the blob packs in {directory}", error) from error
 
     def entry(self, digest: str) -> PackEntry | None:
         """Return a blob's location, or None if it is missing. Does not block."""
@@ -290,7 +290,7 @@ class PackStore:
             data += blob
         data += bytes(-len(data) % SECTOR_BYTES)
         if self._fs.available_bytes(self._directory) < len(data) + headroom_bytes:
-            raise DiskFull(f"there is no space for {len(blobs)} small blobs", hint=DISK_FULL_HINT)
+            raise DiskFull(f"no space for {len(blobs)} small blobs", hint=DISK_FULL_HINT)
         try:
             is_new = self._file is None
             file = self._file or self._create_pack()
@@ -423,7 +423,7 @@ def _decode_index(pack_id: int, data: bytes) -> tuple[int, dict[bytes, PackEntry
     """Return a pack's written size and its entries. Raises ``StorageError`` if the index is corrupt."""
     body = memoryview(data)[4:]
     if len(data) < _INDEX_HEADER.size or crc32(body).to_bytes(4, "little") != data[:4]:
-        raise StorageError(f"the index of pack {pack_id} is damaged")
+        raise StorageError(f"the index of pack {pack_id} is corrupt")
     _, written_bytes = _INDEX_HEADER.unpack_from(data)
     entries = _INDEX_ENTRY.iter_unpack(memoryview(data)[_INDEX_HEADER.size :])
     return written_bytes, {digest: PackEntry(pack_id, offset, size) for digest, offset, size in entries}

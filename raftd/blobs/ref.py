@@ -29,7 +29,7 @@ class BadDigest(InvalidArguments):
 
     def __init__(self, digest: str) -> None:
         super().__init__(
-            f"{digest[:80]!r} is not a blob digest", hint="give the BLAKE3 as 64 lower-case hex digits"
+            f"invalid blob digest {digest[:80]!r}", hint="a BLAKE3 digest of 64 lowercase hex digits"
         )
 
 
@@ -37,7 +37,7 @@ class BadBlobName(InvalidArguments):
     """The string is not a valid blob name."""
 
     def __init__(self, name: str, reason: str) -> None:
-        super().__init__(f"{name[:80]!r} is not a valid name for a blob: {reason}")
+        super().__init__(f"invalid blob name {name[:80]!r}: {reason}")
 
 
 class ContentMismatch(InvalidRequest):
@@ -48,9 +48,7 @@ class BlobCorrupt(BlobNotFound):
     """The local replica is corrupt. It has been quarantined and is treated as missing."""
 
     def __init__(self, digest: str) -> None:
-        super().__init__(
-            f"the copy of blob {digest[:12]} on this node was damaged and was moved to quarantine"
-        )
+        super().__init__(f"the local replica of blob {digest[:12]} is corrupt and was quarantined")
 
 
 class BlobUnreadable(BlobNotFound):
@@ -74,7 +72,7 @@ class NotEnoughReplicas(Unavailable):
     def __init__(self, digest: str, needed: int, holders: tuple[str, ...], failures: dict[str, str]) -> None:
         reasons = "; ".join(f"{name}: {reason}" for name, reason in sorted(failures.items()))
         super().__init__(
-            f"blob {digest[:12]} is on {len(holders)} of the {needed} nodes that must hold it"
+            f"blob {digest[:12]} has {len(holders)} of {needed} required replicas"
             + (f" ({reasons})" if reasons else ""),
             hint="start or reconnect the missing nodes",
         )
@@ -92,18 +90,18 @@ def check_digest(digest: str) -> str:
 def check_size(size_bytes: int, limit_bytes: int) -> int:
     """Validate and return a size. Raises ``InvalidArguments`` if negative, ``PayloadTooLarge`` if over the limit."""
     if size_bytes < 0:
-        raise InvalidArguments(f"a blob cannot have {size_bytes} bytes")
+        raise InvalidArguments(f"invalid blob size {size_bytes}")
     if size_bytes > limit_bytes:
-        raise PayloadTooLarge(f"a blob of {size_bytes} bytes is over this node's limit of {limit_bytes}")
+        raise PayloadTooLarge(f"blob of {size_bytes} bytes exceeds this node's limit of {limit_bytes}")
     return size_bytes
 
 
 def check_content(ref: BlobRef, digest: str | None, size_bytes: int | None) -> None:
     """Raise ``ContentMismatch`` unless a blob has the declared digest and size. None matches any value."""
     if size_bytes not in (None, ref.size_bytes):
-        raise ContentMismatch(f"received {ref.size_bytes} bytes instead of the announced {size_bytes}")
+        raise ContentMismatch(f"received {ref.size_bytes} bytes, expected {size_bytes}")
     if digest not in (None, ref.digest):
-        raise ContentMismatch(f"the bytes have the digest {ref.digest[:12]}, not {(digest or '')[:12]}")
+        raise ContentMismatch(f"digest mismatch: got {ref.digest[:12]}, expected {(digest or '')[:12]}")
 
 
 def check_blob_name(name: str) -> str:
@@ -112,13 +110,13 @@ def check_blob_name(name: str) -> str:
     A name is 1 to 255 bytes of printable text. Its ``/``-separated components must not be empty, ``.`` or ``..``.
     """
     if not 0 < len(name.encode("utf-8", "surrogatepass")) <= MAX_NAME_BYTES:
-        raise BadBlobName(name, f"a name has 1 to {MAX_NAME_BYTES} bytes")
+        raise BadBlobName(name, f"expected 1 to {MAX_NAME_BYTES} bytes")
     if not name.isprintable():
-        raise BadBlobName(name, "it contains characters that cannot be printed")
+        raise BadBlobName(name, "contains unprintable characters")
     if "\\" in name:
-        raise BadBlobName(name, "use / and not \\ between its parts")
+        raise BadBlobName(name, "use / as the separator, not \\")
     if any(part in ("", ".", "..") for part in name.split("/")):
-        raise BadBlobName(name, "no part may be empty, '.' or '..'")
+        raise BadBlobName(name, "path components cannot be empty, '.' or '..'")
     return name
 
 

@@ -250,9 +250,9 @@ def decode_purge(request: pb.PurgeRequest, now_ms: int) -> Purge:
     """
     by_age = request.HasField("older_than_ms")
     if request.ids and (by_age or request.states):
-        raise InvalidRequest("a purge must have either ids or an age, not both")
+        raise InvalidRequest("purge accepts ids or an age, not both")
     if not request.ids and not by_age:
-        raise InvalidRequest("a purge needs the ids of tasks and jobs, or the minimum age of ended tasks")
+        raise InvalidRequest("purge requires ids or a minimum age")
     return Purge(
         task_ids=tuple(parse_id(id_, "t") for id_ in request.ids if not id_.startswith("j")),
         job_ids=tuple(parse_id(id_, "j") for id_ in request.ids if id_.startswith("j")),
@@ -276,7 +276,7 @@ def decode_states(values: Iterable[int]) -> frozenset[TaskState]:
 
 def _decode_spec(submission: pb.Submission) -> TaskSpec:
     if not submission.kind:
-        raise InvalidRequest("a submission needs a task kind", hint="raftctl submit KIND [ARGS...]")
+        raise InvalidRequest("a task kind is required", hint="raftctl submit KIND [ARGS...]")
     return _SUBMISSION.from_message(submission)
 
 
@@ -297,7 +297,7 @@ def _decode_condition(value: int) -> Condition:
     try:
         return Condition(value or Condition.OK)
     except ValueError:
-        raise InvalidRequest(f"unknown condition {value} of a dependency") from None
+        raise InvalidRequest(f"unknown dependency condition {value}") from None
 
 
 # --- to clients ------------------------------------------------------------------------------------------------------

@@ -90,7 +90,7 @@ def decode_batch(data: bytes) -> Batch:
 
 
 def _check_format(header: Header) -> None:
-    check_format("an entry of the log", header.format, release_name(header.release))
+    check_format("a log entry", header.format, release_name(header.release))
 
 
 def iter_registrations(data: bytes) -> Iterator[tuple[int, int]]:
@@ -108,7 +108,7 @@ def encode_genesis(genesis: Genesis) -> bytes:
 def decode_genesis(data: bytes) -> Genesis:
     """Decode entry 1. Raises like ``decode_batch``."""
     record: _Genesis = _decode(_GENESIS, data, "the data of entry 1")
-    check_format("the first entry of the log", record.format, "")
+    check_format("the bootstrap entry", record.format, "")
     return record.genesis
 
 
@@ -136,7 +136,7 @@ def decode_conf_change(data: bytes) -> tuple[MembershipChange, ...]:
     The caller must handle empty entries, which leave a joint configuration.
     """
     record: _Changes = _decode(_CHANGES, data, "the data of a membership change")
-    check_format("a change of the membership", record.format, "")
+    check_format("a membership change", record.format, "")
     try:
         _check_changes(record.changes)
     except ValueError:

@@ -19,11 +19,11 @@ MAX_SUBJECTS = 3
 def summarize_entry(entry: Entry) -> str:
     """Summarize a log entry, as in ``submit, occupy new task on n2``. New tasks have no id until applied."""
     if entry.type is EntryType.CONFIGURATION:
-        return "first members"
+        return "initial members"
     if entry.type is EntryType.CONF_CHANGE:
         changes = decode_conf_change(entry.data) if entry.data else ()
         parts = [f"{change.kind.name.replace('_', ' ').lower()} {change.name}".rstrip() for change in changes]
-        return ", ".join(parts) or "end of the change of members"
+        return ", ".join(parts) or "leave joint configuration"
     if not entry.data:
         return NO_OP
     subjects: defaultdict[str, list[str]] = defaultdict(list)

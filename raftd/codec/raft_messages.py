@@ -47,6 +47,6 @@ def decode_message(encoded: pb.RaftMessage) -> Message:
     """Decode a message. Raises ``UnknownFormat`` for an unknown message or entry type."""
     field = encoded.WhichOneof("message")
     if field is None:
-        raise UnknownFormat("this version does not know the type of a message between members")
+        raise UnknownFormat("unknown Raft message type")
     message: Message = _MAPPERS[field].from_message(getattr(encoded, field))
     return message

@@ -176,11 +176,11 @@ def decode_frozen(chunks: Iterable[bytes]) -> FrozenState:
     reader = _Reader()
     for frame in frames:
         if reader.counts is not None:
-            raise _corruption_error("there is data after its end")
+            raise _corruption_error("trailing data")
         try:
             reader.add(_decode_slice(frame))
         except msgspec.DecodeError as error:
-            raise _corruption_error(f"a part of it cannot be decoded: {error}") from None
+            raise _corruption_error(f"cannot decode a slice: {error}") from None
     return reader.build()
 
 
@@ -189,7 +189,7 @@ def _read_format(frame: bytes) -> tuple[int, str]:
     try:
         return msgspec.msgpack.decode(frame, type=tuple[int, str])
     except msgspec.DecodeError:
-        raise _corruption_error("it does not start with its format") from None
+        raise _corruption_error("missing format header") from None
 
 
 class _Reader:
@@ -239,15 +239,15 @@ class _Reader:
     def build(self) -> FrozenState:
         head = self._head
         if head is None:
-            raise _corruption_error("its head is missing")
+            raise _corruption_error("missing header")
         if self.counts is None:
-            raise _corruption_error("its end is missing")
+            raise _corruption_error("missing trailer")
         tables = (
             self._nodes, self._jobs, self._tasks, self._requests, self._blobs, self._blob_names, self._arrays,
         )  # fmt: skip
         actual = Counts(*map(len, tables))
         if actual != self.counts:
-            raise _corruption_error(f"its numbers of records are {actual} instead of {self.counts}")
+            raise _corruption_error(f"record counts are {actual}, expected {self.counts}")
         return FrozenState(
             head=head,
             nodes=tuple(self._nodes),
@@ -267,18 +267,17 @@ def _split_frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
         while len(buffer) >= _LENGTH_BYTES:
             length = int.from_bytes(buffer[:_LENGTH_BYTES], "big")
             if length > _MAX_SLICE_BYTES:
-                raise _corruption_error(f"the length of a slice is {length} bytes")
+                raise _corruption_error(f"invalid slice length {length}")
             end = _LENGTH_BYTES + length
             if len(buffer) < end:
                 break
             yield bytes(buffer[_LENGTH_BYTES:end])
             del buffer[:end]
     if buffer:
-        raise _corruption_error("its last slice is incomplete")
+        raise _corruption_error("truncated slice")
 
 
 def _corruption_error(detail: str) -> StorageError:
     return StorageError(
-        f"the snapshot is damaged: {detail}",
-        hint="delete the snapshot; the node then gets a new one from the leader",
+        f"the snapshot is corrupt: {detail}", hint="delete the snapshot; the leader will send a new one"
     )

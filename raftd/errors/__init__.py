@@ -61,9 +61,8 @@ from enum import IntEnum, StrEnum
 from typing import Any, ClassVar, TypeVar, cast
 
 REPLACE_STORE = (
-    "do not start a node on this directory again: its state may be wrong, or a vote may be missing. Keep a copy of it, "
-    "remove this store from the cluster, and bring the node back with a new, empty data directory: "
-    "raftctl node replace NODE"
+    "do not reuse this directory: its state may be wrong or a vote may be missing. Keep a copy, and replace "
+    "the node with an empty data directory: raftctl node replace NODE"
 )
 
 HANDLER_FAILED = "internal error; the log of this node has the details"

@@ -306,7 +306,7 @@ class AttachLoop:
             async with asyncio.timeout(self._response_timeout_ms / 1000):
                 stream = await self._transport.connect(*leader)
         except TimeoutError:
-            raise Unavailable(f"{leader[0]} at {leader[1]} cannot be reached") from None
+            raise Unavailable(f"{leader[0]} at {leader[1]} is unreachable") from None
         try:
             await self._handshake(stream, leader)
             self.attached_to = leader[0]
@@ -344,7 +344,7 @@ class AttachLoop:
                 await stream.send(AttachUp(hello=hello))
                 response = await stream.receive()
         except TimeoutError:
-            raise Unavailable(f"{leader[0]} at {leader[1]} does not answer") from None
+            raise Unavailable(f"{leader[0]} at {leader[1]} is not responding") from None
         if response.welcome is None:
             raise Unavailable(f"{leader[0]} did not begin with a Welcome")
         self._on_message(response)
@@ -436,7 +436,7 @@ class AttachLoop:
                 elapsed_ms = self._clock() - oldest_ms
                 remaining_ms = self._response_timeout_ms - elapsed_ms
                 if remaining_ms <= _HEARTBEAT_SLACK_MS:
-                    raise Unavailable(f"{leader[0]} at {leader[1]} has not answered for {elapsed_ms} ms")
+                    raise Unavailable(f"{leader[0]} at {leader[1]} has not responded for {elapsed_ms} ms")
                 delay_s = min(delay_s, remaining_ms / 1000)
             await asyncio.sleep(delay_s)
 

@@ -176,12 +176,12 @@ class Executor:
             InvalidRequest: the task is not a shell task, or the signal is unsupported.
         """
         if name not in SIGNALS:
-            raise InvalidRequest(f"{name[:20]!r} is not one of the signals {', '.join(SIGNALS)}")
+            raise InvalidRequest(f"invalid signal {name[:20]!r}: expected one of {', '.join(SIGNALS)}")
         running = next((attempt for attempt in self.slots.running() if attempt.task_id == task_id), None)
         if running is not None and running.kind != "shell":
             raise InvalidRequest(
-                f"t{task_id} is a task of kind {running.kind}, and only shell tasks get signals",
+                f"cannot signal t{task_id}: its kind is {running.kind}, not shell",
                 hint=f"raftctl cancel t{task_id}",
             )
         if running is None or not self.slots.signal(running.token, Signals[f"SIG{name}"]):
-            raise NotRunning(f"t{task_id} does not run at the moment", hint=f"raftctl task info t{task_id}")
+            raise NotRunning(f"t{task_id} is not running", hint=f"raftctl task info t{task_id}")

@@ -40,5 +40,5 @@ class OomMonitor:
         if not self.killed_recently():
             return reason
         if sigkill:
-            return f"killed for lack of memory: {reason}"
-        return f"{reason} (the kernel has just killed processes on this machine for lack of memory)"
+            return f"out of memory: {reason}"
+        return f"{reason} (the OOM killer just ran on this machine)"

@@ -401,14 +401,14 @@ class SlotCore:
         """
         attempt = self._attempts.get(token)
         if attempt is None:
-            raise StaleToken(f"this node does not run the attempt {token}")
+            raise StaleToken(f"attempt {token} is not running on this node")
         if token not in self._wait_counts:
             occupied = sum(self._attempts[waiting].slot_count for waiting in self.waiting())
             if occupied + attempt.slot_count > MAX_WAITING:
                 raise TooManyWaiting(
-                    f"t{attempt.assignment.task_id} cannot wait for other tasks: the tasks that already wait on this "
-                    f"node occupy {occupied} slots, and the limit is {MAX_WAITING}",
-                    hint="do not wait for other tasks inside this task, or nest the calls less deeply",
+                    f"t{attempt.assignment.task_id} cannot wait for other tasks: waiting tasks already "
+                    f"occupy {occupied} slots on this node (limit: {MAX_WAITING})",
+                    hint="avoid waiting inside this task, or reduce the nesting depth",
                 )
             self._retract_after(attempt)
             self._port.report_waiting()
@@ -523,7 +523,7 @@ class SlotCore:
         attempt.stopping = reason
         message = ""
         if reason is StopReason.TIMED_OUT:
-            message = f"ran longer than its timeout of {attempt.assignment.run_timeout_ms / 1000:g} s"
+            message = f"exceeded its run timeout of {attempt.assignment.run_timeout_ms / 1000:g} s"
         self._begin_stop(attempt, STOP_OUTCOMES[reason], message, self._grace_period_ms(attempt))
 
     def _grace_period_ms(self, attempt: AttemptState) -> int:
@@ -556,7 +556,7 @@ class SlotCore:
         with self._drained_queues([attempt]):
             if self._is_latest(attempt):
                 # Set the reason first: the slot may report its program's death before it is killed itself.
-                message = f"killed because it had not ended {detail}"
+                message = f"killed because it had not exited {detail}"
                 attempt.killed_after_grace = True
                 attempt.stop_reason = f"{attempt.stop_reason}; {message}" if attempt.stop_reason else message
             self._kill(attempt)

@@ -312,7 +312,7 @@ class BlobTransfers:
             file = Path(os.fsdecode(path))
             data = await _retry(lambda: asyncio.to_thread(_read_and_remove, file), "reading a result")
         except OSError as error:
-            return f"the result cannot be read: {error}"
+            return f"cannot read the result: {error}"
         return await self._put(data, task_id)
 
     def remove_file(self, path: bytes) -> None:
@@ -326,10 +326,10 @@ class BlobTransfers:
                 lambda: self._blobs.put(data, task_id), f"storing a result of {len(data)} bytes"
             )
         except RaftdError as error:
-            return f"the result cannot be stored: {error.message}"
+            return f"cannot store the result: {error.message}"
         except Exception as error:  # a bug in the blob store fails only this attempt
             log.exception("cannot store a result of %d bytes", len(data))
-            return f"the result cannot be stored: {type(error).__name__}: {error}"
+            return f"cannot store the result: {type(error).__name__}: {error}"
 
     def fetch_blob(self, link: SlotLink, request_id: str, digest: str) -> None:
         """Fetch a blob in the background and reply with its path. Retries for ``fetch_timeout_ms``."""

@@ -49,7 +49,7 @@ from raftd.slot.work_dirs import remove_slot_files
 
 log = logging.getLogger(__name__)
 
-DAEMONIZED_REASON = "the task ended its process: it called os._exit(0), or it turned itself into a daemon"
+DAEMONIZED_REASON = "the task called os._exit(0) or daemonized"
 """The failure reason when a process exits with status 0 without sending a report."""
 
 _OUTPUT_EXCERPT_BYTES = 1024
@@ -140,7 +140,7 @@ class SlotPool(SlotPort):
                 log.warning("killed t%d: the lease expired", attempt.assignment.task_id)
             self._disconnect(link, AttemptOutcome.LOST, "the lease expired")
         else:
-            self._disconnect(link, *self._classify_exit(link, "its slot's process", status))
+            self._disconnect(link, *self._classify_exit(link, "slot process", status))
 
     def close(self) -> None:
         """Close all links. The supervisor must have exited."""
@@ -171,7 +171,7 @@ class SlotPool(SlotPort):
         description = "unknown status" if status is None else describe_status(status, self._config.limits)
         if not description:
             return AttemptOutcome.FAILED, DAEMONIZED_REASON
-        reason = self._append_stderr_line(link, f"{process} ended: {description}")
+        reason = self._append_stderr_line(link, f"{process} died: {description}")
         return AttemptOutcome.CRASHED, self._oom.explain(reason, sigkill=is_sigkill(status))
 
     # --- slot_link.LinkHandler --------------------------------------------------------------------------------------
@@ -217,7 +217,7 @@ class SlotPool(SlotPort):
         elif isinstance(frame, ProcessExited):
             self._blobs.cancel_transfers(link)
             link.drain_output()
-            self.core.on_crash(link.slot, *self._classify_exit(link, "its process", frame.status))
+            self.core.on_crash(link.slot, *self._classify_exit(link, "task process", frame.status))
         elif isinstance(frame, SlotReady):
             run_dir = Path(os.fsdecode(frame.run_dir))
             # raftd later deletes this directory, and a task could forge the frame. Trust only the first one, which

@@ -575,10 +575,9 @@ def main(arguments: list[str]) -> int:
         syscalls.mark_process(int(mark))
     except ValueError:
         print(
-            "raftd supervisor: cannot mark the processes of tasks, because raftd was started with a hard limit "
-            f"RLIMIT_RTTIME. If raftd and its {GUARD_NAME} are killed at the same time, processes of tasks may "
-            "continue to run, even after the next start. To prevent this, start raftd without the limit (in a "
-            "systemd unit: LimitRTTIME=infinity)",
+            "raftd supervisor: cannot mark task processes under a hard RLIMIT_RTTIME. If raftd and its "
+            f"{GUARD_NAME} are killed together, they may survive, even across a restart. Remove the limit "
+            "(systemd: LimitRTTIME=infinity)",
             file=sys.stderr,
             flush=True,
         )

@@ -120,8 +120,8 @@ class SupervisorClient:
             await self.stop(1.0)
             raise Unavailable(
                 f"the executor's supervisor was not ready within {timeout_s:.0f} s",
-                hint="look for processes of an earlier supervisor that do not end; they have "
-                f"{STORE_VARIABLE}={self._config.store_id:016x} in their environment",
+                hint=f"look for stuck processes with {STORE_VARIABLE}={self._config.store_id:016x} in their "
+                "environment",
             ) from None
 
     async def stop(self, timeout_s: float) -> None:

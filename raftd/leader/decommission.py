@@ -134,7 +134,7 @@ class _Check:
             self._waiter_count -= 1
             self._waited_at_s = asyncio.get_running_loop().time()
         if task.cancelled():
-            raise NotLeader(f"{self._member.local.name} does not lead any more")
+            raise NotLeader(f"{self._member.local.name} is no longer the leader")
         if task.done():
             task.result()
         return DecommissionProgress(task.done(), len(self._pending) - self._repair.tried_count)
@@ -266,15 +266,15 @@ class _Check:
         force = f"raftctl node {f'replace {name} {self._successor}' if self._successor else f'remove {name}'} --force"
         if name in repair.unreachable:
             return InvalidChange(
-                f"{name} does not answer, and no other voter can verify a copy of {blobs}",
-                hint=f"start {name}, and repeat the command; if these blobs may be lost: {force}",
+                f"{name} is unreachable, and no other voter has a verified replica of {blobs}",
+                hint=f"start {name} and retry; to accept losing these blobs: {force}",
             )
         if UNREADABLE in repair.reason(digests[0]):
             return InvalidChange(
-                f"{name} cannot hand over {blobs}: {repair.reason(digests[0])}",
-                hint=f"check that node's disk, and repeat the command; if these blobs may be lost: {force}",
+                f"{name} cannot hand off {blobs}: {repair.reason(digests[0])}",
+                hint=f"check that node's disk and retry; to accept losing these blobs: {force}",
             )
         return InvalidChange(
-            f"without {name}, {blobs} would have too few copies: {repair.reason(digests[0])}",
-            hint=f"make sure that the other voters are up and have free space, and repeat the command; or {force}",
+            f"without {name}, {blobs} would be under-replicated: {repair.reason(digests[0])}",
+            hint=f"retry when the other voters are up and have free space, or {force}",
         )

@@ -34,7 +34,7 @@ def due_commands(
             continue
         is_due = schedule.next_date_ms <= wall_ms and not is_paused and not has_active_run(state, schedule)
         if schedule.invitation and schedule.invitation not in invitations:
-            yield Cancel(task.id, reason=f"the invitation of {task.spec.owner} has ended")
+            yield Cancel(task.id, reason=f"the invitation of {task.spec.owner} has expired")
         elif (is_due or _is_ahead(schedule, wall_ms)) and (command := _fire_command(task, schedule, wall_ms)):
             budget -= _FIRE_COST + command.merged
             yield command

@@ -106,7 +106,7 @@ class Leadership:
         """Step down and close all sessions, so that executors look for the new leader."""
         self.leases.end()
         self._in_flight = InFlight()
-        self.sessions.close_all(NoLeader("this node no longer leads"))
+        self.sessions.close_all(NoLeader("this node is no longer the leader"))
         log.info("stepped down as leader")
 
     def plan(self, now_ms: int) -> Sequence[Command]:

@@ -98,7 +98,7 @@ class MembershipManager:
         while True:
             member = self._require_member(name)
             if member.voter:
-                raise InvalidChange(f"{name} is a voter already")
+                raise InvalidChange(f"{name} is already a voter")
             if self._has_caught_up(member.store_id):
                 if not force:
                     await self._decommission(member.replaces, name, deadline)
@@ -108,7 +108,7 @@ class MembershipManager:
             if loop.time() + CHECK_INTERVAL_S > deadline:
                 raise DeadlinePassed(
                     f"{name} has not caught up with the log",
-                    hint=f"see raftctl raft status, and check that {name} is running",
+                    hint=f"check that {name} is running: raftctl raft status",
                 )
             await asyncio.sleep(CHECK_INTERVAL_S)
 
@@ -151,7 +151,7 @@ class MembershipManager:
             member = self._require_member(target)
             if not member.voter:
                 raise InvalidChange(
-                    f"{target} is a learner: it cannot lead", hint=f"raftctl node promote {target}"
+                    f"learner {target} cannot be the leader", hint=f"raftctl node promote {target}"
                 )
             target_id = member.store_id
         local_id = self._node.status().id
@@ -162,7 +162,7 @@ class MembershipManager:
             async with asyncio.timeout(timeout):
                 await self._wait_for_transfer()
         except TimeoutError:
-            raise DeadlinePassed("no leader is known yet", hint="see raftctl raft status") from None
+            raise DeadlinePassed("no leader is known yet", hint="raftctl raft status") from None
         return self._members.name_of(self._node.leader), self._node.status().term
 
     async def step_down(self, timeout: float) -> None:
@@ -192,8 +192,8 @@ class MembershipManager:
             status = self._node.status()
             if leader == local_id and status.role is Role.LEADER and status.transfer_target == NO_NODE:
                 raise TransferFailed(
-                    "the target did not take over the leadership within an election timeout",
-                    hint="see raftctl raft status: the target may lack entries or be cut off",
+                    "leadership transfer did not complete within an election timeout",
+                    hint="check whether the target is lagging or partitioned: raftctl raft status",
                 )
             try:
                 async with asyncio.timeout(LEADER_CHECK_S):
@@ -240,8 +240,8 @@ class MembershipManager:
             wait_s = remaining_s - min(RESPONSE_MARGIN_S, remaining_s / 2)
         if not (await self.check_decommission(name, successor, wait_s)).is_done:
             raise DeadlinePassed(
-                f"the blobs or the output of {name} are still being verified and copied",
-                hint="repeat the command with a longer --timeout; the finished copies are kept",
+                f"still replicating the blobs or task output of {name}",
+                hint="retry with a longer --timeout; progress is kept",
             )
 
     def _promotion_changes(self, member: MemberView, by: str) -> tuple[MembershipChange, ...]:
@@ -274,5 +274,5 @@ class MembershipManager:
         member = self._members.by_name(name)
         if member is None:
             names = ", ".join(member.name for member in self._members.all())
-            raise NodeNotFound(f"there is no member {name}", hint=f"the members are {names}")
+            raise NodeNotFound(f"member {name} not found", hint=f"one of {names}")
         return member

@@ -52,27 +52,25 @@ def cap_kinds(kinds: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]
 def executor_metrics(executor: Executor) -> Iterator[Metric]:
     """Yield node info and local slot and task metrics."""
     info = GaugeMetricFamily(
-        "raftd_node_info", "Always 1. The labels describe the node.", labels=("node", "role", "version")
+        "raftd_node_info", "Node information in labels; always 1.", labels=("node", "role", "version")
     )
     config = executor.config
     info.add_metric((config.name, "worker" if config.role == "worker" else "member", __version__), 1)
     yield info
-    yield gauge("raftd_slots", "How many tasks this node can run at the same time.", config.node.slots)
-    yield gauge(
-        "raftd_slots_ready", "How many of these slots have a running process.", executor.slots.slots_ready
-    )
+    yield gauge("raftd_slots", "Task slots on this node.", config.node.slots)
+    yield gauge("raftd_slots_ready", "Slots with a running process.", executor.slots.slots_ready)
     attached = bool(executor.attach.attached_to)
-    yield gauge("raftd_executor_attached", "1 if the leader can give tasks to this node.", attached)
+    yield gauge("raftd_executor_attached", "1 if the executor is attached to the leader.", attached)
     running = Counter(attempt.kind for attempt in executor.slots.running() if attempt.started_at_ms)
     capped = cap_kinds(config.kinds, running)
-    yield gauges("raftd_running_tasks", "Tasks that run on this node, by kind.", "kind", capped)
+    yield gauges("raftd_running_tasks", "Tasks running on this node, by kind.", "kind", capped)
 
 
 def machine_metrics(data_dir: Path, blobs: LocalBlobs, certificate: bytes) -> Iterator[Metric]:
     """Yield disk, blob and certificate metrics. May block."""
     disk = shutil.disk_usage(data_dir)
-    yield gauge("raftd_disk_size_bytes", "Size of the disk that has the data directory.", disk.total)
-    yield gauge("raftd_disk_free_bytes", "Free space on the disk that has the data directory.", disk.free)
+    yield gauge("raftd_disk_size_bytes", "Size of the data disk.", disk.total)
+    yield gauge("raftd_disk_free_bytes", "Free space on the data disk.", disk.free)
     count, size_bytes = blobs.usage()
     yield gauge("raftd_blobs", "Blobs on this node: inputs, results and files.", count)
     yield gauge("raftd_blob_bytes", "Size of all blobs on this node.", size_bytes)
@@ -83,10 +81,8 @@ def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
     """Yield a certificate's issue and expiry times."""
     validity = read_validity(certificate)
     issued, expires = validity.issued.timestamp(), validity.expires.timestamp()
-    yield gauge(
-        "raftd_certificate_start_timestamp_seconds", "When the certificate of this node was issued.", issued
-    )
-    yield gauge("raftd_certificate_end_timestamp_seconds", "When the certificate of this node ends.", expires)
+    yield gauge("raftd_certificate_start_timestamp_seconds", "Issue time of the node certificate.", issued)
+    yield gauge("raftd_certificate_end_timestamp_seconds", "Expiry time of the node certificate.", expires)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,24 +104,16 @@ class MemberMetrics:
     def _collect_raft(self) -> Iterator[Metric]:
         status, counts = self.member.node.status(), self.raft_events.counts
         leaders = counts[RaftEventKind.LEADS] + counts[RaftEventKind.FOLLOWS]
-        yield gauge("raftd_raft_term", "Raft's current term.", status.term)
-        yield gauge("raftd_raft_is_leader", "1 if this node leads.", status.role is Role.LEADER)
+        yield gauge("raftd_raft_term", "Current Raft term.", status.term)
+        yield gauge("raftd_raft_is_leader", "1 if this node is the leader.", status.role is Role.LEADER)
         yield gauge("raftd_raft_has_leader", "1 if this node knows a leader.", self.member.node.leader_known)
         elections = counts[RaftEventKind.ASKS_FOR_VOTES]
-        yield counter("raftd_raft_elections", "Elections that this node has started.", elections)
+        yield counter("raftd_raft_elections", "Elections started by this node.", elections)
+        yield counter("raftd_raft_leader_changes", "Leader changes seen by this node.", leaders)
         yield counter(
-            "raftd_raft_leader_changes", "How often this node has learned of a new leader.", leaders
+            "raftd_raft_committed_entries", "Log entries known to be committed (commit index).", status.commit
         )
-        yield counter(
-            "raftd_raft_committed_entries",
-            "Committed log entries since the cluster was created, as far as this node knows.",
-            status.commit,
-        )
-        yield counter(
-            "raftd_raft_applied_entries",
-            "Log entries since the cluster was created that this node has applied.",
-            status.applied,
-        )
+        yield counter("raftd_raft_applied_entries", "Log entries applied (applied index).", status.applied)
 
     def _collect_followers(self) -> Iterator[Metric]:
         """Yield per-follower replication metrics, which the leader collects."""
@@ -140,13 +128,13 @@ class MemberMetrics:
                 silences_s[name] = silence_ms / 1000
         yield gauges(
             "raftd_raft_follower_lag_entries",
-            "Entries of the leader's log that the follower does not have on its disk.",
+            "Log entries not yet persisted by the follower.",
             "follower",
             lags,
         )
         yield gauges(
             "raftd_raft_follower_silence_seconds",
-            "Time since the leader has received a message from the follower.",
+            "Time since the follower's last message.",
             "follower",
             silences_s,
         )
@@ -156,22 +144,19 @@ class MemberMetrics:
             if (name := self.member.members.name_of(node))
         }
         yield histograms(
-            "raftd_raft_round_trip_seconds",
-            "Time from a heartbeat of this node until the follower has answered.",
-            "follower",
-            round_trips,
+            "raftd_raft_round_trip_seconds", "Heartbeat round-trip time.", "follower", round_trips
         )
 
     def _collect_log(self) -> Iterator[Metric]:
         fsyncs_s = {"": self.storage.fsyncs_s}
-        yield histograms("raftd_log_fsync_seconds", "Time to write to the log, with fsync.", "", fsyncs_s)
+        yield histograms("raftd_log_fsync_seconds", "Log write latency, including fsync.", "", fsyncs_s)
         written_bytes = self.storage.metrics().bytes_written
         yield counter("raftd_log_written_bytes", "Bytes written to the log.", written_bytes)
         disk_full = self.member.node.loop.disk_full
-        yield gauge("raftd_disk_full", "1 if this node refuses tasks because its disk is full.", disk_full)
+        yield gauge("raftd_disk_full", "1 if a full disk makes this node reject tasks.", disk_full)
         yield gauge(
             "raftd_event_loop_delay_seconds",
-            "Longest delay of the event loop in the last 10 to 20 seconds.",
+            "Maximum event loop lag in the last 10 to 20 seconds.",
             self.member.node.lag_ms / 1000,
         )
 
@@ -190,28 +175,26 @@ class MemberMetrics:
             nodes = {health: by_health[health] for health in ("up", "lost", "unreachable", "stopped")}
             replication = blob_health(state, self.member.cluster_clock.now_ms())
             blobs = {"too_few_copies": replication.degraded_count, "lost": replication.lost_count}
-        yield gauges("raftd_tasks", "Tasks of the cluster that have not ended, by state.", "state", tasks)
+        yield gauges("raftd_tasks", "Unfinished tasks in the cluster, by state.", "state", tasks)
         yield gauges(
             "raftd_queued_tasks",
-            "Pending tasks that need only a free slot, by kind. Other pending tasks wait for a time, for other tasks, "
-            "or already have a place on a node.",
+            "Pending tasks that only need a slot (not delayed, blocked or prefetched), by kind.",
             "kind",
             queued,
         )
-        yield gauges("raftd_nodes", "Nodes of the cluster that run tasks, by health.", "health", nodes)
-        yield gauges("raftd_lacking_blobs", "Blobs that are not on a majority of the voters.", "state", blobs)
+        yield gauges("raftd_nodes", "Executor nodes, by health.", "health", nodes)
+        yield gauges("raftd_lacking_blobs", "Blobs without replicas on a majority of voters.", "state", blobs)
         yield self._finished_tasks(state)
         yield histograms(
             "raftd_task_start_delay_seconds",
-            "Time from the submission of a task, or from the end of its delay, to its first start. Counted by the "
-            "leader.",
+            "Queue time before a task's first start, excluding its delay. Leader only.",
             "",
             {"": self.stats.start_delays_s},
         )
 
     def _finished_tasks(self, state: State) -> Metric:
         metric = CounterMetricFamily(
-            "raftd_tasks_ended", "Tasks that have ended. Counted by the leader.", labels=("state", "kind")
+            "raftd_tasks_ended", "Finished tasks. Leader only.", labels=("state", "kind")
         )
         for final_state in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED):
             counts = {

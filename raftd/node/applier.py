@@ -150,7 +150,7 @@ class Applier:
     def _apply_conf_change(self, entry: Entry) -> Sequence[Effect]:
         changes = decode_conf_change(entry.data) if entry.data else ()
         if self._core is None:
-            raise RuntimeError("a change of the membership was committed, but the applier has no core")
+            raise RuntimeError("cannot apply a membership change without a core")
         conf = self._core.apply_conf_change(to_core(changes) if changes else LEAVE_JOINT)
         outcome = self.machine.apply_conf_change(
             entry.index, changes, frozenset(conf.voters), frozenset(conf.learners), frozenset(conf.outgoing)

@@ -393,7 +393,7 @@ class RaftLoop:
                 self._snapshots.discard(received.file)
         self._received.clear()
         if snapshot is not None and claimed is None:
-            raise raft.InvariantViolation(f"the core installs a snapshot that has not arrived: {snapshot}")
+            raise raft.InvariantViolation(f"cannot install a snapshot that was not received: {snapshot}")
         return claimed
 
     def _maybe_serve(self) -> None:

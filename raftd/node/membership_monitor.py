@@ -81,7 +81,7 @@ class MembershipMonitor:
         if self._was_removed or 0 < self._removal_index <= startup_commit:
             raise StoreRemoved(
                 f"{self._name}, store {self._store_id:016x}, was removed from its cluster",
-                hint="bring the node back with a new data directory: raftctl node add",
+                hint="rejoin with a new data directory: raftctl node add",
             )
 
     async def _wait_for_confirmation(self) -> None:
@@ -183,8 +183,8 @@ class MembershipMonitor:
         ):
             self._member.node.loop.halt(
                 OldCopy(
-                    f"this data directory is an old copy: store {self._store_id:016x} has registered with incarnation "
-                    f"{node.incarnation}, but this directory has only reached {local}",
-                    hint="this copy lacks later changes: remove the node, and let it join with a new directory",
+                    f"this data directory is a stale copy: store {self._store_id:016x} has registered "
+                    f"incarnation {node.incarnation}, but the directory is at {local}",
+                    hint="remove the node and rejoin with a new data directory",
                 )
             )

@@ -190,7 +190,7 @@ class _Queue:
             self.waiting.popleft()
             self.size_bytes -= proposal.size_bytes
             if proposal.expires_at <= now:
-                fail([proposal], DeadlinePassed("the deadline passed before the command was proposed"))
+                fail([proposal], DeadlinePassed("timed out before the command was proposed"))
             elif not proposal.done.done():
                 batch.append(proposal)
                 free_bytes -= proposal.size_bytes
@@ -234,8 +234,8 @@ class ProposalTracker:
             queue, proposal.count = self._clients, sum(map(submission_count, proposal.commands))
             if queue.waiting and queue.size_bytes + proposal.size_bytes > MAX_QUEUED_BYTES:
                 raise TooManyUncommitted(
-                    f"{queue.size_bytes} bytes wait to be proposed; the limit is {MAX_QUEUED_BYTES}",
-                    hint="try again in a moment",
+                    f"the proposal queue is full: {queue.size_bytes} bytes (limit: {MAX_QUEUED_BYTES})",
+                    hint="retry shortly",
                 )
         queue.size_bytes += proposal.size_bytes
         queue.waiting.append(proposal)
@@ -267,10 +267,7 @@ class ProposalTracker:
         for proposal in entry.proposals:
             (self._internal if proposal.internal else self._clients).unapplied -= proposal.count
         if entry.term != term:
-            fail(
-                entry.proposals,
-                NotLeader("the command had no effect: an entry of another leader replaced it"),
-            )
+            fail(entry.proposals, NotLeader("the command had no effect: another leader overwrote its entry"))
             return
         start = 0
         for proposal in entry.proposals:
@@ -392,9 +389,8 @@ class Proposer:
         if quota.bytes * 4 > quota.limit_bytes * 3:
             self._proposals.reject_clients(
                 TooManyUncommitted(
-                    f"{quota.bytes} bytes are proposed and not committed; for clients the limit is "
-                    f"{quota.limit_bytes * 3 // 4}",
-                    hint="try again in a moment",
+                    f"{quota.bytes} bytes are uncommitted (limit for clients: {quota.limit_bytes * 3 // 4})",
+                    hint="retry shortly",
                 )
             )
 
@@ -414,8 +410,7 @@ class Proposer:
         self._fail_all(
             self._not_leader(),
             OutcomeUnknown(
-                "this node lost the leadership before the command was committed",
-                hint="retry under the same request id",
+                "leadership lost before the command was committed", hint="retry with the same request id"
             ),
         )
 
@@ -436,7 +431,7 @@ class Proposer:
 
     def _append_change(self, change: ProposedChange, now: float) -> None:
         if change.expires_at <= now:
-            raise DeadlinePassed("the deadline passed before the change was proposed")
+            raise DeadlinePassed("timed out before the change was proposed")
         if self._raw.state.configuration.outgoing:
             raise _change_pending_error()
         rejection = validate_changes(self._machine.state, change.changes)
@@ -451,7 +446,7 @@ class Proposer:
         except InvalidConfChange as error:
             raise InvalidChange(error.message) from None
         except ValueError as error:
-            raise InvalidChange(f"the change cannot be written to the log: {error}") from None
+            raise InvalidChange(f"cannot encode the change: {error}") from None
         except (raft.NotLeader, raft.ProposalDropped) as error:
             raise self._translate_error(error) from None
         # If another change is pending, the core appends a no-op instead, and ``applied`` fails the request.
@@ -462,7 +457,7 @@ class Proposer:
         try:
             data = self._encode([proposal])
         except ValueError as error:
-            fail([proposal], InvalidRequest(f"the command cannot be written to the log: {error}"))
+            fail([proposal], InvalidRequest(f"cannot encode the command: {error}"))
         else:
             self._append([proposal], data)
 
@@ -496,16 +491,14 @@ class Proposer:
             case raft.NotLeader():
                 return self._not_leader()
             case raft.UncommittedLimit():
-                return TooManyUncommitted(error.message, hint="try again in a moment")
+                return TooManyUncommitted(error.message, hint="retry shortly")
             case raft.TransferUnderWay():
-                return NoLeader("the leadership is being transferred", hint="try again in a moment")
+                return NoLeader("leadership transfer in progress", hint="retry shortly")
         raise error
 
 
 def _change_pending_error() -> RaftdError:
-    return ChangePending(
-        "another change of the membership is in progress", hint="wait until it is complete, then try again"
-    )
+    return ChangePending("another membership change is in progress", hint="retry when it completes")
 
 
 Waiter = asyncio.Future[None]

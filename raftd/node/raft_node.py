@@ -86,10 +86,7 @@ class RaftNode:
         """
         self._require_leader()
         if self.loop.disk_full and any(isinstance(item, Submit | SubmitGraph | Retry) for item in commands):
-            raise DiskFull(
-                "the disk of the leader is full",
-                hint="free some space on the disk of the leader; the cluster then accepts submissions again",
-            )
+            raise DiskFull("the leader's disk is full", hint="free disk space on the leader")
         done: asyncio.Future[tuple[Reply, ...]] = self._event_loop.create_future()
         proposal = Proposal(tuple(commands), size_bytes, self._event_loop.time() + timeout, done)
         if can_wait:
@@ -101,10 +98,8 @@ class RaftNode:
                 return await done
         except TimeoutError:
             if not proposal.appended:
-                raise DeadlinePassed("the deadline passed before the command was proposed") from None
-            raise OutcomeUnknown(
-                "not committed in time: a majority of the voters did not confirm it"
-            ) from None
+                raise DeadlinePassed("timed out before the command was proposed") from None
+            raise OutcomeUnknown("not committed in time: no response from a quorum") from None
 
     async def change_membership(self, changes: Sequence[MembershipChange], *, timeout: float) -> int:
         """Commit and apply a membership change, and return its log index.
@@ -125,8 +120,8 @@ class RaftNode:
                 return await change.done
         except TimeoutError:
             if not change.appended:
-                raise DeadlinePassed("the deadline passed before the change was proposed") from None
-            raise OutcomeUnknown("not committed in time: look at the members before trying again") from None
+                raise DeadlinePassed("timed out before the change was proposed") from None
+            raise OutcomeUnknown("not committed in time: check the membership before retrying") from None
 
     def transfer_leadership(self, to: raft.NodeId) -> None:
         """Start a leadership transfer to a voter, or to the most up-to-date one if ``to`` is 0.
@@ -140,7 +135,7 @@ class RaftNode:
         self._require_leader()
         to = to or self.loop.disk_failover.successor()
         if not to:
-            raise InvalidChange("there is no other voter that could lead", hint="start or add a node")
+            raise InvalidChange("no other voter can take over", hint="start or add a node")
         try:
             self._raw.transfer_leadership(to)
         except raft.InvalidTransfer as error:
@@ -165,7 +160,7 @@ class RaftNode:
                 await self._wait_applied(await self._member_client.read_index(self._known_leader(), timeout))
                 return self.loop.applier.last_applied
         except TimeoutError:
-            raise DeadlinePassed("a majority of the voters did not confirm the read in time") from None
+            raise DeadlinePassed("timed out waiting for a quorum to confirm the read") from None
 
     async def catch_up(self, *, timeout: float) -> None:
         """Wait until this leader has applied its entire current log and confirmed its leadership.
@@ -181,7 +176,7 @@ class RaftNode:
                 await self._wait_applied(self._raw.state.log.last_index)
                 await self._read_as_leader()
         except TimeoutError:
-            raise DeadlinePassed("a majority of the voters did not answer in time") from None
+            raise DeadlinePassed("timed out waiting for a quorum") from None
 
     async def read_index(
         self, *, timeout: float, reader: raft.NodeId = raft.NO_NODE, urgent: bool = True
@@ -200,7 +195,7 @@ class RaftNode:
             async with asyncio.timeout(timeout):
                 index = await self._read_as_leader(urgent=urgent)
         except TimeoutError:
-            raise DeadlinePassed("a majority of the voters did not confirm the read in time") from None
+            raise DeadlinePassed("timed out waiting for a quorum to confirm the read") from None
         if reader != raft.NO_NODE:
             self._raw.want_commit(reader, index)
             self.loop.wake()

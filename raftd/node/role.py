@@ -82,7 +82,7 @@ class LeadershipState:
         """Return the error with which a non-leader rejects a leader-only request."""
         if self.leader in (raft.NO_NODE, self._local_id):
             return no_leader()
-        return NotLeader(f"this node does not lead; store {self.leader:016x} does")
+        return NotLeader(f"this node is not the leader; store {self.leader:016x} is")
 
     def notify_waiters(self) -> None:
         """Wake all ``changed`` waiters."""

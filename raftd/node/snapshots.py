@@ -177,9 +177,7 @@ class SnapshotManager:
             Unavailable: no entry has been applied yet.
         """
         if not self._applier.last_applied:
-            raise Unavailable(
-                "nothing is applied on this node yet", hint="wait until a leader has sent it the log"
-            )
+            raise Unavailable("this node has not applied any entries", hint="wait until it catches up")
         newest = self._files.newest
         if newest is not None and newest.index == self._applier.last_applied:
             return newest
@@ -423,7 +421,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
         raise StorageError(
             f"the snapshot of entry {snapshot.index} in {directory.path} contains the state after entry "
             f"{state.applied_index}",
-            hint="keep a copy of the directory, remove this store from the cluster, and let the node join again",
+            hint="keep a copy of the directory, remove the node and rejoin",
         )
     members = list_members(state)
     return InitialState(state, (snapshot.index, snapshot.term), snapshot.configuration, snapshot, members)
@@ -463,7 +461,7 @@ def _initial_from_log(directory: DataDirectory) -> InitialState:
         # A joining node receives the configuration from the cluster.
         return InitialState(State(), (0, 0), Configuration(()), None, ())
     if entries[0].index != 1 or entries[0].type is not EntryType.CONFIGURATION:
-        raise UnknownFormat(f"the log in {directory.path} does not begin with a genesis entry")
+        raise UnknownFormat(f"the log in {directory.path} has no bootstrap entry")
     genesis = decode_genesis(entries[0].data)
     return InitialState(
         State(),

@@ -301,7 +301,7 @@ class ReplicaStore:
         """
         replica = self._replicas.get((task_id, attempt))
         if replica is None or not replica.is_complete:
-            raise LogsGone(f"this node has no copy of the output of t{task_id}, attempt {attempt}")
+            raise LogsGone(f"no local output replica for t{task_id}, attempt {attempt}")
         return OutputReader((task_id, attempt), replica.segments, partial(self._locate, replica), None)
 
     def outputs(self) -> Iterator[StoredOutput]:
@@ -366,7 +366,7 @@ def _parse_header(header: bytes, size_bytes: int) -> list[Piece]:
     try:
         pieces = _PIECES.decode(header)
     except msgspec.DecodeError as error:
-        raise InvalidRequest(f"this is not a batch of output: {error}") from None
+        raise InvalidRequest(f"invalid output batch: {error}") from None
     if len(header) + sum(piece.size for piece in pieces) != size_bytes:
-        raise InvalidRequest("a part of this batch of output is missing")
+        raise InvalidRequest("truncated output batch")
     return pieces

@@ -531,9 +531,7 @@ class OutputReader:
             with path.open("rb", buffering=0) as file:
                 return os.pread(file.fileno(), size, file_offset + offset)
         except FileNotFoundError:
-            raise LogsGone(
-                f"the output of t{self._key[0]}, attempt {self._key[1]}, has been removed"
-            ) from None
+            raise LogsGone(f"the output of t{self._key[0]}, attempt {self._key[1]}, was deleted") from None
 
     def reading(self) -> AbstractContextManager[None]:
         """Register as the consumer of lossless output. See ``CompleteOutput.reading``."""

@@ -45,8 +45,8 @@ def _report_lost_entries(state: RaftState, message: AppendEntries) -> None:
     """
     state.report_lost_entries(
         LostEntries(
-            "the log of this node lost entries that it had acknowledged: the leader of term "
-            f"{message.term} relies on entry {message.prev_log_index}, and the log ends at entry {state.log.last_index}"
+            f"this node lost acknowledged entries: the leader of term {message.term} expects entry "
+            f"{message.prev_log_index}, but the log ends at entry {state.log.last_index}"
         )
     )
 

@@ -59,8 +59,8 @@ class Log:
     def __init__(self, reader: LogReader, commit: int, applied: int) -> None:
         if commit > reader.last_index:
             raise LostEntries(
-                "the log of this node lost entries that it had acknowledged: entry "
-                f"{commit} is committed, but the log ends at entry {reader.last_index}"
+                f"this node lost acknowledged entries: entry {commit} is committed, but the log ends at "
+                f"entry {reader.last_index}"
             )
         # Compacted entries are committed, even if the persisted commit index lags behind.
         commit = max(commit, reader.first_index - 1)
@@ -180,7 +180,7 @@ class Log:
         """Replace the whole log with a snapshot."""
         if snapshot.index <= self.commit:
             raise InvariantViolation(
-                f"a snapshot up to entry {snapshot.index} cannot replace a log that is committed up to {self.commit}"
+                f"snapshot index {snapshot.index} is not beyond commit index {self.commit}"
             )
         self.unstable.restore(snapshot, self.commit)
         self._changes.clear()
@@ -234,9 +234,7 @@ class Log:
     def applied_to(self, index: int) -> None:
         """Record that the host has applied all entries up to ``index``."""
         if index > self.handed_out:
-            raise InvariantViolation(
-                f"the host has applied entry {index}, but received only entries up to {self.handed_out}"
-            )
+            raise InvariantViolation(f"applied index {index} exceeds delivered index {self.handed_out}")
         self.applied = max(self.applied, index)
         while self._configurations and self._configurations[0].index <= index:
             self._configurations.popleft()
@@ -355,9 +353,7 @@ class Unstable:
         """Append entries, first truncating at their starting index. This may supersede durable entries too."""
         first_index = entries[0].index
         if first_index > self.last_index + 1:
-            raise InvariantViolation(
-                f"a gap between entries: the log ends at {self.last_index}, the new ones begin at {first_index}"
-            )
+            raise InvariantViolation(f"gap between last index {self.last_index} and new entry {first_index}")
         if first_index < self.taken:
             for write in self._writes:
                 write[1] = min(write[1], first_index - 1)

@@ -47,7 +47,7 @@ class MemberChange:
 
     def __post_init__(self) -> None:
         if self.node <= NO_NODE:
-            raise ValueError(f"a node id must be positive, is {self.node}")
+            raise ValueError(f"a node id must be positive, got {self.node}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class ConfChange:
     def __post_init__(self) -> None:
         nodes = [change.node for change in self.changes]
         if len(set(nodes)) < len(nodes):
-            raise ValueError(f"one node is changed twice: {nodes}")
+            raise ValueError(f"duplicate node in change: {nodes}")
 
 
 LEAVE_JOINT = ConfChange()
@@ -88,7 +88,7 @@ def next_configuration(configuration: Configuration, change: ConfChange) -> Conf
             raise InvalidConfChange("the configuration is not joint")
         return Configuration(configuration.voters, configuration.learners)
     if configuration.outgoing:
-        raise InvalidConfChange("the configuration is joint: the change before this one is not complete")
+        raise InvalidConfChange("the configuration is joint: the previous change is incomplete")
     voters, learners = set(configuration.voters), set(configuration.learners)
     for member in change.changes:
         if member.kind is ChangeKind.REMOVE and member.node not in voters | learners:
@@ -114,9 +114,7 @@ def propose(state: RaftState, change: ConfChange, data: bytes) -> Proposed:
     The host detects a dropped change when it applies the no-op in its place.
     """
     if change == LEAVE_JOINT or not data:
-        raise ValueError(
-            "the change is empty: only the leader proposes an empty change, to end a joint configuration"
-        )
+        raise ValueError("an empty change is reserved for leaving a joint configuration")
     leader.check_proposal(state, (data,))
     if not _may_change(state):
         return leader.append_proposal(state, (b"",))
@@ -144,9 +142,7 @@ def apply(state: RaftState, change: ConfChange) -> Configuration:
     try:
         configuration = next_configuration(state.configuration, change)
     except InvalidConfChange as error:
-        raise InvariantViolation(
-            f"a committed change does not fit the configuration {state.configuration}: {error}"
-        ) from None
+        raise InvariantViolation(f"committed change is invalid for {state.configuration}: {error}") from None
     install(state, configuration)
     return configuration
 

@@ -106,9 +106,7 @@ class Progress:
         """Change state, clear the in-flight window, and resume after the last acknowledged entry."""
         change = PROGRESS_CHANGES[event]
         if self.state not in change.before:
-            raise InvariantViolation(
-                f"a follower in state {self.state.value} cannot have the event {event.value!r}"
-            )
+            raise InvariantViolation(f"invalid event {event.value!r} in follower state {self.state.value}")
         self.state = change.after
         self.next_index = self.match_index + 1
         self.pending_snapshot = 0

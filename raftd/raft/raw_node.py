@@ -202,9 +202,7 @@ class RawNode:
         """
         state = self.state
         if snapshot.index > state.log.applied:
-            raise ValueError(
-                f"the snapshot contains entry {snapshot.index}, but only {state.log.applied} is applied"
-            )
+            raise ValueError(f"snapshot index {snapshot.index} exceeds applied index {state.log.applied}")
         if state.snapshot is None or snapshot.index > state.snapshot.index:
             state.snapshot = snapshot
 
@@ -305,7 +303,7 @@ class RawNode:
         Duplicate and older numbers are ignored. Raises ValueError if no such Ready has been issued.
         """
         if number > self._ready_number:
-            raise ValueError(f"there was no Ready {number}; the last one was {self._ready_number}")
+            raise ValueError(f"unknown Ready {number}; the latest is {self._ready_number}")
         state = self.state
         state.durability.complete(number)
         installed = state.log.durable(number)

@@ -179,9 +179,9 @@ class Config:
 
     def __post_init__(self) -> None:
         if self.id <= NO_NODE:
-            raise ValueError(f"id must be positive, is {self.id}")
+            raise ValueError(f"id must be positive, got {self.id}")
         if self.heartbeat_ticks < 1:
-            raise ValueError(f"heartbeat_ticks must be at least 1, is {self.heartbeat_ticks}")
+            raise ValueError(f"heartbeat_ticks must be at least 1, got {self.heartbeat_ticks}")
         if self.election_ticks <= self.heartbeat_ticks:
             raise ValueError(
                 f"election_ticks ({self.election_ticks}) must exceed heartbeat_ticks ({self.heartbeat_ticks})"
@@ -191,9 +191,9 @@ class Config:
             "max_entry_bytes", "max_committed_bytes_per_ready",
         ):  # fmt: skip
             if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, is {getattr(self, name)}")
+                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
         if self.disk_stall_ticks is not None and self.disk_stall_ticks < 0:
-            raise ValueError(f"disk_stall_ticks must not be negative, is {self.disk_stall_ticks}")
+            raise ValueError(f"disk_stall_ticks must not be negative, got {self.disk_stall_ticks}")
 
 
 class Proposed(Value):
@@ -231,9 +231,7 @@ class UncommittedLimit(ProposalDropped):
     """Too much proposal data is uncommitted. Retry once some of it commits."""
 
     def __init__(self, uncommitted_bytes: int, limit_bytes: int) -> None:
-        super().__init__(
-            f"{uncommitted_bytes} bytes are proposed and not committed; the limit is {limit_bytes}"
-        )
+        super().__init__(f"{uncommitted_bytes} bytes are uncommitted (limit: {limit_bytes})")
         self.uncommitted_bytes = uncommitted_bytes
         self.limit_bytes = limit_bytes
 
@@ -242,9 +240,7 @@ class EntryTooLarge(ProposalDropped):
     """A proposal exceeds the entry size limit. Retrying will not help."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
-        super().__init__(
-            f"a proposal of {size_bytes} bytes exceeds the limit of {limit_bytes} bytes for one entry"
-        )
+        super().__init__(f"proposal of {size_bytes} bytes exceeds the entry size limit of {limit_bytes}")
         self.size_bytes = size_bytes
         self.limit_bytes = limit_bytes
 
@@ -253,7 +249,7 @@ class TransferUnderWay(ProposalDropped):
     """A leadership transfer is in progress. Retry on the new leader, or here after an election timeout."""
 
     def __init__(self, target: NodeId) -> None:
-        super().__init__(f"the leadership is being transferred to {target:016x}")
+        super().__init__(f"leadership transfer to {target:016x} in progress")
         self.target = target
 
 
@@ -261,7 +257,7 @@ class InvalidTransfer(RaftdError):
     """The leadership transfer target is not a voter."""
 
     def __init__(self, target: NodeId) -> None:
-        super().__init__(f"the leadership cannot be transferred to {target:016x}: it is not a voter")
+        super().__init__(f"cannot transfer leadership to {target:016x}: not a voter")
         self.target = target
 
 
@@ -356,5 +352,5 @@ def role_after(role: Role, event: Event) -> Role:
     """Return the role after an event. Raises InvariantViolation if the transition is invalid."""
     change = ROLE_CHANGES[event]
     if role not in change.before:
-        raise InvariantViolation(f"a {role} cannot have the event {event.value!r}")
+        raise InvariantViolation(f"invalid event {event.value!r} for a {role}")
     return change.after

@@ -60,7 +60,7 @@ class AnonymousLimits:
     async def _admit(self, kind: str, context: Context) -> AsyncIterator[None]:
         """Count an RPC while it is open, or reject it if its kind has reached ``MAX_OPEN_RPCS``."""
         if self._open_counts[kind] >= MAX_OPEN_RPCS:
-            await abort_with(context, Overloaded(f"{MAX_OPEN_RPCS} {kind} without a token are open already"))
+            await abort_with(context, Overloaded(f"too many unauthenticated {kind} (limit: {MAX_OPEN_RPCS})"))
         self._open_counts[kind] += 1
         try:
             yield
@@ -74,7 +74,7 @@ async def _read_requests(handler: MethodHandler, context: Context) -> AsyncGener
     while (data := await context.read()) is not grpc.aio.EOF:
         if (size_bytes := len(data)) > MAX_REQUEST_BYTES:
             del data  # so that the traceback does not keep it alive
-            await abort_with(context, PayloadTooLarge(f"the request has {size_bytes} bytes"))
+            await abort_with(context, PayloadTooLarge(f"request too large: {size_bytes} bytes"))
         yield handler.request_deserializer(data) if handler.request_deserializer is not None else data
 
 

@@ -31,7 +31,7 @@ class CredentialVerifier:
 
     def authenticate_invitation(self, token: InvitationToken) -> Principal:
         """Return the principal for an invitation token. Raises like ``check``."""
-        raise Unauthenticated("only a running member accepts invitations", hint="ask another node")
+        raise Unauthenticated("only a running member accepts invitations", hint="connect to another node")
 
     async def authenticate_attempt(self, attempt: AttemptId, token: str) -> Principal:
         """Return the principal for an attempt token. Raises like ``check``."""
@@ -49,8 +49,8 @@ class CredentialVerifier:
 def invalid_attempt_token(attempt: AttemptId) -> Unauthenticated:
     """Return the error for an expired attempt token, which is indistinguishable from a forged one."""
     return Unauthenticated(
-        f"the token belongs to an attempt of t{attempt.task_id} that has ended, or is wrong",
-        hint="run this command outside of the task",
+        f"the attempt token of t{attempt.task_id} is invalid or has expired",
+        hint="run this command outside the task",
     )
 
 
@@ -116,7 +116,7 @@ class Authorizer:
                 and len(value) > MAX_ITEMS
                 and field.name not in ("values", "further_indexes")
             ):
-                raise InvalidRequest(f"{field.name} has {len(value)} items; the limit is {MAX_ITEMS}")
+                raise InvalidRequest(f"{field.name} has {len(value)} items (limit: {MAX_ITEMS})")
             if field.message_type is not None and not field.message_type.GetOptions().map_entry:
                 for inner in value if field.is_repeated else (value,):
                     self._check_repeated_fields(inner)

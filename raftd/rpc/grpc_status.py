@@ -158,7 +158,7 @@ def check_unknown_fields(request: object, version: str) -> None:
     request.DiscardUnknownFields()
     if request.ByteSize() != size_bytes:
         raise errors.UnknownFormat(
-            f"this node has raftd {__version__}, which does not know an option in a request of version {version}",
+            f"this node runs raftd {__version__}, which does not support an option sent by version {version}",
             hint=f"install version {version} on all nodes, or use a client of version {__version__}",
         )
 
@@ -218,7 +218,7 @@ def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> floa
     if remaining is None:
         return default_s
     if remaining <= 0:
-        raise errors.DeadlinePassed("the deadline passed before this node could begin")
+        raise errors.DeadlinePassed("the deadline expired before the request was handled")
     return remaining - min(RESPONSE_MARGIN_S + remaining / 100, remaining / 10)
 
 

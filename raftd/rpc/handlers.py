@@ -25,7 +25,7 @@ def get_behaviour(handler: MethodHandler) -> Callable[..., Any]:
         if handler.request_streaming
         else (handler.unary_stream if handler.response_streaming else handler.unary_unary)
     )
-    assert behaviour is not None, "the handler has no function for its kind of call (unary or stream)"
+    assert behaviour is not None, "the handler has no unary or streaming function"
     return behaviour
 
 
@@ -58,7 +58,7 @@ def unknown_method_handler(call: grpc.HandlerCallDetails) -> MethodHandler:
     version = str(dict(call.invocation_metadata).get(VERSION_KEY, "(unknown)"))
     return rejecting_handler(
         UnknownFormat(
-            f"this node has raftd {__version__}, which does not know the call "
+            f"this node runs raftd {__version__}, which does not support RPC "
             f"{call.method.rpartition('/')[2]} of version {version}",
             hint="install the same version of raftctl and raftd",
         )

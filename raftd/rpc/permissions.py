@@ -119,9 +119,9 @@ def check_role(role: AccessRole, method: str) -> None:
     if role in roles or allows_anonymous(method):
         return
     if not roles:
-        raise Refused(f"no role may make the call {name}")
+        raise Refused(f"permission denied: no role may call {name}")
     if roles[0] in (AccessRole.VIEWER, AccessRole.SUBMITTER, AccessRole.OPERATOR):
-        hint = f"use another join file. An operator makes one with: raftctl cluster invite NAME --role {roles[0]}"
+        hint = f"ask an operator for a join file: raftctl cluster invite NAME --role {roles[0]}"
     else:
-        hint = "only nodes and running tasks make this call. To start a node: raftd run --join-file FILE"
-    raise Refused(f"the call {name} needs the role {roles[0]}, but the caller has the role {role}", hint=hint)
+        hint = "call it from a node or a running task. To start a node: raftd run --join-file FILE"
+    raise Refused(f"permission denied: {name} requires the role {roles[0]}, not {role}", hint=hint)

@@ -226,9 +226,7 @@ def _bind_error(listen: str, fallback: str) -> ConfigError:
     try:
         addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
-        return ConfigError(
-            f"cannot listen on {listen}: {error.strerror}", hint="use an address of this machine"
-        )
+        return ConfigError(f"cannot listen on {listen}: {error.strerror}", hint="use a local address")
     for family, kind, protocol, _, address in addresses:
         with socket.socket(family, kind, protocol) as probe:
             try:
@@ -241,7 +239,6 @@ def _bind_error(listen: str, fallback: str) -> ConfigError:
                         hint="choose another port, or stop that process",
                     )
                 return ConfigError(
-                    f"cannot listen on {listen}: {os.strerror(error.errno or 0)}",
-                    hint="use an address of this machine",
+                    f"cannot listen on {listen}: {os.strerror(error.errno or 0)}", hint="use a local address"
                 )
     return ConfigError(f"cannot listen on {listen}: {fallback}")

@@ -84,7 +84,6 @@ class MeteredStream:
 
     def _limit_error(self) -> Unavailable:
         return Unavailable(
-            f"programs and tasks of {self._key[0] or 'this user'} have not read {self._buffered[self._key]} bytes that "
-            "this node is sending to them",
-            hint="try again, or end the programs that do not read their events, output or files",
+            f"clients of {self._key[0] or 'this user'} have {self._buffered[self._key]} unread bytes on this node",
+            hint="retry, or stop the clients that are not reading their events, output or files",
         )

@@ -259,11 +259,11 @@ def check_pem(bundle: bytes, *, signing: bool) -> None:
         for pem in certificates if signing else ():
             pem.verify_directly_issued_by(pem)
     except Exception as error:  # cryptography's exceptions have no common base class
-        raise ValueError("a key or a certificate in it is not valid") from error
+        raise ValueError("invalid key or certificate") from error
     if not (certificates if signing else keys) or b"".join(blocks).split() != bundle.split():
-        raise ValueError("a key or a certificate in it is missing or incomplete")
+        raise ValueError("missing or incomplete key or certificate")
     if keys and certificates and keys != certified_keys:
-        raise ValueError("its keys and certificates do not belong together")
+        raise ValueError("keys and certificates do not match")
 
 
 def read_validity(certificate: bytes) -> Validity:
@@ -308,7 +308,7 @@ def _builder(
 def _load_private(key: bytes) -> ec.EllipticCurvePrivateKey:
     parsed = serialization.load_pem_private_key(key, None)
     if not isinstance(parsed, ec.EllipticCurvePrivateKey):
-        raise InvalidRequest("this is not a private key of a node or a cluster")
+        raise InvalidRequest("expected an elliptic-curve private key")
     return parsed
 
 
@@ -317,9 +317,9 @@ def _load_public(key: bytes) -> ec.EllipticCurvePublicKey:
     try:
         parsed = serialization.load_pem_public_key(key)
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise InvalidRequest(f"this is not a public key: {error}") from None
+        raise InvalidRequest(f"invalid public key: {error}") from None
     if not isinstance(parsed, ec.EllipticCurvePublicKey) or not isinstance(parsed.curve, _CURVE):
-        raise InvalidRequest(f"a node needs a key of the curve {_CURVE.name}")
+        raise InvalidRequest(f"a node key must use curve {_CURVE.name}")
     return parsed
 
 

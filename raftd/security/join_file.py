@@ -119,7 +119,7 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         if self.role == WORKER:
             return {**common, "name": _worker_name(), "temporary": True, "any_host": True, "any_port": True}
         raise ConfigError(
-            f"{path} is for a person, not for a node: its role is {self.role}",
+            f"{path} is for a user, not for a node: its role is {self.role}",
             hint=f"raftctl --join-file {shlex.quote(str(path))} status. "
             "For workers: raftctl cluster invite NAME --role worker",
         )
@@ -214,7 +214,7 @@ def prepare(
     from raftd.security.certificates import create_signer
 
     if not addresses:
-        raise ConfigError("a cluster needs at least one member", hint="give HOST:PORT of each machine")
+        raise ConfigError("a cluster requires at least one member", hint="pass each machine's HOST:PORT")
     cluster_id = secrets.randbits(63) + 1
     default_names = _member_names(addresses)  # also validates the addresses
     names = names or default_names
@@ -259,7 +259,7 @@ def _member_names(addresses: Sequence[str]) -> tuple[str, ...]:
     if conflicts := [endpoint for endpoint, count in port_counts.items() if count > 1]:
         host, port = conflicts[0]
         raise ConfigError(
-            f"two members would use port {port} of {host}: each needs its own port, and the next one",
+            f"two members would use port {port} of {host}: each requires two consecutive ports",
             hint="choose other ports",
         )
     names = [host.partition(".")[0] for host, _ in endpoints]
@@ -307,22 +307,22 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
     try:
         document = decode(data, dict[str, Any], toml=True)
     except ValueError as error:
-        raise ConfigError(f"{path} is damaged, or is not a join file: {error}", hint=_RECOPY_HINT) from None
+        raise ConfigError(f"{path} is corrupt, or is not a join file: {error}", hint=_RECOPY_HINT) from None
     if not isinstance(version := document.pop(FORMAT_KEY, None), int):
-        raise ConfigError(f"{path} is not a join file", hint="raftctl cluster prepare writes join files")
+        raise ConfigError(f"{path} is not a join file", hint="raftctl cluster prepare NAME HOST:PORT...")
     check_format(f"the join file {path}", version, "")
     checksum = document.pop(CHECKSUM_KEY, None)
     try:
         content = decode(msgspec.json.encode(document), JoinFile)
         _check_fields(content)
         if checksum not in (None, _checksum(content)):
-            raise ValueError("a key or a certificate in it was changed")
+            raise ValueError("key or certificate checksum mismatch")
         if verify:
             from raftd.security.certificates import check_pem  # slow to import
 
             check_pem((content.signing_key + content.signing_certificates).encode(), signing=True)
     except (ValueError, ConfigError) as error:
-        raise ConfigError(f"the join file {path} is damaged: {error}", hint=_RECOPY_HINT) from None
+        raise ConfigError(f"the join file {path} is corrupt: {error}", hint=_RECOPY_HINT) from None
     return content
 
 
@@ -340,16 +340,16 @@ def _check_fields(content: JoinFile) -> None:
     parse_hex_id("cluster_id", content.cluster_id)
     check_name("name", content.name)
     if content.role not in (MEMBER, *INVITED_ROLES):
-        raise ConfigError(f"there is no role {content.role!r}")
+        raise ConfigError(f"unknown role {content.role!r}")
     names = [name for name, _ in content.addresses]
     if not names:
-        raise ConfigError("it names no members")
+        raise ConfigError("no members listed")
     if content.address:
         split_reachable_address("address", content.address)
     if content.role == MEMBER and not (content.signing_key and (content.address or content.name in names)):
-        raise ConfigError("it does not contain the identity of a member")
+        raise ConfigError("missing member identity")
     if not (content.token.isascii() and content.token.isprintable()):
-        raise ConfigError("its token contains characters that are not printable ASCII")
+        raise ConfigError("the token is not printable ASCII")
 
 
 def _checksum(content: JoinFile) -> str:

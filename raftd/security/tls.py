@@ -100,30 +100,26 @@ def parse_subject(names: Iterable[bytes]) -> CertificateSubject:
     clusters = [int(match[1], 16) for san in sans if (match := re.fullmatch(_CLUSTER_NAME, san))]
     invites = [(match[1], int(match[2])) for san in sans if (match := re.fullmatch(_INVITATION_NAME, san))]
     if len(stores) != 1 or len(sans) > 2 or len(sans) != len(stores) + len(clusters) + len(invites):
-        raise WrongIdentity(
-            f"the certificate does not belong to a node: its names are {', '.join(sans) or 'missing'}"
-        )
+        raise WrongIdentity(f"not a node certificate: its names are {', '.join(sans) or 'missing'}")
     if invites:
         return CertificateSubject(stores[0], None, *invites[0])
     return CertificateSubject(stores[0], clusters[0] if clusters else None)
 
 
-_CLOCK_HINT = (
-    "check the clocks of both machines; if they are right, start the node again: raftd run --join-file FILE"
-)
-_WRONG_PEER = "is a worker, or another node than expected", "use the address of a member"
+_CLOCK_HINT = "check both machines' clocks, then restart the node: raftd run --join-file FILE"
+_WRONG_PEER = "is a worker, or not the expected node", "use the address of a member"
 _TLS_ERRORS = (
     (
         "WRONG_VERSION_NUMBER",
-        "does not encrypt its connections: it is another program",
+        "does not use TLS, so it is not raftd",
         "check the address, and which program listens there",
     ),
-    ("certificate has expired", "has a certificate that has expired", _CLOCK_HINT),
+    ("certificate has expired", "has an expired certificate", _CLOCK_HINT),
     ("not yet valid", "has a certificate that is not valid yet", _CLOCK_HINT),
     (
         "CERTIFICATE_VERIFY_FAILED",
-        "belongs to another cluster, or the signing key of the cluster was replaced",
-        "let an operator run: raftctl cluster update-file FILE. For a member's file, see docs/rules/machines.md",
+        "belongs to another cluster, or the signing key was rotated",
+        "ask an operator to run raftctl cluster update-file FILE. For members, see docs/rules/machines.md",
     ),
     ("Hostname Verification", *_WRONG_PEER),
     ("is not in peer certificate", *_WRONG_PEER),  # gRPC 1.76's wording
@@ -142,8 +138,8 @@ def diagnose_tls_error(details: str, tls: TlsConfig) -> tuple[str, str] | None:
     # handshake, the details end with "Handshake read failed (Socket closed)" instead.
     if tls.identity and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
-            "refuses the certificate of this node: it has expired, belongs to another cluster, or has an old key",
-            "check the clocks, and start this node again; after cluster renew-key, see docs/rules/machines.md",
+            "rejected this node's certificate: it has expired, belongs to another cluster, or has an old key",
+            "check the clocks and restart this node; after cluster renew-key, see docs/rules/machines.md",
         )
     return next(((diagnosis, hint) for fragment, diagnosis, hint in _TLS_ERRORS if fragment in details), None)
 
@@ -190,7 +186,7 @@ class TlsConfig:
         """
         for key in keys:
             if key not in self.keys:
-                raise PeerUnreachable("the connection is older than the present signing key of the cluster")
+                raise PeerUnreachable("the connection predates a key rotation")
 
     def san(self, store_id: int) -> str:
         """Return the SAN to verify. A ``store_id`` of 0 accepts any member."""
@@ -264,7 +260,7 @@ def _cluster_id(trusted: bytes) -> int:
     try:
         context.load_verify_locations(cadata=trusted.decode("ascii"))
     except (ssl.SSLError, ValueError) as error:
-        raise ConfigError(f"the signing certificates of the cluster are damaged: {error}") from None
+        raise ConfigError(f"the signing certificates are corrupt: {error}") from None
     for certificate in context.get_ca_certs():
         subject: Any = certificate["subject"]  # a sequence of RDNs, each a tuple of (key, value) pairs
         for (_, value), *_ in subject:

@@ -182,7 +182,7 @@ class BlobsService(MemberService, BlobsServicer):
         reply = await self._execute(RecordBlob(ref, tuple(request.holders), request.task_id), context)
         assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
         if request.holders and not reply.holders:
-            raise Unavailable(f"the nodes that have stored blob {ref.digest[:12]} have left the cluster")
+            raise Unavailable(f"all nodes that stored blob {ref.digest[:12]} have left the cluster")
         return pb.RecordBlobResponse(
             holders=reply.holders, next_voters=self._member.blobs.directory.next_voters()
         )
@@ -193,7 +193,7 @@ class BlobsService(MemberService, BlobsServicer):
         task = member.state.tasks.get(request.task_id)
         attempt = None if task is None else task.current
         if attempt is None or member.state.nodes[attempt.node].store_id != current_principal().store_id:
-            raise Rejected(f"this worker does not run t{request.task_id}, so it cannot store blobs for it")
+            raise Rejected(f"cannot store blobs for t{request.task_id}: it is not running on this worker")
         for holder in dict.fromkeys(request.holders):
             try:
                 await member.blobs.renew_on(holder, [decode_ref(request.blob)])
@@ -272,10 +272,10 @@ class BlobsService(MemberService, BlobsServicer):
         """Build the error for a blob that is not in the directory."""
         if is_missing_from_backup(self._member.state, digest):
             return NotInBackup(
-                f"blob {digest[:12]} is not in the backup from which this cluster was made",
-                hint="run the task that returned it again, or get it from the old cluster and store it here",
+                f"blob {digest[:12]} is not in the restored backup",
+                hint="rerun the task that produced it, or copy it from the old cluster",
             )
-        return BlobNotFound(f"there is no blob {digest[:12]}", hint="raftctl blob list")
+        return BlobNotFound(f"blob {digest[:12]} not found", hint="raftctl blob list")
 
     async def _proxy_download(self, request: pb.GetBlobRequest) -> AsyncGenerator[pb.GetBlobResponse, None]:
         """Proxy a download through the leader, whose directory may be more recent."""
@@ -290,7 +290,7 @@ class BlobsService(MemberService, BlobsServicer):
         if not request.name:
             check_digest(request.digest)
         elif current_principal().role is AccessRole.WORKER:
-            raise InvalidRequest("a worker reads blobs only by their digests")
+            raise InvalidRequest("workers can read blobs only by digest")
         # A stale read is good enough for a node locating a replica. Clients need a linearizable read, or they could see
         # a blob that they have just removed.
         if current_principal().node and (cached := self._stat_locally(request)) is not None:
@@ -306,7 +306,7 @@ class BlobsService(MemberService, BlobsServicer):
             return response
         alias = self._member.state.blob_names.get(request.name)
         if request.name and (alias is None or alias.removed):
-            raise BlobNotFound(f"there is no blob with the name {request.name!r}", hint="raftctl blob list")
+            raise BlobNotFound(f"blob name {request.name!r} not found", hint="raftctl blob list")
         raise self._not_found(request.digest if alias is None else alias.digest)
 
     def _stat_locally(self, request: pb.StatBlobRequest) -> pb.StatBlobResponse | None:
@@ -334,7 +334,7 @@ class BlobsService(MemberService, BlobsServicer):
     async def List(self, request: pb.ListBlobsRequest, context: Context) -> pb.ListBlobsResponse:
         """Return a page of blobs; see blobs.proto."""
         if not re.fullmatch(r"[0-9]{0,9}", request.page_token):
-            raise InvalidRequest(f"{request.page_token[:80]!r} is not a page token")
+            raise InvalidRequest(f"invalid page token {request.page_token[:80]!r}")
         await self._member.node.read_barrier(timeout=remaining_s(context))
         state = self._member.state
         voters = blob_replication.live_voters(state, self._member.cluster_clock.now_ms())
@@ -385,7 +385,7 @@ class BlobsService(MemberService, BlobsServicer):
             if count := refcounts.get(blob_key(digest)):
                 raise Rejected(
                     f"{count} tasks and names refer to blob {digest[:12]}",
-                    hint="remove its names, or wait until the tasks have ended, and purge those that have failed",
+                    hint="remove its names, or wait for the tasks to finish and purge the failed ones",
                 )
         # Use a single entry: after a leader change between two entries, the whole request would be retried.
         removals: list[Command] = [*map(RemoveBlobName, request.names), ForgetBlobs(digests, at_once=True)]
@@ -414,10 +414,10 @@ class BlobsService(MemberService, BlobsServicer):
         digest, blobs, name = check_digest(request.digest), self._member.blobs, self._member.local.name
         record = await blobs.directory.latest_record(digest)
         if record is None or name not in record.holders:
-            raise BlobNotFound(f"{name} has no copy of blob {digest[:12]}")
+            raise BlobNotFound(f"{name} has no replica of blob {digest[:12]}")
         if not (was_intact := await blobs.local.is_intact(digest)):
             if failures := await blobs.hold([record]):
-                raise BlobNotFound(f"the copy on {name} was damaged, and {failures[digest]}")
+                raise BlobNotFound(f"the replica on {name} is corrupt, and {failures[digest]}")
             log.warning("repaired the corrupt or missing local replica of blob %s", digest[:12])
         yield pb.VerifyBlobResponse(was_intact=was_intact)
 
@@ -469,12 +469,10 @@ def _removed_count(reply: Reply) -> int:
 def _require_header(first: pb.PutRequest | None) -> pb.PutRequest:
     """Validate and return the first message of a put."""
     if first is None or not first.HasField("header"):
-        raise InvalidRequest("the first message of a put must have the header")
+        raise InvalidRequest("a Put stream must begin with a header")
     if not first.header.digest and not first.header.size_bytes:
         # A cancelled upload can look complete. Without a digest or size, a truncated blob would be stored.
-        raise InvalidRequest(
-            "the header of a put must have the digest or the size", hint="set size_bytes in the header"
-        )
+        raise InvalidRequest("a Put header requires a digest or size", hint="set size_bytes in the header")
     return first
 
 
@@ -492,7 +490,7 @@ async def _read_frames(first: pb.PutRequest, requests: AsyncIterator[pb.PutReque
         yield data
     async for request in requests:
         if request.HasField("header"):
-            raise InvalidRequest("only the first message of a put may have a header")
+            raise InvalidRequest("duplicate header in a Put stream")
         yield _check_frame(request)
 
 
@@ -500,6 +498,6 @@ def _check_frame(request: pb.PutRequest) -> bytes:
     data = request.data  # protobuf copies the bytes on every access
     if len(data) > MAX_FRAME_BYTES:
         raise PayloadTooLarge(
-            f"a frame of {len(data)} bytes is over the limit of {MAX_FRAME_BYTES}", hint="send smaller frames"
+            f"frame of {len(data)} bytes exceeds the limit of {MAX_FRAME_BYTES}", hint="send smaller frames"
         )
     return data

@@ -96,13 +96,14 @@ class ConsensusService(MemberService, ConsensusServicer):
         """
         if sender.store_id == self._member.local.store_id:
             self._admission.reject(
-                f"{sender.node} uses the same store as this node, {hex_id(sender.store_id)}: one of the two data "
-                "directories is a copy"
+                f"{sender.node} uses the same store as this node ({hex_id(sender.store_id)}): a data "
+                "directory was copied"
             )
         if _is_missing_start(header, known_start):
             self._admission.reject_stale_copy(
-                f"the data directory of {_describe(sender)} at {header.address} is an old copy, or was created again: "
-                f"it lacks a start that {self._member.local.name} knows (incarnation {known_start.incarnation})"
+                f"the data directory of {_describe(sender)} at {header.address} is a stale copy or was "
+                f"recreated: {self._member.local.name} has seen another start (incarnation "
+                f"{known_start.incarnation})"
             )
         if _is_missing_start(header, self._latest_start(sender.node, sender.store_id)):
             return False
@@ -136,7 +137,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         sender = current_principal()
         announcement = _parse_announcement(first)
         if not self._accept_start(sender, first.header, Start()):
-            raise PeerUnreachable(f"this snapshot is not from the latest known start of {sender.node}")
+            raise PeerUnreachable(f"snapshot from a stale incarnation of {sender.node}")
         _check_sender(announcement, sender)
         size_bytes = announcement.snapshot.size_bytes
         receiver = self._member.snapshots.begin(announcement)
@@ -147,7 +148,7 @@ class ConsensusService(MemberService, ConsensusServicer):
                 await receiver.write(chunk.data)
                 offset += len(chunk.data)
             if offset != size_bytes:
-                raise InvalidRequest(f"the stream ends after {offset} of {size_bytes} bytes of a snapshot")
+                raise InvalidRequest(f"snapshot truncated after {offset} of {size_bytes} bytes")
             await receiver.finish()
         finally:
             await receiver.abort()
@@ -159,7 +160,7 @@ class ConsensusService(MemberService, ConsensusServicer):
                 return await anext(chunks, None)
         except TimeoutError:
             raise DeadlinePassed(
-                f"the sender of a snapshot has sent nothing for {IDLE_TIMEOUT_S:.0f} s", hint="send it again"
+                f"snapshot transfer stalled for {IDLE_TIMEOUT_S:.0f} s", hint="send it again"
             ) from None
 
     @rpc_handler
@@ -230,29 +231,27 @@ def _is_missing_start(header: pb.PeerHeader, start: Start) -> bool:
 
 def _parse_announcement(chunk: pb.SnapshotChunk) -> InstallSnapshot:
     if not chunk.HasField("announcement"):
-        raise InvalidRequest("the first chunk of a snapshot must have the announcement")
+        raise InvalidRequest("the first snapshot chunk has no announcement")
     try:
         return INSTALL_SNAPSHOT.from_message(chunk.announcement)
     except ValueError as error:
-        raise InvalidRequest(f"the members in a snapshot are invalid: {error}") from None
+        raise InvalidRequest(f"invalid snapshot membership: {error}") from None
 
 
 def _check_sender(message: Message, sender: Principal) -> None:
     """Reject a message with a spoofed sender."""
     if message.sender != sender.store_id:
-        raise InvalidRequest(
-            f"{_describe(sender)} sends a message in the name of store {hex_id(message.sender)}"
-        )
+        raise InvalidRequest(f"{_describe(sender)} sent a message as store {hex_id(message.sender)}")
 
 
 def _check_chunk(chunk: pb.SnapshotChunk, offset: int, size_bytes: int) -> None:
     if chunk.offset != offset:
-        raise InvalidRequest(f"a chunk of a snapshot has offset {chunk.offset}, but {offset} must come next")
+        raise InvalidRequest(f"snapshot chunk has offset {chunk.offset}, expected {offset}")
     if crc32(chunk.data) != chunk.crc32:
-        raise InvalidRequest(f"a chunk at offset {offset} of a snapshot has a bad checksum")
+        raise InvalidRequest(f"snapshot chunk at offset {offset} has a bad checksum")
     if not 0 < len(chunk.data) <= CHUNK_BYTES:
         raise InvalidRequest(
-            f"a chunk of {len(chunk.data)} bytes at offset {offset} of a snapshot; the limit is {CHUNK_BYTES}"
+            f"snapshot chunk at offset {offset} has {len(chunk.data)} bytes, expected 1 to {CHUNK_BYTES}"
         )
     if offset + len(chunk.data) > size_bytes:
-        raise InvalidRequest(f"a snapshot is longer than the {size_bytes} bytes that were announced")
+        raise InvalidRequest(f"snapshot exceeds the announced {size_bytes} bytes")

@@ -144,7 +144,7 @@ class Forwarder:
             else:
                 if self._members.is_removed(self._client.local.store_id):
                     name = self._client.local.name
-                    raise NoLeader(f"{name} was removed from the cluster", hint="ask another node")
+                    raise NoLeader(f"{name} was removed from the cluster", hint="connect to another node")
                 delay = deadline - loop.time()
             if delay <= 0:
                 raise failure or no_leader()
@@ -202,7 +202,7 @@ class Forwarder:
         finally:
             response.cancel()
             deposed.cancel()
-        raise RpcFailed(grpc.StatusCode.UNAVAILABLE, "it does not answer, and another node leads now")
+        raise RpcFailed(grpc.StatusCode.UNAVAILABLE, "no response, and the leader has changed")
 
     async def _wait_until_deposed(self, leader: RemoteNode) -> None:
         """Wait until a different node is the leader."""
@@ -225,7 +225,7 @@ class Forwarder:
             raise _RetryableError(status.error()) from None
         if is_lost:
             raise OutcomeUnknown(
-                f"the leader {leader.name} was lost before it answered: {status.details}",
+                f"leader {leader.name} was lost before it responded: {status.details}",
                 hint=method.unknown_outcome_hint,
             ) from None
 
@@ -268,7 +268,7 @@ class Forwarder:
         finally:
             changed.cancel()
             barrier.cancel()
-        raise NotLeader("the leader changed before it confirmed the read", hint="try again")
+        raise NotLeader("the leader changed before it confirmed the read", hint="retry the request")
 
     async def _wait_for_leader_change(self, timeout_s: float) -> None:
         try:
@@ -285,8 +285,8 @@ def was_forwarded(context: Context) -> bool:
 
 def _not_leader_error(local_name: str, leader: RemoteNode) -> NotLeader:
     return NotLeader(
-        f"{local_name} does not lead; {leader.name} does",
-        hint=f"ask {leader.name} at {leader.address}",
+        f"{local_name} is not the leader; {leader.name} is",
+        hint=f"connect to {leader.name} at {leader.address}",
         leader=leader.name,
         address=leader.address,
     )
@@ -304,8 +304,8 @@ def _find_method(request_name: str) -> _Method:
     ]
     service = method.containing_service
     hint = (
-        "before you repeat the command, check the members and the leader: raftctl raft status"
+        "check the members and the leader before retrying: raftctl raft status"
         if service.name == "Admin"  # Admin requests have no request ids
-        else "retry under the same request id"
+        else "retry with the same request id"
     )
     return _Method(f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type), hint)

@@ -107,7 +107,7 @@ def validate_access(state: State, target: str) -> Rejection | None:
         return None
     return Rejection(
         "refused",
-        f"{target} belongs to {spec.owner or 'another owner'}, and you may use only your own tasks",
+        f"permission denied: {target} belongs to {spec.owner or 'another owner'}",
         "ask its owner or an operator. To list your own: raftctl task list --mine",
     )
 
@@ -145,8 +145,8 @@ def invitation_for_schedule(state: State, now_ms: int) -> str:
             return invitation.id
     task = state.tasks.get(principal.attempt.task_id)
     if task is None or OWNER_SEPARATOR in task.request_id:  # not submitted with the cluster token
-        message = f"{principal.user} cannot submit a schedule, because its owner has no invitation"
-        raise from_code("refused", message, "submit the schedule from outside of the cluster")
+        message = f"{principal.user} cannot submit a schedule: its owner has no invitation"
+        raise from_code("refused", message, "submit the schedule from outside the cluster")
     return ""
 
 

@@ -47,14 +47,15 @@ class MemberVerifier(CredentialVerifier):
         """See ``CredentialVerifier``."""
         if self._member.state.applied_index < self._startup_commit and principal.has_verified_owner:
             # An unapplied entry may revoke the invitation or finish the attempt.
-            raise NoLeader(f"{self._member.local.name} still reads its log", hint="ask another node")
+            raise NoLeader(
+                f"{self._member.local.name} is still replaying its log", hint="connect to another node"
+            )
         if principal.attempt is not None:
             self._require_task(principal.attempt)
             if principal.owner in self._member.state.withdrawn_owners:
                 raise Unauthenticated(
-                    f"{principal.user} may not call the cluster: "
-                    f"the invitation of its owner {principal.owner} was withdrawn",
-                    hint=f"an operator can allow it again: raftctl cluster invite {principal.owner} --role submitter",
+                    f"access denied for {principal.user}: the invitation of its owner {principal.owner} was revoked",
+                    hint=f"ask an operator to run raftctl cluster invite {principal.owner} --role submitter",
                 )
         elif principal.role is AccessRole.WORKER:
             self._check_worker(principal)
@@ -66,8 +67,7 @@ class MemberVerifier(CredentialVerifier):
         state = self._member.state
         if not worker.invitation:
             raise Unauthenticated(
-                f"the certificate of {worker.node} names no invitation",
-                hint="start it again with its join file",
+                f"the certificate of {worker.node} has no invitation", hint="restart it with its join file"
             )
         if worker.store_id in state.removed_stores:
             raise StoreRemoved(f"{worker.node} was removed from the cluster")
@@ -121,11 +121,13 @@ class MemberVerifier(CredentialVerifier):
     def _require_leader(self, subject: str) -> None:
         """Redirect the caller unless this node is the leader, whose state covers everything a caller can know."""
         if not self._member.node.is_leader:
-            raise NoLeader(f"{self._member.local.name} does not know {subject} yet", hint="ask the leader")
+            raise NoLeader(
+                f"{self._member.local.name} does not know {subject} yet", hint="connect to the leader"
+            )
 
 
 def _revoked_error(name: str) -> Unauthenticated:
     return Unauthenticated(
-        f"the invitation {name} has ended or was withdrawn",
+        f"invitation {name} expired or was revoked",
         hint="ask an operator for a new one: raftctl cluster invite NAME --role ROLE",
     )

@@ -85,7 +85,7 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
         leader, address = self._members.leader() or ("", "")
         return NotLeader(
             f"{self._node.local.name} is a worker and has no log",
-            hint=f"ask {leader} at {address}" if leader else "ask a member of the cluster",
+            hint=f"connect to {leader} at {address}" if leader else "connect to a member",
             leader=leader,
             address=address,
         )
@@ -123,7 +123,7 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
         if local.tls.trusted != request.certificates:
             await self._renew()
         if local.tls.trusted != request.certificates:
-            raise Rejected(f"{local.name} got other signing keys than the leader has")
+            raise Rejected(f"the signing keys of {local.name} differ from the leader's")
         return admin_pb2.UpdateKeysResponse()
 
     @rpc_handler

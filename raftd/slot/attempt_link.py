@@ -33,7 +33,7 @@ from raftd.tasks.context import BlobUnavailable, LimitExceeded, TaskCancelled, T
 
 _THROTTLE_S = 0.1
 
-_FDS_CLOSED = "the task has closed the descriptors of its slot"
+_FDS_CLOSED = "the task closed its slot's file descriptors"
 
 
 class AttemptLink:

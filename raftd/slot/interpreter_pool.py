@@ -329,7 +329,7 @@ def _startup_code(project: Sequence[str], *, with_node_packages: bool = True) ->
         with_node_packages: whether imports fall back to the node's packages.
     """
     version = sys.version_info[:2]
-    message = f"the project must use Python {version[0]}.{version[1]}, because raftd uses this version to run functions"
+    message = f"the project must use Python {version[0]}.{version[1]}, the version that raftd runs"
     node_path = [os.path.abspath(path) for path in sys.path]
     return f"""import sys
 if sys.version_info[:2] != {version}: sys.exit({message!r})

@@ -189,7 +189,7 @@ def _strip_code(request: RunRequest, runtime: Surroundings | None) -> tuple[RunR
     Only third-party kinds keep their variables, since they can reject them (``TaskKind.env``).
     """
     if PROJECT in request.files:
-        raise TaskFailed("this node cannot install a project, because it allows neither shell nor python")
+        raise TaskFailed("installing a project requires a node that allows shell or python")
     if request.kind in builtin.KINDS:
         return replace(request, env={}), None
     return request, None if runtime is None else Surroundings(env=runtime.env, with_node_env=True)

@@ -62,7 +62,7 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
                 continue
             if directory is None and not os.path.isabs(name):
                 raise TaskFailed(
-                    f"{name!r} would be deleted with the task's directory; choose one of this node with --cwd"
+                    f"{name!r} would be deleted with the task directory; set a persistent one with --cwd"
                 )
             descriptors[fd] = _open_log(os.path.join(directory or "", launch.recode(name)), launch.umask)
             files.callback(os.close, descriptors[fd])
@@ -79,7 +79,7 @@ def _open_log(path: str, umask: int | None) -> int:
         # O_APPEND allows stdout and stderr to share a file.
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o666)
     except OSError as error:
-        raise TaskFailed(f"the output cannot be written to {path!r}: {error.strerror}") from None
+        raise TaskFailed(f"cannot write output to {path!r}: {error.strerror}") from None
     finally:
         if previous_umask is not None:
             os.umask(previous_umask)

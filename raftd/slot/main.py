@@ -157,7 +157,7 @@ class Slot:
             threads = self._thread_budget.threads_for(request.slots)
             return action(Launch(request, context, self._environment.original, threads))
         except BuildFailed as error:
-            error.report.reason = f"the packages of the project cannot be installed: {error.report.reason}"
+            error.report.reason = f"cannot install the project's packages: {error.report.reason}"
             return error.report
         except NotStarted as error:
             outcome, reason = "not_started", shorten(str(error))
@@ -271,7 +271,7 @@ class Slot:
         report = read_report(process.tmp_dir)
         self._interpreters.remove(process)
         if report is None and process.is_isolated:
-            reason = describe_status(status, request.limits) or "ended without a result"
+            reason = describe_status(status, request.limits) or "exited without a result"
             only_status = reason == describe_status(status)
             report = EndReport(
                 request.token, "failed", reason=reason, only_status=only_status, sigkill=is_sigkill(status)

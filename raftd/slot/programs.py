@@ -118,7 +118,7 @@ class ProgramRunner:
 
         uv = projects.find_uv(search_path(launch.env))
         if uv is None:
-            raise TaskFailed("this node needs uv to install the packages of a project: pip install uv")
+            raise TaskFailed("installing a project requires uv on this node: pip install uv")
         launch.env.pop(b"VIRTUAL_ENV", None)
 
         def build(command: Sequence[str], variables: dict[str, str]) -> None:
@@ -251,7 +251,7 @@ class ProgramRunner:
             self._receive(USAGE_POLL_MS)
             self._children.has_exited(pid)  # reap zombies
             if self._link.consume_stop() or self._link.consume_signals():
-                return "interrupted after the program had ended"
+                return "interrupted after the program exited"
             if usage is not None and (violation := usage.check_limits()):
                 return violation
         return ""
@@ -294,7 +294,7 @@ def _flag_new_files(report: EndReport, workdir: Path, inputs: set[str]) -> EndRe
 def _describe_killed(names: Mapping[int, str]) -> str:
     """List killed processes on one line, omitting their arguments, which may contain passwords."""
     summary = ", ".join(f"{name} (pid {pid})" for pid, name in sorted(names.items()))
-    return summary and shorten(f"killed what the program had left running: {summary}")
+    return summary and shorten(f"killed leftover processes: {summary}")
 
 
 def search_path(env: Mapping[bytes, bytes]) -> str:

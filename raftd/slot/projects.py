@@ -223,7 +223,7 @@ def _read_toml(project: Path, name: str) -> dict[str, Any]:
     try:
         return tomllib.loads((project / name).read_text("utf-8-sig")) if (project / name).exists() else {}
     except ValueError as error:
-        raise TaskFailed(f"{name} of the project is not valid TOML: {error}") from None
+        raise TaskFailed(f"the project's {name} is not valid TOML: {error}") from None
 
 
 def _evict_lru(cache: Path) -> None:

@@ -70,11 +70,11 @@ class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def file_error(self) -> str:
         """Return the error message for the file size limit."""
-        return limit_error(self.file_bytes, "bytes in one file", "task_file_bytes")
+        return limit_error(self.file_bytes, "bytes per file", "task_file_bytes")
 
     def process_count_error(self) -> str:
         """Return the error message for the process limit."""
-        return limit_error(self.processes, "processes at once", "task_processes")
+        return limit_error(self.processes, "concurrent processes", "task_processes")
 
     def error_for_exception(self, error: BaseException) -> str:
         """Return the message for the limit behind this exception chain, or "" if there is none."""
@@ -112,7 +112,7 @@ NO_LIMITS = ResourceLimits()
 
 def limit_error(limit: int, unit: str, setting: str) -> str:
     """Return the error message for an exceeded node limit."""
-    return f"over this node's limit of {limit} {unit} ({setting})"
+    return f"exceeded this node's limit of {limit} {unit} ({setting})"
 
 
 def memory_request_error(used_bytes: int, requested_bytes: int) -> str:
@@ -122,13 +122,13 @@ def memory_request_error(used_bytes: int, requested_bytes: int) -> str:
     used, requested = format_memory(used_bytes / MIB), format_memory(requested_bytes / MIB)
     suggested = format_memory(rounded_up(math.ceil(1.25 * used_bytes / MIB)))
     used = f"more than {used}" if used == requested else used
-    return f"used {used}, asked for {requested}, and may need more; try --mem {suggested}"
+    return f"used {used}, requested {requested}, and may need more; try --mem {suggested}"
 
 
 def describe_status(status: int | None, limits: ResourceLimits = NO_LIMITS) -> str:
     """Describe a wait status (None if unknown) and any limit that explains it. Return "" for success."""
     if status is None:
-        return "ended with an unknown status, because something else has reaped the process"
+        return "unknown exit status: the process was reaped elsewhere"
     code = os.waitstatus_to_exitcode(status)
     if not code:
         return ""

@@ -45,18 +45,18 @@ def describe_exec_error(error: OSError, argv: Sequence[str], directory: str, pat
     """
     program = argv[0]
     if not os.path.isdir(directory):
-        return f"the directory {directory!r} does not exist any more"
+        return f"directory {directory!r} no longer exists"
     if problem := diagnose_script(argv, directory, path):
         return problem
     if not isinstance(error, FileNotFoundError):
-        return f"{program!r} cannot be executed on this node: {error.strerror}"
+        return f"cannot execute {program!r} on this node: {error.strerror}"
     if "/" not in program and os.path.isfile(os.path.join(directory, program)):
         hint = (
             diagnose_script([f"./{program}"], directory, path)
             or f"for the file in this directory: ./{program}"
         )
-        return f"no program {program!r} on this node; {hint}"
-    return f"no program {program!r} on this node"
+        return f"program {program!r} not found on this node; {hint}"
+    return f"program {program!r} not found on this node"
 
 
 def exec_error_status(error: OSError) -> int:
@@ -85,7 +85,7 @@ def diagnose_script(argv: Sequence[str], directory: str, path: str) -> str:
     if not problem and not via_shell:
         problem = _diagnose_shebang(header, quoted, directory, path)
     if not problem and not via_shell and not os.access(file, os.X_OK):
-        problem = f"is not executable; to change that: chmod +x {quoted}"
+        problem = f"is not executable; to fix it: chmod +x {quoted}"
     return problem and f"{name!r} {problem}"
 
 
@@ -98,14 +98,12 @@ def _which(name: str, directory: str, path: str) -> str:
 
 def _diagnose_encoding(header: bytes, quoted: str) -> str:
     if header.startswith(UTF_16_BOMS):
-        return (
-            f"is a text in UTF-16; to change that: iconv -f UTF-16 -t UTF-8 {quoted} > new, and use that file"
-        )
-    hint = f"to repair it: {DOS2UNIX} {quoted}"
+        return f"is encoded in UTF-16; to convert it: iconv -f UTF-16 -t UTF-8 {quoted} > new"
+    hint = f"to fix it: {DOS2UNIX} {quoted}"
     if header.startswith(UTF_8_BOM):
         return f"begins with a byte order mark; {hint}"
     if header.partition(b"\n")[0].endswith(b"\r"):
-        return f"has the line ends of Windows; {hint}"
+        return f"has Windows line endings; {hint}"
     return ""
 
 
@@ -117,7 +115,7 @@ def _diagnose_shebang(header: bytes, quoted: str, directory: str, path: str) -> 
         if any((byte < 32 and byte not in b"\t\n\f\r") or byte == 127 for byte in header):
             return ""  # a binary, not a script
         runner = "python" if quoted.rstrip("'").endswith(".py") else "sh"
-        return f"does not begin with #! and an interpreter; to run it: raftctl run {runner} {quoted}"
+        return f"has no shebang (#!) line; to run it: raftctl run {runner} {quoted}"
     interpreter = args[0]
     if os.path.basename(interpreter) == "env":
         interpreter = next((arg for arg in args[1:] if arg[0] != "-" and "=" not in arg), interpreter)
@@ -125,7 +123,7 @@ def _diagnose_shebang(header: bytes, quoted: str, directory: str, path: str) -> 
         interpreter = f"./{interpreter}"
     if _which(interpreter, directory, path):
         return ""
-    hint = "install it, or name another one in the first line"
+    hint = "install it, or change the shebang line"
     if _which(basename := os.path.basename(interpreter), directory, path):
-        hint = f"begin it with #!/usr/bin/env {basename}"
-    return f"needs the interpreter {interpreter!r}, which this node does not have; {hint}"
+        hint = f"use #!/usr/bin/env {basename}"
+    return f"requires the interpreter {interpreter!r}, which is missing on this node; {hint}"

@@ -222,7 +222,7 @@ class OpenDirectory:
             try:
                 write_condemned(self._fs, self.path, reason, code)
             except OSError as error:
-                raise StorageFailed(f"condemning {self.path}", error) from error
+                raise StorageFailed(f"marking {self.path} as unusable", error) from error
 
     def close(self) -> None:
         """Release the lock. Close the log first.
@@ -387,14 +387,12 @@ def must_install(path: str, recovered: RecoveredLog, snapshot: Snapshot | None, 
         raise CorruptStore(
             path,
             0,
-            f"the snapshot ends with entry {snapshot.index} of term {snapshot.term}, but the log does not contain that "
-            f"entry; the last entry of the log is {recovered.last_index}",
+            f"snapshot entry {snapshot.index} of term {snapshot.term} is not in the log, which ends at "
+            f"{recovered.last_index}",
         )
     if snapshot.index <= recovered.hard_state.commit:
         raise CorruptStore(
-            path,
-            0,
-            f"entry {snapshot.index} is committed, but in the snapshot it has another term, {snapshot.term}",
+            path, 0, f"committed entry {snapshot.index} conflicts with snapshot term {snapshot.term}"
         )
     return True
 
@@ -427,7 +425,7 @@ def check_empty(fs: FileSystem, path: str) -> None:
         raise AlreadyInitialised(path, f"it belongs to {read_identity(fs, path)}")
     unexpected = [name for name in names if name != LOCK_FILE]
     if unexpected and INITIALISING_FILE not in names:
-        raise AlreadyInitialised(path, f"it is not empty, it has {unexpected[0]!r}")
+        raise AlreadyInitialised(path, f"it is not empty (found {unexpected[0]!r})")
 
 
 def check_initialised(fs: FileSystem, path: str) -> None:
@@ -441,7 +439,7 @@ def check_initialised(fs: FileSystem, path: str) -> None:
         raise NotInitialised(path, "its first start did not finish")
     unexpected = [name for name in names if name != LOCK_FILE]
     raise NotInitialised(
-        path, f"it has no {IDENTITY_FILE}, but it has {unexpected[0]!r}" if unexpected else "it is empty"
+        path, f"it has no {IDENTITY_FILE} (found {unexpected[0]!r})" if unexpected else "it is empty"
     )
 
 
@@ -539,8 +537,7 @@ class WorkerDirectory(OpenDirectory):
             raise StorageFailed(f"reading {path}", error) from error
         except (ValueError, KeyError, TypeError) as error:
             raise StorageError(
-                f"{path} cannot be read: {error}",
-                hint="remove that file; the join file names members, too",
+                f"cannot read {path}: {error}", hint="delete that file; the join file also lists the members"
             ) from error
 
     def save_nodes(self, nodes: Sequence[Member]) -> None:

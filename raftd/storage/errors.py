@@ -41,7 +41,7 @@ class NotInitialised(StorageError):
     def __init__(self, path: str, detail: str) -> None:
         super().__init__(
             f"{path} is not an initialised data directory: {detail}",
-            hint="check the path. If the files of a node are lost, replace it: raftctl node replace NODE",
+            hint="check the path. If the data is lost: raftctl node replace NODE",
         )
 
 
@@ -65,7 +65,7 @@ class DataDirectoryLocked(StorageError):
 
     def __init__(self, path: str, pid: int) -> None:
         holder = f"process {pid}" if pid else "another process"
-        super().__init__(f"{path} is locked: {holder} uses this data directory", hint=f"stop {holder} first")
+        super().__init__(f"{path} is locked by {holder}", hint=f"stop {holder} first")
         self.pid = pid
 
 
@@ -79,7 +79,7 @@ class NoFileLocks(StorageError):
 
     def __init__(self, path: str, detail: str) -> None:
         super().__init__(
-            f"{path} is on a disk without file locks ({detail})",
+            f"{path} does not support file locks ({detail})",
             hint="choose a directory on a local disk with --data-dir",
         )
 
@@ -98,7 +98,7 @@ class Condemned(StorageError):
     remedy = Remedy.REPLACE
 
     def __init__(self, path: str, reason: str, reason_code: str = "") -> None:
-        super().__init__(f"{path} must not be used any more: {reason}", hint=REPLACE_STORE)
+        super().__init__(f"{path} must not be reused: {reason}", hint=REPLACE_STORE)
         self.reason_code = reason_code
 
 
@@ -115,15 +115,14 @@ class CopiedDirectory(StorageError):
         if stopped:
             super().__init__(
                 f"{path} is a copy of the data directory of {store}",
-                hint="start the node in the original directory. If that is gone, and the node has not run since "
-                f"this copy was made: {MOVED_HINT}. Otherwise replace the node: raftctl node replace NODE",
+                hint="use the original directory. If it is lost and the node has not run since the copy: "
+                f"{MOVED_HINT}. Otherwise: raftctl node replace NODE",
             )
         else:
             super().__init__(
-                f"{path} is a copy of the data directory of {store}, made while the node ran or after it was "
-                "killed: votes may be missing from it",
-                hint="start the node in the original directory. If that is gone, replace the node: "
-                "raftctl node replace NODE",
+                f"{path} is a copy of the data directory of {store}, made without a clean shutdown: votes "
+                "may be missing",
+                hint="use the original directory or, if it is lost: raftctl node replace NODE",
             )
 
 
@@ -135,9 +134,8 @@ class LostStore(StorageError):
 
     def __init__(self, path: object, name: str, detail: str) -> None:
         super().__init__(
-            f"{path} has no store of {name}, and a new one must not take its place: {detail}",
-            hint="if the store is in another directory, use --data-dir, or mount its disk. If it is lost: raftctl node "
-            f"replace {name}",
+            f"{path} has no store of {name}, and creating one is unsafe: {detail}",
+            hint=f"set --data-dir, or mount its disk. If the store is lost: raftctl node replace {name}",
         )
 
 
@@ -164,7 +162,7 @@ class CorruptStore(StorageError):
     remedy = Remedy.REPLACE
 
     def __init__(self, file: str, offset: int, detail: str) -> None:
-        super().__init__(f"damage in {file} at offset {offset}: {detail}", hint=REPLACE_STORE)
+        super().__init__(f"corruption in {file} at offset {offset}: {detail}", hint=REPLACE_STORE)
         self.file = file
         self.offset = offset
         self.detail = detail
@@ -178,8 +176,7 @@ class StateDiverged(StorageError):
 
     def __init__(self, index: int) -> None:
         super().__init__(
-            f"after entry {index} of the log, this node has another state than a majority of the voters",
-            hint=REPLACE_STORE,
+            f"this node's state diverges from the majority after entry {index}", hint=REPLACE_STORE
         )
 
 
@@ -196,9 +193,9 @@ class EntryFailed(StorageError):
         # The exception message can contain user input; repr keeps it on one line.
         super().__init__(
             f"unable to apply entry {index} ({type(cause).__name__}: {str(cause)!r:.200})",
-            hint="report this bug with the traceback in the log. If the other members still have a leader: raftctl "
-            "node replace NODE. Otherwise stop them, and write everything before this entry to a backup: raftd "
-            "recover DIR... --into FILE --accept-loss",
+            hint="report this bug with the logged traceback. If there is still a leader: raftctl node "
+            "replace NODE. Otherwise stop all members and back up the earlier entries: raftd recover "
+            "DIR... --into FILE --accept-loss",
         )
         self.index = index
 
@@ -210,8 +207,7 @@ class StorageFull(StorageError):
 
     def __init__(self, directory: str, what: str = "the next log segment") -> None:
         super().__init__(
-            f"no room for {what} in {directory}",
-            hint="free space on this disk; the node then continues by itself",
+            f"no space for {what} in {directory}", hint="free disk space; the node resumes automatically"
         )
 
 
@@ -236,11 +232,7 @@ class StorageFailed(StorageError):
 
     def __init__(self, action: str, cause: OSError) -> None:
         self.full = is_disk_full(cause)
-        hint = (
-            "free space on this disk, then start the node again"
-            if self.full
-            else "check the disk, then start the node again"
-        )
+        hint = "free disk space and restart the node" if self.full else "check the disk and restart the node"
         super().__init__(f"{action} failed: {cause.strerror or cause}", hint=hint)
         self.errno = cause.errno or 0
 

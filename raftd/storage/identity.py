@@ -45,9 +45,9 @@ class Identity:
 
     def __post_init__(self) -> None:
         if not (0 < self.cluster_id <= MAX_ID and 0 < self.store_id <= MAX_ID):
-            raise ValueError("cluster_id and store_id must be 64-bit numbers other than 0")
+            raise ValueError("cluster_id and store_id must be nonzero 64-bit integers")
         if not self.name:
-            raise ValueError("a node needs a name")
+            raise ValueError("a node requires a name")
 
     def __str__(self) -> str:
         kind = "worker" if self.worker else "node"
@@ -126,10 +126,7 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
     try:
         fields = decode_json(path, read_file(fs, path))
     except FileNotFoundError as error:
-        detail = (
-            "the file is missing. Somebody deleted it, or raftd did: if the cluster has refused a node for good, and "
-            "the disk is too full to record that, raftd deletes this file so that the node does not start again"
-        )
+        detail = "the file is missing (raftd deletes it to ban a rejected store if the disk is full)"
         raise CorruptStore(path, 0, detail) from error
     incarnation = fields.get("incarnation")
     if fields.get("store_id") != f"{store_id:016x}" or not isinstance(incarnation, int) or incarnation < 0:
@@ -272,9 +269,9 @@ def decode_json(path: str, data: bytes) -> dict[str, Any]:
         fields = decode(data, dict[str, Any])
         checksum = fields.pop("checksum")
     except (ValueError, KeyError) as error:
-        raise CorruptStore(path, 0, f"it is not valid: {error}") from error
+        raise CorruptStore(path, 0, f"invalid content: {error}") from error
     if checksum != _checksum(fields):
-        raise CorruptStore(path, 0, "wrong checksum")
+        raise CorruptStore(path, 0, "checksum mismatch")
     try:
         check_format(path, int(fields["format"]), str(fields.get("version", "")))
     except (KeyError, TypeError, ValueError) as error:

@@ -184,7 +184,7 @@ class Replay:
     def _set_hard_state(self, state: HardState) -> None:
         previous = self.hard_state
         if previous is not None and (state.term < previous.term or state.commit < previous.commit):
-            raise ValueError("a hard state with a lower term or commit than before")
+            raise ValueError("hard state term or commit decreased")
         if previous is not None and state.term == previous.term and previous.vote not in (0, state.vote):
             raise ValueError(f"a second vote in term {state.term}")
         self.hard_state = state
@@ -192,7 +192,7 @@ class Replay:
     def finish(self) -> HardState:
         """Validate the hard state against the entries, and return it."""
         if self.hard_state is None:
-            raise ValueError("no hard state in the whole log")
+            raise ValueError("no hard state in the log")
         if self.skipped_to:
             raise ValueError(
                 f"the log ends at {self.skipped_to}, but entries up to {self.base[0]} were compacted"
@@ -202,7 +202,7 @@ class Replay:
                 f"commit is {self.hard_state.commit}, but the log ends at {self.next_index() - 1}"
             )
         if (self.entries[-1].term if self.entries else self.base[1]) > self.hard_state.term:
-            raise ValueError("the last entry is of a later term than the hard state")
+            raise ValueError("the last entry's term exceeds the hard state's")
         return self.hard_state
 
 
@@ -226,7 +226,7 @@ def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
             sealed_chain = header.previous_chain
         if header.first_index != replay.next_index():
             raise CorruptStore(
-                path, 0, f"a segment that begins at index {header.first_index}, not {replay.next_index()}"
+                path, 0, f"segment begins at index {header.first_index}, expected {replay.next_index()}"
             )
         if sealed_chain is None:
             assert tail is not None
@@ -235,16 +235,14 @@ def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
         elif is_last and tail is not None and is_zero_from(raw, SECTOR_BYTES):
             previous = tail
         if header.previous_chain != sealed_chain:
-            raise CorruptStore(path, 0, "a segment that does not continue the previous one")
+            raise CorruptStore(path, 0, "segment does not continue the previous one")
         segments.append((path, header.first_index))
         tail, sealed_chain, torn = _read_segment(path, raw, header, chain, replay, is_last)
         if replay.was_reset:
             obsolete_count, replay.was_reset = len(segments) - 1, False
     assert tail is not None
     if sealed_chain is not None:
-        raise CorruptStore(
-            tail.file, tail.offset, "the log is incomplete: the segment after this one is missing"
-        )
+        raise CorruptStore(tail.file, tail.offset, "the next segment is missing")
     try:
         hard_state = replay.finish()
     except ValueError as error:
@@ -257,11 +255,11 @@ def _segment_paths(fs: FileSystem, directory: str) -> tuple[int, list[str]]:
     """Return the first sequence number and all segment paths, in order."""
     names = sorted(name for name in fs.listdir(directory) if parse_segment_name(name))
     if not names:
-        raise CorruptStore(directory, 0, "no segment in the log directory of an initialised store")
+        raise CorruptStore(directory, 0, "no segment in the log directory")
     sequences = [parsed[0] for name in names if (parsed := parse_segment_name(name)) is not None]
     for sequence, (name, number) in enumerate(zip(names, sequences, strict=True), sequences[0]):
         if number != sequence:
-            detail = f"a segment is missing or duplicated: this should be number {sequence}"
+            detail = f"missing or duplicate segment: expected number {sequence}"
             raise CorruptStore(f"{directory}/{name}", 0, detail)
     return sequences[0], [f"{directory}/{name}" for name in names]
 
@@ -282,12 +280,12 @@ def _check_header(
         )
     parsed = parse_segment_name(path.rpartition("/")[2])
     if parsed != (header.sequence, header.first_index) or header.sequence != sequence:
-        raise CorruptStore(path, 0, f"segment {header.sequence} under another segment's name")
+        raise CorruptStore(path, 0, f"segment {header.sequence} has the wrong file name")
     if header.size_bytes != len(raw):
         raise CorruptStore(
             path,
             min(len(raw), header.size_bytes),
-            f"the file has {len(raw)} bytes, but was created with {header.size_bytes}",
+            f"the file has {len(raw)} bytes, expected {header.size_bytes}",
         )
     return header, chain
 
@@ -298,9 +296,7 @@ def _check_interrupted_roll(unsealed: Tail, path: str, raw: bytes, is_last: bool
     A new segment is not written to until its predecessor is sealed, so ``path`` must be the last segment and empty.
     """
     if not is_last or not is_zero_from(raw, SECTOR_BYTES):
-        raise CorruptStore(
-            unsealed.file, unsealed.offset, f"the segment ends without its seal, but {path} follows it"
-        )
+        raise CorruptStore(unsealed.file, unsealed.offset, f"unsealed segment is followed by {path}")
     return unsealed
 
 
@@ -330,8 +326,6 @@ def _read_segment(
             return tail, None, TornTail(path, offset, result.end)
         position = result.offset if isinstance(result, Corruption) else offset
         detail = (
-            result.detail
-            if isinstance(result, Corruption)
-            else "an unfinished record in a segment that is not the last"
+            result.detail if isinstance(result, Corruption) else "incomplete record before the last segment"
         )
         raise CorruptStore(path, position, detail)

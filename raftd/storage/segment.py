@@ -230,25 +230,23 @@ def scan_record(
     if raw[offset : offset + SECTOR_BYTES] == _ZERO_SECTOR:
         return _classify_without_header(raw, offset, chain)
     if raw[offset + PAYLOAD_BYTES : offset + SECTOR_BYTES] != tag:
-        return Corruption(offset, "a sector that does not belong here")
+        return Corruption(offset, "misplaced sector")
     record_crc, header_crc, length, count, stored_number, kind, version = _HEADER.unpack_from(raw, offset)
     if header_crc != crc32(_HEADER_CHECKED.pack(length, count, stored_number, kind, version), chain):
-        return Corruption(offset, "a record header with a wrong checksum")
+        return Corruption(offset, "record header checksum mismatch")
     end = offset + sectors_for(length) * SECTOR_BYTES
     if end > len(raw) or stored_number != number:
-        return Corruption(offset, "a record header with a wrong number or length")
+        return Corruption(offset, "invalid record number or length")
     if record_crc != crc32(memoryview(raw)[offset + 4 : end], chain):
         return _classify_bad_checksum(raw, offset, end, chain)
     if version != RECORD_VERSION or kind not in (RecordKind.ITEMS, RecordKind.SEAL):
-        return Corruption(
-            offset, f"a record of kind {kind} and version {version}, which this build does not know"
-        )
+        return Corruption(offset, f"unsupported record kind {kind} or version {version}")
     chunks = [raw[start : start + PAYLOAD_BYTES] for start in range(offset, end, SECTOR_BYTES)]
     body = b"".join(chunks)[_HEADER.size : _HEADER.size + length]
     try:
         hard_state, entries, base = decode_items(body, count)
     except ValueError as error:
-        return Corruption(offset, f"a record with invalid items: {error}")
+        return Corruption(offset, f"invalid record: {error}")
     return WalRecord(RecordKind(kind), hard_state, entries, base, end, record_crc)
 
 
@@ -324,8 +322,8 @@ def _classify_without_header(raw: bytes, offset: int, chain: int) -> EndOfLog | 
 def _classify_bad_checksum(raw: bytes, offset: int, end: int, chain: int) -> TornWrite | Corruption:
     """Classify a record with a bad checksum: it is torn if it has an all-zero sector and only zeros follow it."""
     if not is_zero_from(raw, end):
-        return Corruption(offset, "a record with a wrong checksum, and more data after it")
-    return _classify_sectors(raw, offset, end, chain, "a record with a wrong checksum")
+        return Corruption(offset, "record checksum mismatch, followed by more data")
+    return _classify_sectors(raw, offset, end, chain, "record checksum mismatch")
 
 
 def _classify_sectors(raw: bytes, offset: int, end: int, chain: int, detail: str) -> TornWrite | Corruption:
@@ -335,11 +333,11 @@ def _classify_sectors(raw: bytes, offset: int, end: int, chain: int, detail: str
             zero_seen = True
             continue
         if raw[start + PAYLOAD_BYTES : start + SECTOR_BYTES] != _tag(start, chain):
-            return Corruption(start, f"{detail}, followed by a sector that belongs to another record")
+            return Corruption(start, f"{detail}, followed by a sector of another record")
         last_end = start + SECTOR_BYTES
     # A torn write leaves at least one zero sector, so this record was fully written and corrupted later.
     if not zero_seen:
-        return Corruption(offset, "a complete record with a wrong checksum")
+        return Corruption(offset, "checksum mismatch in a complete record")
     return TornWrite(last_end)
 
 
@@ -411,13 +409,13 @@ def decode_header(raw: bytes) -> tuple[SegmentHeader, int]:
     """Return the header and its checksum. Raises ``ValueError`` if it is invalid."""
     sector = raw[:SECTOR_BYTES]
     if len(sector) < SECTOR_BYTES:
-        raise ValueError("shorter than a segment header")
+        raise ValueError("truncated segment header")
     chain = crc32(sector[:-4])
     if chain != int.from_bytes(sector[-4:], "little"):
-        raise ValueError("a segment header with a wrong checksum")
+        raise ValueError("segment header checksum mismatch")
     magic, version, previous_chain, *fields = _SEGMENT_HEADER.unpack_from(sector)
     if magic != MAGIC or version != SEGMENT_FORMAT:
-        raise ValueError(f"a segment of format {version}, which this build does not know")
+        raise ValueError(f"unsupported segment format {version}")
     cluster_id, store_id, sequence, first_index, size, previous_term = fields
     return (
         SegmentHeader(cluster_id, store_id, sequence, first_index, size, previous_chain, previous_term),

@@ -155,16 +155,16 @@ class SnapshotReader:
         header = self._read_exact(_HEADER.size, 0, "a header")
         magic, version, cluster, index, term, received, *counts = _HEADER.unpack(header)
         if magic != MAGIC or version != FORMAT_VERSION:
-            raise CorruptStore(path, 0, f"a snapshot of format {version}, which this build does not know")
+            raise CorruptStore(path, 0, f"unsupported snapshot format {version}")
         if sum(counts) > _MAX_STORES:
-            raise CorruptStore(path, 0, "a header with too many store ids")
+            raise CorruptStore(path, 0, "too many store ids in the header")
         store_ids = self._read_exact(8 * sum(counts), _HEADER.size, "a header")
         self._offset = _HEADER.size + len(store_ids)
         (crc,) = _CRC.unpack(self._read_exact(_CRC.size, self._offset, "a header"))
         self._offset += _CRC.size
         self._chain = crc32(header + store_ids)
         if crc != self._chain:
-            raise CorruptStore(path, 0, "a snapshot header with a wrong checksum")
+            raise CorruptStore(path, 0, "snapshot header checksum mismatch")
         if cluster != cluster_id:
             raise CorruptStore(path, 0, f"a snapshot of cluster {cluster:016x}, not {cluster_id:016x}")
         ids = struct.unpack(f"<{sum(counts)}Q", store_ids)
@@ -172,7 +172,7 @@ class SnapshotReader:
         try:
             configuration = Configuration(voters, learners, ids[counts[0] + counts[1] :])
         except ValueError as error:
-            raise CorruptStore(path, 0, f"an invalid configuration: {error}") from error
+            raise CorruptStore(path, 0, f"invalid configuration: {error}") from error
         self.snapshot = Snapshot(index, term, configuration)
         self.received = bool(received)
 
@@ -206,21 +206,21 @@ class SnapshotReader:
             self._check_trailer(start, crc)
             return b""
         if length > MAX_BLOCK_BYTES:
-            raise CorruptStore(self._path, start, f"a block with an invalid length of {length} bytes")
+            raise CorruptStore(self._path, start, f"invalid block length {length}")
         block = self._read_exact(length, start + _BLOCK.size, "a block")
         self._chain = crc32(block, self._chain)
         if crc != self._chain:
-            raise CorruptStore(self._path, start, "a block with a wrong checksum")
+            raise CorruptStore(self._path, start, "block checksum mismatch")
         self._offset = start + _BLOCK.size + length
         self._size_bytes += length
         return block
 
     def _check_trailer(self, start: int, crc: int) -> None:
-        _, _, size = _TRAILER.unpack(self._read_exact(_TRAILER.size, start, "an end"))
+        _, _, size = _TRAILER.unpack(self._read_exact(_TRAILER.size, start, "the trailer"))
         if crc != crc32(size.to_bytes(8, "little"), self._chain) or size != self._size_bytes:
-            raise CorruptStore(self._path, start, "an end with a wrong checksum")
+            raise CorruptStore(self._path, start, "trailer checksum mismatch")
         if self._file.pread(1, start + _TRAILER.size):
-            raise CorruptStore(self._path, start + _TRAILER.size, "data after the end of a snapshot")
+            raise CorruptStore(self._path, start + _TRAILER.size, "data after the trailer")
         self._at_eof = True
 
     def _read_exact(self, length: int, offset: int, what: str) -> bytes:
@@ -287,9 +287,7 @@ class SnapshotStore:
                 raise RuntimeError(f"the snapshot {writer.path} is not finished, or was aborted")
             snapshot, newest = writer.snapshot, self._newest
             if newest is not None and snapshot.index < newest.index:
-                raise ValueError(
-                    f"a snapshot up to entry {snapshot.index}, but there is one up to {newest.index}"
-                )
+                raise ValueError(f"snapshot {snapshot.index} is older than snapshot {newest.index}")
             try:
                 self.fs.rename(writer.path, self.path_for(snapshot))
             except OSError as error:
@@ -340,9 +338,7 @@ class SnapshotStore:
         finally:
             reader.close()
         if self.path_for(snapshot) != path:
-            raise CorruptStore(
-                path, 0, f"the snapshot up to entry {snapshot.index} has the name of another one"
-            )
+            raise CorruptStore(path, 0, f"snapshot {snapshot.index} has the wrong file name")
         self._newest, self._newest_received = snapshot, reader.received
 
 

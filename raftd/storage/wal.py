@@ -435,7 +435,7 @@ class Wal:
         try:
             self._allocator.finalize(header)
         except OSError as error:
-            raise self._allocation_error("making the next log segment", error) from error
+            raise self._allocation_error("creating the next log segment", error) from error
         file, chain = self._allocator.publish()
         self._file.pwrite(seal, self._offset)
         self._file.sync()
@@ -470,7 +470,7 @@ class Wal:
         try:
             self._allocator.discard()
         except OSError as failure:
-            return self._fail("removing what was preallocated", failure)
+            return self._fail("removing a preallocated segment", failure)
         return StorageFull(self._directory)
 
     def _fail(self, action: str, error: OSError) -> StorageFailed:
@@ -521,8 +521,8 @@ def check_end_mark(directory: str, scan: LogScan, mark: LogEnd | None) -> None:
     tail, last_index = scan.tail, scan.recovered.last_index
     if mark is not None and LogEnd(tail.header.sequence, tail.offset, last_index) < mark:
         raise LostEntries(
-            f"the end of the log in {directory} is missing, with entries or votes that this node had acknowledged: "
-            f"it ended at entry {mark.last_index}, and now ends at entry {last_index}"
+            f"the log in {directory} lost acknowledged entries or votes: it ended at entry "
+            f"{mark.last_index}, and now ends at entry {last_index}"
         )
 
 

@@ -319,7 +319,7 @@ class StorageThread:
         try:
             self._write(group)
         except StorageFull:
-            assert isinstance(group, list), "a compaction needs no room"
+            assert isinstance(group, list), "compaction needs no space"
             was_full = self._disk_full
             self._set_full(True)
             self._requeued.extend(reversed(group))

@@ -58,20 +58,19 @@ def _check_sleep(args: Sequence[str]) -> None:
 
 def _check_shell(args: Sequence[str]) -> None:
     if not args or not args[0]:
-        raise InvalidArguments("shell needs a program to run", hint="raftctl run -d echo hello")
+        raise InvalidArguments("shell requires a program to run", hint="raftctl run -d echo hello")
     if args[0] == "cd":
         raise InvalidArguments(
-            "cd is a command of a shell, not a program; a task has an option for its directory",
+            "cd is a shell builtin, not a program",
             hint=f"raftctl run --cwd {shlex.join(args[1:2] or ['DIR'])} PROGRAM",
         )
     if "/" not in args[0] and any(character.isspace() for character in args[0]):
         line = shlex.quote(" ".join(args))
         raise InvalidArguments(
-            f"shell: {args[0][:80]!r} is not the name of a program, but a command line for a shell",
-            hint=f"raftctl run -d {line}",
+            f"shell: {args[0][:80]!r} is a command line, not a program name", hint=f"raftctl run -d {line}"
         )
     if len(args[0]) > MAX_PROGRAM_NAME:
-        raise InvalidArguments(f"shell: the name of the program has more than {MAX_PROGRAM_NAME} characters")
+        raise InvalidArguments(f"shell: program name exceeds {MAX_PROGRAM_NAME} characters")
     if any("\0" in from_utf8(arg) for arg in args):
         raise InvalidArguments("shell: an argument contains a NUL character")
 
@@ -87,13 +86,13 @@ def _parse_duration_s(args: Sequence[str]) -> float:
         seconds = math.nan
     if not 0 <= seconds <= MAX_SLEEP_S:  # also rejects NaN
         excerpt = args[0] if len(args[0]) <= 80 else args[0][:77] + "..."
-        raise InvalidArguments(f"sleep {excerpt!r}: give a number of seconds from 0 to {MAX_SLEEP_S:.0f}")
+        raise InvalidArguments(f"invalid sleep duration {excerpt!r}: expected 0 to {MAX_SLEEP_S:.0f} seconds")
     return seconds
 
 
 @task("noop", check=_check_noop, workdir=False)
 def noop(ctx: TaskContext, args: Args) -> None:
-    """Do nothing, for measurements and tests.
+    """Do nothing, for benchmarks and tests.
 
     Arguments: none.
 
@@ -107,7 +106,7 @@ def noop(ctx: TaskContext, args: Args) -> None:
 def sleep(ctx: TaskContext, args: Args) -> None:
     """Sleep for a number of seconds.
 
-    Arguments: SECONDS, which can have a fraction.
+    Arguments: SECONDS, which may be fractional.
 
     Examples:
       raftctl submit sleep 2.5
@@ -128,9 +127,9 @@ def _argv(args: Args) -> Sequence[str]:
 def shell(ctx: TaskContext, args: Args) -> None:
     """Run a program.
 
-    Arguments: PROGRAM ARGS... They are passed on unchanged. The result of the
-    task is the end of its standard output. `raftctl run` submits this kind; it
-    passes a command line in quotes to a shell.
+    Arguments: PROGRAM ARGS... (passed verbatim). The result is the tail of
+    stdout. `raftctl run` submits this kind, and runs a quoted command line in
+    a shell.
 
     Examples:
       raftctl run -d python train.py --epochs 3
@@ -149,9 +148,9 @@ def shell(ctx: TaskContext, args: Args) -> None:
     install=render.INSTALL,
 )
 def render_tile(ctx: TaskContext, args: Args) -> bytes:
-    """Render one tile of a picture.
+    """Render one tile of an image.
 
-    `raftctl render` submits all tiles and puts them together.
+    `raftctl render` submits all tiles and assembles them.
 
     Arguments: TILE (its number, from 0) and options. The defaults are:
       --width 400 --height 225 --samples 256 --tiles 8x8 --seed 1 --scene spheres
@@ -186,12 +185,12 @@ def _check_python(args: Sequence[str]) -> None:
     """Raise ``InvalidArguments`` unless the only argument is a Python version."""
     if args and args[0].endswith(".py"):
         raise InvalidArguments(
-            "tasks of the kind python call functions of a program; scripts run with the kind shell",
+            "the python kind runs functions; scripts use the shell kind",
             hint=f"raftctl run -d python {shlex.join(args)}",
         )
     if len(args) != 1 or not _VERSION.fullmatch(args[0]):
         raise InvalidArguments(
-            "a python task needs the Python version that pickled its function",
+            "a python task requires the Python version that pickled its function",
             hint="submit Python functions with the SDK: Client().call or RaftExecutor()",
         )
 
@@ -200,7 +199,7 @@ def _check_python(args: Sequence[str]) -> None:
 def python(ctx: TaskContext, args: Args) -> bytes:
     """Call a Python function.
 
-    Programs submit such tasks with the SDK, which pickles the function and
+    Submit these tasks with the SDK, which pickles the function and
     unpickles its result. To run a script: raftctl run python FILE
 
     Examples:
@@ -209,13 +208,13 @@ def python(ctx: TaskContext, args: Args) -> bytes:
 
     Raises:
         TaskFailed: the function raised an exception, or its result cannot be pickled. Contains the pickled exception.
-            The node appends the end of what the function has printed.
+            The node appends the tail of the function's output.
     """
     pid = os.getpid()
     _check_python(args)
     if args[0] != PYTHON_VERSION:  # this node's `python` label is wrong
         raise InvalidArguments(
-            f"the function was pickled by Python {args[0]}, and this node runs Python {PYTHON_VERSION}",
+            f"the function was pickled by Python {args[0]}, but this node runs Python {PYTHON_VERSION}",
             hint=f"submit it from Python {PYTHON_VERSION}",
         )
     # Lazy: servers import this module to validate submissions.

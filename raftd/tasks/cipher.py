@@ -27,13 +27,9 @@ def encrypt(data: bytes) -> tuple[str, bytes]:
 def decrypt(data: bytes, key: str) -> bytes:
     """Return the plaintext. Raises ``ValueError`` if the key is missing, and ``NotStarted`` if it is wrong."""
     if not key:
-        raise ValueError(
-            "the environment of the submitter cannot be decrypted: the task does not have its key"
-        )
+        raise ValueError("cannot decrypt the runtime environment: the task has no key")
     try:
         return Fernet(key).decrypt(data)
     except (InvalidToken, ValueError):
         # Another client version may use a different key scheme, so requeue the task.
-        raise NotStarted(
-            f"raftd {__version__} on this node cannot decrypt the environment of the submitter"
-        ) from None
+        raise NotStarted(f"raftd {__version__} on this node cannot decrypt the runtime environment") from None

@@ -154,7 +154,7 @@ class TaskContext:
         try:
             return self.blobs.get(digest)
         except BlobUnavailable as error:
-            raise NotStarted(f"the input cannot be fetched: {error}") from error
+            raise NotStarted(f"cannot fetch the input: {error}") from error
 
     @property
     def payload(self) -> bytes:
@@ -211,7 +211,7 @@ def current_context() -> TaskContext:
         RuntimeError: no attempt is running in this process.
     """
     if not _current:
-        raise RuntimeError("no attempt of a task runs in this process")
+        raise RuntimeError("no task is running in this process")
     return _current[0]
 
 

@@ -62,17 +62,16 @@ def check_name(name: str) -> str:
     parts = name.removesuffix("/").split("/")
     reason = ""
     if "\0" in name or "" in parts or "." in parts or ".." in parts:
-        reason = "it must be a relative path, without . and .."
+        reason = "expected a relative path without . or .."
     elif name == STDIN or name.startswith(PINNED_PREFIX):
-        reason = "raftd uses this name itself"
+        reason = "reserved by raftd"
     elif len(name) > MAX_FILE_NAME_CHARS:
-        reason = f"it has more than {MAX_FILE_NAME_CHARS} characters"
+        reason = f"longer than {MAX_FILE_NAME_CHARS} characters"
     elif name != name.encode("utf-8", "replace").decode():
-        reason = "it is not UTF-8 text"
+        reason = "not valid UTF-8"
     if reason and name != TASK_DIR:
         raise InvalidArguments(
-            f"{name[:80]!r} cannot be the name of a task's file: {reason}",
-            "put the file into a directory, and pass that directory instead of the file",
+            f"invalid task file name {name[:80]!r}: {reason}", "pass a directory that contains the file"
         )
     return name
 
@@ -85,8 +84,8 @@ def check_pattern(pattern: str) -> str:
     """
     if not pattern or os.path.isabs(pattern) or ".." in pattern.split("/") or "\0" in pattern:
         raise InvalidArguments(
-            f"{pattern[:80]!r} cannot name output files: only files in the task's directory can be returned",
-            "give a relative name or pattern without .., for example 'frame_*.png'",
+            f"invalid output pattern {pattern[:80]!r}: must be inside the task directory",
+            "a relative name or pattern without .., such as 'frame_*.png'",
         )
     return pattern
 
@@ -152,7 +151,7 @@ def list_special_files(directory: Path, name: str = TASK_DIR) -> dict[str, str]:
     special: dict[str, str] = {}
     for _, entries, cycles in _walk(directory, name):
         special |= {entry: kind for entry, path in entries.items() if (kind := _describe_special(path))}
-        special |= dict.fromkeys(cycles, "a link to a directory that contains it")
+        special |= dict.fromkeys(cycles, "a symlink loop")
     return special
 
 
@@ -160,8 +159,8 @@ def reject_special_file(path: Path) -> None:
     """Raise ``InvalidArguments`` for a special file, since reading it might never finish."""
     if kind := _describe_special(path):
         raise InvalidArguments(
-            f"{path} is {kind}, and only files and directories can be sent",
-            "write its content to a file, and send that file",
+            f"{path} is {kind}; only files and directories can be uploaded",
+            "copy its content to a regular file",
         )
 
 
@@ -170,7 +169,7 @@ def _describe_special(path: Path) -> str:
     try:
         mode = path.stat().st_mode
     except OSError:
-        return "a link to nothing" if path.is_symlink() else ""
+        return "a broken symlink" if path.is_symlink() else ""
     if stat.S_ISREG(mode) or stat.S_ISDIR(mode):
         return ""
     return "a named pipe" if stat.S_ISFIFO(mode) else "a socket" if stat.S_ISSOCK(mode) else "a device"
@@ -387,7 +386,7 @@ class _Extractor:
 
     def entry_error(self, member: tarfile.TarInfo) -> OSError:
         """Return the error for an entry that ``pack`` would not produce."""
-        return OSError(f"{self._title} has an entry that is not allowed: {member.name[:80]!r}")
+        return OSError(f"{self._title} has a forbidden entry: {member.name[:80]!r}")
 
     def _keeps_existing(self, tar: tarfile.TarFile, member: tarfile.TarInfo, path: Path) -> bool:
         return self._keep is not None and self._keep(path, _entry_digest(tar, member))
@@ -476,7 +475,7 @@ def find_outputs(
             files |= list_files(path, name) if path in baseline and path.is_dir() else {name: path}
         changed = {name: path for name, path in files.items() if baseline.get(path) != _file_state(path)}
         if not changed:
-            raise TaskFailed(f"the task has not written or changed a file that matches {pattern!r}")
+            raise TaskFailed(f"the task did not create or modify any file matching {pattern!r}")
         outputs |= changed
     return outputs
 
@@ -512,9 +511,9 @@ def _file_state(path: Path) -> FileState:
 def _describe_contents(directory: Path) -> str:
     names = sorted(os.listdir(directory))
     if not names:
-        return "the directory of the task is empty"
+        return "the task directory is empty"
     suffix = f" and {len(names) - _MAX_NAMES_IN_ERROR} more" if len(names) > _MAX_NAMES_IN_ERROR else ""
-    return f"the directory of the task contains {', '.join(names[:_MAX_NAMES_IN_ERROR])}{suffix}"
+    return f"the task directory contains {', '.join(names[:_MAX_NAMES_IN_ERROR])}{suffix}"
 
 
 class TaskFiles(Mapping[str, Path]):
@@ -602,7 +601,7 @@ class TaskFiles(Mapping[str, Path]):
         if len(self.outputs) >= MAX_FILES and name not in self.outputs:
             raise InvalidArguments(
                 f"the task has more than {MAX_FILES} output files",
-                "put them into a directory, and return the directory",
+                "return a directory that contains them",
             )
         if source.is_dir():
             name = f"{name.removesuffix('/')}/"

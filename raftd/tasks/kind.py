@@ -82,7 +82,7 @@ class TaskKind:
             # Prefer a user-defined variable to the internal one in the message.
             example = min(names, key=lambda name: (name == SURROUNDINGS_VARIABLE, name))
             raise InvalidArguments(
-                f"{self.name} accepts no environment variables, got {example[:80]}", hint="leave out --env"
+                f"{self.name} accepts no environment variables, got {example[:80]}", hint="omit --env"
             )
 
 
@@ -112,7 +112,9 @@ def task(
         ValueError: the name is not made of lowercase letters, digits and dashes.
     """
     if not _NAME.fullmatch(name):
-        raise ValueError(f"kind name {name!r}: use lower-case letters, digits and dashes, at most 63")
+        raise ValueError(
+            f"invalid kind name {name!r}: expected up to 63 lowercase letters, digits and dashes"
+        )
 
     def decorator(run: Run) -> TaskKind:
         return TaskKind(

@@ -169,7 +169,7 @@ def load(data: bytes | BinaryIO) -> Any:
         return pickle.loads(data) if isinstance(data, bytes) else pickle.load(data)
     except SystemExit as error:
         name = _imported_module(error.__traceback__)
-        raise ImportError(f"{name} has called sys.exit({error.code!r}) when it was imported") from error
+        raise ImportError(f"{name} called sys.exit({error.code!r}) on import") from error
 
 
 def missing_module(error: BaseException) -> str:
@@ -210,8 +210,9 @@ def add_advice(error: BaseException) -> None:
     is_django = type(error).__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
     if (cannot_copy or cannot_import or is_django) and not (entered()[1] or MainProgram()).setup.source:
         note = (
-            "your main program has not run in the process of this call\n"
-            f"try: define classes in a module, and make settings in RaftExecutor(initializer=FUNCTION){spawn_advice()}"
+            "your main program has not run in this call's process\n"
+            "try: define classes in a module, and do any setup in "
+            f"RaftExecutor(initializer=FUNCTION){spawn_advice()}"
         )
         # Avoid `add_note`: the class may forbid attribute assignment.
         vars(error).setdefault("__notes__", []).append(note)

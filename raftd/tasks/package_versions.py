@@ -59,7 +59,9 @@ def compare(packages: Mapping[str, tuple[str, str]], node: str, *, in_project: b
         if any(local) and version not in local:
             hint = f"install {name}=={version} there, or send your versions with RaftExecutor(project='.')"
             if in_project:
-                hint = f"put {name}=={version} into the project's packages, or run this program with those"
+                hint = (
+                    f"pin {name}=={version} in the project, or run this program in the project's environment"
+                )
             text = f"{name} is {version} in this program, but {local[0]} on the node {node}, so results may differ"
             call_warnings.warn_once(f"{name} {local[0]}", f"{text}\ntry: {hint}")
 

@@ -239,15 +239,15 @@ _NOT_PICKLABLE = (
     "try: set it to None, and create it in RaftExecutor(initializer=FUNCTION){spawn}"
 )
 _MEMMAP_WARNING = (
-    "calls get a copy of the memmap {}, so what they write into it is lost\n"
-    "try: open the file in the function; or with mode='r' if the calls only read it"
+    "calls get a copy of the memmap {}, so their writes are lost\n"
+    "try: open the file in the function, or with mode='r' if the calls only read it"
 )
 _TENSOR_WARNING = (
     "calls get a copy of a PyTorch tensor or model in shared memory, so their updates to it are lost\n"
     "try: return the updates; or pass tensor.clone() or copy.deepcopy(model) if the calls only read it"
 )
 _ARRAY_WARNING = (
-    "calls get a copy of a NumPy array in shared memory, so what they write into it is lost\n"
+    "calls get a copy of a NumPy array in shared memory, so their writes are lost\n"
     "try: return the updates; or set array.flags.writeable = False if the calls only read it"
 )
 

@@ -63,9 +63,9 @@ class Registry:
         opt_in_kinds = self.opt_in_kinds
         for name in allow:
             if name not in opt_in_kinds:
-                note = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
+                note = f" (failed to load: {self.broken[name]})" if name in self.broken else ""
                 raise ConfigError(
-                    f"--allow {name}: this is not one of the kinds that need --allow{note}",
+                    f"--allow {name}: not an opt-in task kind{note}",
                     hint=" ".join(f"--allow {kind}" for kind in opt_in_kinds),
                 )
 
@@ -79,12 +79,12 @@ class Registry:
         kind = self.kinds.get(name)
         if kind is not None and not kind.is_installed:
             return UnknownKind(
-                f"no node can run tasks of kind {name!r}: they need the package {kind.package}, which is not installed",
-                hint=f"{kind.how_to_offer()}; without raftctl: start raftd again",
+                f"task kind {name!r} requires the package {kind.package}, which is not installed",
+                hint=f"{kind.how_to_offer()}; without raftctl: restart raftd",
             )
         if kind is not None and kind.opt_in:
             return UnknownKind(
-                f"tasks of kind {name!r} must be allowed, and no node was started with --allow {name}",
+                f"task kind {name!r} is disabled: no node was started with --allow {name}",
                 hint=f"{kind.how_to_offer()}; without raftctl: raftd run --allow {name}",
             )
         kind_names = sorted({*offered, *self.kinds})
@@ -94,7 +94,7 @@ class Registry:
         suggestion = f"did you mean {matches[0]}? " if matches else ""
         return UnknownKind(
             f"no node has ever offered tasks of kind {name!r}",
-            hint=f"{suggestion}the kinds are: {', '.join(kind_names)}",
+            hint=f"{suggestion}available kinds: {', '.join(kind_names)}",
         )
 
     def find(self, name: str) -> TaskKind:
@@ -102,8 +102,10 @@ class Registry:
         kind = self.kinds.get(name)
         if kind is not None:
             return kind
-        note = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
-        raise UnknownKind(f"no task kind {name!r}{note}", hint=f"known kinds: {' '.join(sorted(self.kinds))}")
+        note = f" (failed to load: {self.broken[name]})" if name in self.broken else ""
+        raise UnknownKind(
+            f"unknown task kind {name!r}{note}", hint=f"known kinds: {' '.join(sorted(self.kinds))}"
+        )
 
     def check(self, name: str, args: Sequence[str], env: Collection[str] = ()) -> None:
         """Validate a submission.
@@ -124,7 +126,9 @@ class Registry:
         except InvalidArguments:
             raise
         except Exception as error:  # a buggy plugin must not crash the server
-            raise InvalidArguments(f"{name}: its check failed: {type(error).__name__}: {error}") from error
+            raise InvalidArguments(
+                f"{name}: argument check failed: {type(error).__name__}: {error}"
+            ) from error
 
 
 def load() -> Registry:
@@ -168,8 +172,7 @@ def _load_into(entry: EntryPoint, kinds: dict[str, TaskKind], broken: dict[str, 
         broken[entry.name] = f"{entry.value} is not declared with @task"
     elif kind.name != entry.name:
         broken[entry.name] = (
-            f"the entry point has the name {entry.name!r}, but {entry.value} is declared with @task({kind.name!r}); "
-            "both names must be equal"
+            f"entry point {entry.name!r} does not match {entry.value}, declared with @task({kind.name!r})"
         )
     else:
         kinds[entry.name] = kind

@@ -141,7 +141,7 @@ class Surroundings(Struct):
         if self.cwd_required:
             if self.cwd_inode:
                 raise TaskFailed(f"the directory {self.cwd} was deleted or replaced before the task started")
-            raise TaskFailed(f"this node cannot use the directory {self.cwd} of the submitter")
+            raise TaskFailed(f"this node cannot use the working directory {self.cwd}")
         return None
 
     def environment(self, node_env: dict[bytes, bytes]) -> dict[bytes, bytes]:
@@ -167,8 +167,7 @@ def _decode(data: bytes) -> Surroundings:
     except ValidationError as error:
         version = msgpack.decode(data, type=_VersionHeader).version or "(unknown)"
         raise NotStarted(
-            f"raftd {__version__} on this node cannot read the environment that a client of version {version} has "
-            f"sent: {error}"
+            f"raftd {__version__} on this node cannot read the environment sent by version {version}: {error}"
         ) from None
 
 
@@ -200,9 +199,7 @@ def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Surr
     if not digest and not value:
         return None
     if not digest:
-        raise ValueError(
-            "the environment of the submitter is not in the backup from which this cluster was made"
-        )
+        raise ValueError("the runtime environment is not in the restored backup")
     key, position = split_surroundings(value)
     # The cache key must include the encryption key. Otherwise a task could read another task's environment just by
     # naming its digest.

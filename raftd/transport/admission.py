@@ -19,8 +19,8 @@ log = logging.getLogger(__name__)
 MAX_LOGGED_REASONS = 64
 
 STALE_COPY_HINT = (
-    "stop every raftd that uses this data directory or a copy of it: together, they may vote twice in an election. "
-    "Then give the node a new data directory: raftctl node replace NODE"
+    "stop every raftd that uses this data directory or a copy, since they may vote twice. Then: raftctl "
+    "node replace NODE"
 )
 
 
@@ -71,7 +71,7 @@ class Admission:
         """
         local, store_id, name = self._local, sender.store_id, sender.name
         if not name or store_id == NO_NODE:
-            self.reject(f"a call to {local.name} does not name the node and the store that it comes from")
+            self.reject(f"an RPC to {local.name} has no sender name or store id")
         if sender.cluster_id != local.cluster_id:
             self.reject(
                 f"{name} belongs to cluster {hex_id(sender.cluster_id)}, "
@@ -79,8 +79,8 @@ class Admission:
             )
         if sender.receiver_store_id != local.store_id and (require_store_id or sender.receiver_store_id):
             self.reject(
-                f"{name} calls store {hex_id(sender.receiver_store_id)}; "
-                f"this is {local.name}, store {hex_id(local.store_id)}"
+                f"{name} expected store {hex_id(sender.receiver_store_id)}; this is {local.name}, store "
+                f"{hex_id(local.store_id)}"
             )
         self.check_store(name, store_id)
 
@@ -90,12 +90,12 @@ class Admission:
             self._raise(
                 StoreRemoved(
                     f"{name}, store {hex_id(store_id)}, was removed from cluster {hex_id(self._local.cluster_id)}",
-                    hint="bring it back with a new data directory: raftctl node add",
+                    hint="rejoin with a new data directory: raftctl node add",
                 )
             )
         member = self._stores.name_of(store_id)
         if member and member != name:
-            self.reject(f"{name} uses store {hex_id(store_id)}, which is the store of {member}")
+            self.reject(f"{name} uses store {hex_id(store_id)}, which belongs to {member}")
 
     def log_if_unknown(self, name: str, store_id: NodeId, member_store_id: NodeId) -> None:
         """Log once if the sender is not a known member. ``member_store_id`` is the store registered for ``name``."""

@@ -124,7 +124,7 @@ class GrpcMemberClient:
         try:
             return await with_stall_timeout(consume(), HANDOFF_STALL_S)
         except TimeoutError:
-            raise PeerUnreachable(f"{remote.name} does not answer") from None
+            raise PeerUnreachable(f"{remote.name} is not responding") from None
         except RpcFailed as failure:
             raise failure.error() from None
 

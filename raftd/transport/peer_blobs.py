@@ -94,7 +94,7 @@ class GrpcPeerBlobs:
         except grpc.aio.AioRpcError as error:
             raise _typed_error(node, wrap_rpc_error(error)) from None
         except grpc.aio.UsageError:
-            raise PeerUnreachable(f"{node} was lost before it had the blobs") from None
+            raise PeerUnreachable(f"lost the connection to {node} during a blob transfer") from None
 
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         """Download a group of blobs, skipping those that the peer does not have."""
@@ -155,7 +155,7 @@ class GrpcPeerBlobs:
     def _resolve(self, node: str) -> RemoteNode:
         remote = self._resolve_node(node)
         if remote is None:
-            raise PeerUnreachable(f"the cluster has no other node {node}")
+            raise PeerUnreachable(f"peer {node} not found")
         return remote
 
 

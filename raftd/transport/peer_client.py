@@ -99,7 +99,9 @@ class RpcFailed(Exception):
         If ``peer`` rejects ``local`` altogether, the client is advised to try another node.
         """
         if self.peer_refused:
-            return Unavailable(f"{peer} refuses calls from {local}: {self.details}", hint="ask another node")
+            return Unavailable(
+                f"{peer} rejects RPCs from {local}: {self.details}", hint="connect to another node"
+            )
         return self.error()
 
     def error(self) -> RaftdError:
@@ -178,9 +180,7 @@ class PeerClient:
 
     def _check_partition(self, remote: RemoteNode) -> None:
         if self._faults.is_partitioned(remote.name):
-            raise PeerUnreachable(
-                f"{self.local.name} cannot reach {remote.name}: the network between them is cut"
-            )
+            raise PeerUnreachable(f"{self.local.name} cannot reach {remote.name}: network partitioned")
 
     async def connect(self, remote: RemoteNode, purpose: Purpose, timeout: float) -> grpc.aio.Channel:
         """Return the pooled channel to a peer once it is connected.

@@ -301,7 +301,7 @@ class _EnumLookup(dict[Any, Any]):
     def __missing__(self, key: object) -> Enum:
         if "UNKNOWN" in self._enum.__members__:
             return self._enum["UNKNOWN"]
-        raise UnknownFormat(f"this version does not know the {self._enum.__name__} {key!r}")
+        raise UnknownFormat(f"unsupported {self._enum.__name__} {key!r}")
 
 
 def _enum_converter(enum: type[Enum], field: Any, *, encoding: bool) -> Converter:
@@ -360,5 +360,5 @@ def parse_id(text: str, letter: str) -> int:
     digits = text.removeprefix(letter)
     if not digits.isdecimal() or len(digits) > 18:
         noun = "task" if letter == "t" else "job"
-        raise InvalidRequest(f"{text!r} is not a {noun} id", hint=f"ids look like {letter}17")
+        raise InvalidRequest(f"invalid {noun} id {text!r}", hint=f"an id such as {letter}17")
     return int(digits)

@@ -39,7 +39,7 @@ def test_a_flipped_bit_stops_only_its_node_and_the_error_has_advice(cluster: Clu
         file.seek(place)
         file.write(bytes([byte[0] ^ 0x10]))
     refused = made.run("node", "start", victim, code=1)
-    assert f"damage in {segment}" in refused.stderr
+    assert f"corruption in {segment}" in refused.stderr
     assert f"try: raftctl node replace {victim}" in refused.stderr
     assert f"{victim} exited during startup (exit code 3)" in refused.stderr
     assert made.json("submit", "noop", "--wait")["state"] == "succeeded"
@@ -97,7 +97,7 @@ def test_a_node_that_lost_acknowledged_entries_is_refused_and_replaced(
         file.write(bytes(lost_sectors * SECTOR_BYTES))
     made.run("raft", "transfer-leader", heir)
     refused = made.run("node", "start", victim, code=1)
-    assert "entries or votes that this node had acknowledged" in refused.stderr
+    assert "lost acknowledged entries or votes" in refused.stderr
     assert f"try: raftctl node replace {victim}" in refused.stderr
     checked = made.run("status", "--check", code=7)
     assert victim in checked.stdout
@@ -134,7 +134,7 @@ def test_a_node_with_a_changed_state_ends_and_is_replaced(cluster: ClusterFactor
     advice = f"{victim} exited because its state diverged from the majority"
     wait_until(lambda: advice in made.run("doctor", code=None).stdout, 60, "the node has ended")
     refused = made.run("node", "start", victim, code=1)
-    assert "this node has another state than a majority of the voters" in refused.stderr
+    assert "state diverges from the majority" in refused.stderr
     assert f"try: raftctl node replace {victim}" in refused.stderr
     made.run("node", "replace", victim)
     wait_until(lambda: made.run("status", "--check", code=None).code == 0, 30, "the cluster is whole again")

@@ -65,7 +65,7 @@ def test_a_cluster_that_was_moved_to_another_disk_starts_with_moved(cluster: Clu
     shutil.rmtree(data)
     early.rename(data)
     refused = made.run("node", "start", "n1", "--moved", code=1)
-    assert "made while the node ran" in refused.stderr
+    assert "without a clean shutdown" in refused.stderr
     assert "raftctl cluster recover test --into FILE" in refused.stderr, (
         "a cluster of one node has no other node to copy from"
     )
@@ -93,7 +93,7 @@ def test_a_backup_that_lacks_a_later_start_is_refused_and_a_moved_cluster_starts
     restore_copy(made, "n2")
     made.run("node", "start", "n1", "n3")
     refused = made.run("node", "start", "n2", "--moved", code=1)
-    assert "old copy of the data directory of n2" in refused.stderr
+    assert "stale copy of the data directory of n2" in refused.stderr
     assert "node replace n2" in refused.stderr
     made.run("cluster", "stop")
 
@@ -124,7 +124,7 @@ def test_an_old_copy_of_a_data_directory_is_refused(cluster: ClusterFactory) -> 
         return bool(made.nodes()[victim]["process"] != "running")
 
     wait_until(halted, 30, "the node on the copy stops")
-    assert "is an old copy" in made.run("node", "logs", victim).stdout
+    assert "is a stale copy" in made.run("node", "logs", victim).stdout
     made.run("submit", "noop", "--wait")
 
     roll_back_directory(data.with_name("latest"), data)
@@ -154,7 +154,7 @@ def test_an_old_copy_is_refused_by_a_node_that_was_restarted(
     # Accept any exit code: the node on the copy may end before the command sees that it is ready.
     made.run("node", "start", behind, victim, code=None)
     wait_until(lambda: made.nodes()[victim]["process"] != "running", 30, "the node on the copy stops")
-    assert "old copy" in made.run("node", "logs", victim).stdout
+    assert "stale copy" in made.run("node", "logs", victim).stdout
     made.run("node", "start", leader)
     made.leader()
     assert made.task(kept)["state"] == "succeeded"

@@ -115,7 +115,7 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(
     shutil.rmtree(stores()["n1"])
     refused, said = start("n1")
     assert refused.wait(COMMAND_TIMEOUT_S) == 3
-    assert "knows start " in said.read_text()
+    assert "has seen incarnation " in said.read_text()
     assert "raftctl node replace n1" in said.read_text()
     assert stores().keys() == {"n2", "n3"}
 
@@ -150,7 +150,7 @@ def test_workers_and_persons_join_by_invitation(farm: ProcessCluster, start: Sta
     wait_until_ready(farm, "anna.join")
 
     farm.run(*member, "uninvite", "anna")
-    assert "has ended or was withdrawn" in farm.run(*person, "status", code=1).stderr
+    assert "expired or was revoked" in farm.run(*person, "status", code=1).stderr
 
     # The worker finishes its task. Then it ends with a code at which systemd does not restart it.
     farm.run(*member[:2], "node", "cordon", "n1")
@@ -162,7 +162,7 @@ def test_workers_and_persons_join_by_invitation(farm: ProcessCluster, start: Sta
     for words in (options, ("--name", "w2", "--listen", f"127.0.0.1:{free_port()}")):
         refused, said = start("gpu", *words)
         assert refused.wait(COMMAND_TIMEOUT_S) == 3
-        assert "has ended or was withdrawn" in said.read_text()
+        assert "expired or was revoked" in said.read_text()
 
     # With a new invitation, it keeps its store.
     farm.run(*member, "invite", "gpu", "--role", "worker", "--force")

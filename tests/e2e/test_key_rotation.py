@@ -63,7 +63,7 @@ def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFa
     farm.run("wait", *jobs)
     assert len(farm.task("t1")["attempts"]) == 1
     removed = farm.run("--join-file", "removed.join", "status", "--timeout", "2s", code=None)
-    assert "the signing key of the cluster was replaced" in removed.stderr
+    assert "signing key was rotated" in removed.stderr
 
     # A worker that is off gets the new key from its file, which the command has written.
     farm.run("node", "stop", "w1")

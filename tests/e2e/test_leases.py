@@ -148,7 +148,7 @@ def test_a_long_attempt_survives_a_cut_that_is_longer_than_the_lease_of_its_node
     wait_until(lambda: run_ms() > 240_000, 400, "the task has a lease of 24 s")
     five.run("isolate", node)
     wait_until(lambda: five.nodes()[node]["health"] == "unreachable", 60, "the lease of its node has expired")
-    assert "to come back" in str(five.run("task", "explain", task))
+    assert "to reconnect" in str(five.run("task", "explain", task))
     five.run("heal")
     wait_until(lambda: five.nodes()[node]["health"] == "up", 60, "its node is back")
     assert is_pid_alive(first)

@@ -35,11 +35,11 @@ def test_a_task_is_a_user_of_its_cluster_until_it_ends(pair: ProcessCluster, nod
     task_id = pair.submit("--wait", "--require", f"at={node}", *shell(script))
     output = pair.run("logs", task_id)
     assert output.stdout.startswith("t")
-    assert "SetSettings needs the role operator" in output.stderr
+    assert "SetSettings requires the role operator" in output.stderr
     token = (pair.home / "token").read_text().strip()
     with (
         Client(replace(pair.endpoints(pair.nodes()["n1"]["address"]), token=token)) as late,
-        pytest.raises(Unauthenticated, match=f"an attempt of {task_id} that has ended"),
+        pytest.raises(Unauthenticated, match=f"token of {task_id} is invalid or has expired"),
     ):
         late.status()
     found = subprocess.run(["grep", "-rl", "--", token, pair.directory], capture_output=True, check=False)

@@ -24,7 +24,7 @@ def test_the_work_survives_the_loss_of_two_disks(cluster: ClusterFactory) -> Non
     assert "nodes still running: n1, n2, n3" in old.run(*recover, code=1).stderr
     old.run("kill", "n1", "n2", "n3")
     one_lost = ("cluster", "recover", "--lost", lost[0], "--into", "x")
-    assert "are intact, and a majority" in old.run(*one_lost, code=1).stderr
+    assert "are intact and form a quorum" in old.run(*one_lost, code=1).stderr
     for name in lost:
         shutil.rmtree(old.directory / name / "data")
     assert f"--lost {','.join(lost)}" in old.run(*one_lost, code=1).stderr

@@ -235,7 +235,7 @@ def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessClust
     assert digest not in {blob["digest"] for blob in three.json("blob", "list", "--unused")}
 
     other = three.run("blob", "put", "-", "--name", "scenes/city-1", code=6, stdin="other bytes")
-    assert "can never refer to other bytes" in other.stderr
+    assert "is permanently bound" in other.stderr
     refused = three.run("blob", "remove", digest, code=6)
     assert "remove its names" in refused.stderr
 

@@ -291,13 +291,13 @@ def test_a_changed_letter_in_a_key_is_found(table: dict[str, Reader], tmp_path: 
     valid = table[name].valid
     for place in range(valid.index(b"-----BEGIN"), len(valid) - 5, 13):
         changed = valid[:place] + (b"z" if valid[place] < ord("a") else b"A") + valid[place + 1 :]
-        assert "damaged" in get_rejection(table[name], tmp_path, make_writer(changed)), place
+        assert "corrupt" in get_rejection(table[name], tmp_path, make_writer(changed)), place
 
 
 def test_a_key_needs_its_own_certificate(tmp_path: Path) -> None:
     other = msgspec.structs.replace(MEMBER, signing_key=create_signer(1).key.decode())
     join_file.write(tmp_path / "m1.join", other)
-    with pytest.raises(ConfigError, match="do not belong together"):
+    with pytest.raises(ConfigError, match="do not match"):
         join_file.read(tmp_path / "m1.join", verify=True)
 
 
@@ -312,10 +312,10 @@ def negative_size() -> bytes:
     [
         ((encode_manifest(MANIFEST), encode_member("state/0", b"junk" * 9)), "cannot be restored"),
         ((encode_manifest(MANIFEST),), "the tasks are missing"),
-        ((encode_manifest(MANIFEST), STATE, encode_member(BLOB, b"other")), "have the digest"),
-        ((encode_manifest(MANIFEST), STATE, negative_size()), "has -1 bytes"),
+        ((encode_manifest(MANIFEST), STATE, encode_member(BLOB, b"other")), "digest mismatch"),
+        ((encode_manifest(MANIFEST), STATE, negative_size()), ": -1 bytes"),
         ((encode_manifest(replace(MANIFEST, made_at_ms=10**30)), STATE), "made_at_ms"),
-        ((encode_header("about.json", 1 << 40),), "has 1099511627776 bytes"),
+        ((encode_header("about.json", 1 << 40),), ": 1099511627776 bytes"),
     ],
     ids=["junk", "no state", "wrong blob", "size", "date", "huge"],
 )

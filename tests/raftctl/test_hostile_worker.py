@@ -204,8 +204,8 @@ def test_the_kinds_of_a_worker_do_not_fill_the_state(attacker: HostileWorker) ->
 
 def test_a_result_or_a_file_that_is_not_stored_fails_the_attempt(attacker: HostileWorker) -> None:
     for fields, reason in (
-        ({"result": pb.TaskResult(blob=NOWHERE), "blob_holders": ["n1"]}, "has not stored"),
-        ({"output_files": {"a": NOWHERE}}, "has not stored"),
+        ({"result": pb.TaskResult(blob=NOWHERE), "blob_holders": ["n1"]}, "was never stored"),
+        ({"output_files": {"a": NOWHERE}}, "was never stored"),
         ({"output_files": {"../a": NOWHERE}}, "relative path"),
         ({"output_files": {str(number): NOWHERE for number in range(501)}}, "501 files"),
     ):
@@ -237,10 +237,10 @@ def test_a_worker_records_only_real_copies_for_its_own_attempts(attacker: Hostil
     for blob, holders, task_id, reason in (
         (NOWHERE, ["n1"], own, "n1 does not have"),
         (copied, ["n1", "n2"], own, "n2 does not have"),
-        (copied, ["w1"], own, "no other node w1"),
+        (copied, ["w1"], own, "peer w1 not found"),
         (pb.BlobRef(digest=copied.digest, size_bytes=7), ["n1"], own, "n1 does not have"),
-        (copied, [], 1, "does not run"),
-        (copied, ["n1"], 0, "does not run"),
+        (copied, [], 1, "is not running"),
+        (copied, ["n1"], 0, "is not running"),
     ):
         with pytest.raises(RaftdError, match=reason):
             attacker.call(
@@ -253,7 +253,7 @@ def test_a_worker_learns_no_names_of_blobs(attacker: HostileWorker) -> None:
     digest = attacker.cluster.put_blob(b"model")
     attacker.cluster.propose(commands.NameBlob("model", digest))
     assert b"model" not in attacker.call("Blobs/Stat", blobs_pb2.StatBlobRequest(digest=digest))
-    with pytest.raises(RaftdError, match="by their digests"):
+    with pytest.raises(RaftdError, match="only by digest"):
         attacker.call("Blobs/Stat", blobs_pb2.StatBlobRequest(name="model"))
 
 
@@ -262,7 +262,7 @@ def test_copies_of_output_with_bad_values_are_refused(
     attacker: HostileWorker, piece: tuple[object, ...]
 ) -> None:
     batch = json.dumps([[int(attacker.start()["task_id"][1:]), 1, *piece]]).encode() + b"\n"
-    with pytest.raises(RaftdError, match="not a batch"):
+    with pytest.raises(RaftdError, match="invalid output batch"):
         attacker.call("Scheduler/StoreLogs", pb.StoreLogsRequest(batch=batch))
 
 

@@ -26,7 +26,7 @@ securityContext:
 {{/* Container spec shared by members and workers. */}}
 {{- define "raft.container" -}}
 name: raftd
-image: {{ required "name the image that you have built from contrib/Dockerfile: --set image=IMAGE" .Values.image | quote }}
+image: {{ required "an image built from contrib/Dockerfile is required: --set image=IMAGE" .Values.image | quote }}
 securityContext:
   allowPrivilegeEscalation: false
   capabilities: {drop: [ALL]}

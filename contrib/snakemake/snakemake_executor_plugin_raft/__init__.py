@@ -62,9 +62,7 @@ class Executor(RemoteExecutor):
             accepted = error
         if isinstance(accepted, Exception):
             self._in_flight = None
-            self.report_job_error(
-                SubmittedJobInfo(job), f"The cluster refused it: {_format_error(accepted)}\n"
-            )
+            self.report_job_error(SubmittedJobInfo(job), f"Submission rejected: {_format_error(accepted)}\n")
             return
         self._unfinished.add(accepted.task_id)
         self._in_flight = None
@@ -142,7 +140,7 @@ class Executor(RemoteExecutor):
         task_id = info.external_jobid
         self._unfinished.discard(task_id)
         if task is None:
-            self.report_job_error(info, f"The record of task {task_id} was deleted, so its end is unknown.\n")
+            self.report_job_error(info, f"Task {task_id} was evicted; its outcome is unknown.\n")
         elif task.state == "succeeded":
             self.report_job_success(info)
         else:

@@ -69,8 +69,8 @@ class AdmissionControl:
         """Reject an executor whose version, name or incarnation conflicts with the replicated state."""
         if hello.format < self._member.state.format:
             raise VersionTooOld(
-                f"{hello.name} has raftd {hello.version}, which knows the formats up to {hello.format}; the cluster "
-                f"uses format {self._member.state.format} of raftd {__version__}",
+                f"{hello.name} runs raftd {hello.version}, which supports formats up to {hello.format}; the "
+                f"cluster uses format {self._member.state.format} of raftd {__version__}",
                 hint=f"install raftd {__version__} on {hello.name}",
             )
         if hello.store_id in self._member.state.removed_stores:
@@ -80,7 +80,7 @@ class AdmissionControl:
         stores = {member.store_id for member in self._member.state.members if member.name == hello.name}
         node = self._member.state.nodes.get(hello.name)
         if hello.temporary and (stores if node is None else {node.store_id}) - {hello.store_id}:
-            raise NameTaken(f"another node has the name {hello.name}", hint="choose another --name")
+            raise NameTaken(f"node name {hello.name} is already in use", hint="choose another --name")
         # Registration checks the name and store too, but by then the new session has replaced any other with that name.
         # A misnamed executor would disconnect the rightful one.
         for member in self._member.state.members:
@@ -94,9 +94,9 @@ class AdmissionControl:
         same_store = node is not None and node.store_id == hello.store_id
         if node is not None and same_store and node.incarnation > hello.incarnation:
             raise OldCopy(
-                f"the data directory of {hello.name}, store {hello.store_id:016x}, is an old copy: its incarnation is "
-                f"{hello.incarnation}, but the latest incarnation of this store is {node.incarnation}",
-                hint="this copy lacks later changes: remove the node, and let it join with a new directory",
+                f"the data directory of {hello.name}, store {hello.store_id:016x}, is a stale copy: "
+                f"incarnation {hello.incarnation}, but the latest is {node.incarnation}",
+                hint="remove the node and rejoin with a new data directory",
             )
         if node is not None and node.dismissal and node.incarnation != hello.incarnation:
             raise Unavailable(still_leaving_error(node).message)  # a Welcome would make it look ready
@@ -106,7 +106,7 @@ class AdmissionControl:
             and node.incarnation == hello.incarnation
             and node.health is Health.LOST
         ):
-            raise IncarnationLost(f"incarnation {hello.incarnation} of {hello.name} counts as lost")
+            raise IncarnationLost(f"incarnation {hello.incarnation} of {hello.name} was declared lost")
 
     def _name_conflict_error(self, node: Node, hello: Hello) -> RaftdError:
         """Return the error for a name whose owner still holds a lease.
@@ -115,12 +115,12 @@ class AdmissionControl:
         """
         if self._is_responsive(node.name):
             return NameTaken(
-                f"another node with the name {node.name} is up at {node.address}: it has store {node.store_id:016x}, "
-                f"and this one has store {hello.store_id:016x}",
+                f"node name {node.name} is already in use at {node.address} by store {node.store_id:016x} "
+                f"(this is store {hello.store_id:016x})",
                 hint="stop one of them, or start this one with another --name and a new --data-dir",
             )
         return Unavailable(
-            f"the name {node.name} belongs to store {node.store_id:016x}, which is silent, until its lease ends",
+            f"node name {node.name} is held by unreachable store {node.store_id:016x} until its lease expires",
             hint=f"wait, or if that node is off: raftctl node declare-dead {node.name}",
         )
 
@@ -132,8 +132,8 @@ class AdmissionControl:
         nonce = self.start_nonces.setdefault((hello.store_id, hello.incarnation), hello.start)
         if nonce != hello.start:
             raise StoreTwice(
-                f"{hello.name} at {hello.address} uses store {hello.store_id:016x} with incarnation "
-                f"{hello.incarnation}, and so does another process: its data directory was copied",
+                f"{hello.name} at {hello.address} shares store {hello.store_id:016x}, incarnation "
+                f"{hello.incarnation}, with another process: its data directory was copied",
                 hint="stop both processes, and replace the node: raftctl node replace NODE",
             )
 
@@ -189,15 +189,15 @@ def _validate_fields(hello: Hello) -> None:
     Raises:
         InvalidRequest: a value is empty, unknown, malformed or too large.
     """
-    source = f"the Hello of executor {hello.name[:MAX_NAME_CHARS]!r}"
+    source = f"registration of {hello.name[:MAX_NAME_CHARS]!r}"
     try:
         check_name("the name", hello.name)
         split_reachable_address("the address", hello.address)
     except ConfigError as error:
-        raise InvalidRequest(f"{source} is refused: {error.message}", hint=error.hint) from None
+        raise InvalidRequest(f"{source} rejected: {error.message}", hint=error.hint) from None
     if (hello.role, hello.name) == ("worker", "leader"):
         raise InvalidRequest(
-            f"{source} is refused: commands use this word for the member that leads",
+            f"{source} rejected: the name is reserved",
             hint="start it with another --name and a new --data-dir",
         )
     texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
@@ -209,7 +209,7 @@ def _validate_fields(hello: Hello) -> None:
         or not all(text.isprintable() for text in texts)
     ):
         raise InvalidRequest(
-            f"{source} contains a value that is empty, unknown, too long or not printable",
+            f"{source} has an empty, unknown, too long or unprintable value",
             hint=f"use at most {MAX_SLOTS} slots, {MAX_KINDS} kinds and {MAX_LABELS} labels, with printable names",
         )
 

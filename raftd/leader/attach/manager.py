@@ -194,12 +194,12 @@ class SessionManager:
             async with asyncio.timeout(HELLO_TIMEOUT_S):
                 first = await anext(incoming)
         except (TimeoutError, StopAsyncIteration):
-            raise InvalidRequest("an Attach stream begins with a Hello") from None
+            raise InvalidRequest("an Attach stream must begin with a Hello") from None
         hello = first.hello
         if hello is None:
-            raise InvalidRequest("an Attach stream begins with a Hello")
+            raise InvalidRequest("an Attach stream must begin with a Hello")
         if not self._leases.active:
-            raise NoLeader("this node does not lead")
+            raise NoLeader("this node is not the leader")
         self._admission.admit(hello)
         session = Session(hello)
         old = self._sessions.get(hello.name)
@@ -382,11 +382,13 @@ class SessionManager:
                 Unavailable(f"store {effect.node.store_id:016x} has registered as {effect.node.name}")
             )
         elif effect.change in (NodeChange.LOST, NodeChange.STOPPED) or effect.node.incarnation > incarnation:
-            session.close(IncarnationLost(f"incarnation {incarnation} of {effect.node.name} counts as lost"))
+            session.close(
+                IncarnationLost(f"incarnation {incarnation} of {effect.node.name} was declared lost")
+            )
         elif effect.change is NodeChange.UNREACHABLE:
             # The executor must reconcile its attempts before its lease is renewed, because some of them may have been
             # requeued.
-            session.close(Unavailable(f"{effect.node.name} counts as unreachable, and must register again"))
+            session.close(Unavailable(f"{effect.node.name} was marked unreachable and must register again"))
         elif effect.node.incarnation == incarnation:
             session.registered = True
 

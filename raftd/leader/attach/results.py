@@ -167,7 +167,7 @@ def _verify_blobs(report: AttemptEnded, state: State) -> AttemptEnded:
     def verify(ref: BlobRef) -> BlobRef:
         record = state.blob(ref.digest) if ref.digest in stored else None
         if record is None:
-            raise InvalidArguments(f"it has returned blob {ref.digest[:12]!r}, which it has not stored")
+            raise InvalidArguments(f"returned blob {ref.digest[:12]!r} was never stored")
         return replace(ref, size_bytes=record.ref.size_bytes)
 
     if reason := validate_outputs(report.output_files):

@@ -76,7 +76,7 @@ class Session:
     def push(self, message: AttachDown) -> None:
         """Queue a message for the executor."""
         if len(self._queue) >= MAX_QUEUED_MESSAGES:
-            self.close(Unavailable(f"{self.hello.name} does not read its messages"))
+            self.close(Unavailable(f"{self.hello.name} is not reading its messages"))
             return
         self._queue.append(message)
         self._wake.set()

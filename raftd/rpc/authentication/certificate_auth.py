@@ -114,7 +114,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         return Authorizer(method, principal, check)
 
     def _partition_error(self, peer: str) -> PeerUnreachable:
-        return PeerUnreachable(f"{self._local.name} cannot reach {peer}: the network between them is cut")
+        return PeerUnreachable(f"{self._local.name} cannot reach {peer}: network partitioned")
 
 
 def _authenticate(context: Context, sender: CallerIdentity, local: LocalNode) -> Principal:
@@ -123,7 +123,7 @@ def _authenticate(context: Context, sender: CallerIdentity, local: LocalNode) ->
     subject = parse_subject(auth_context.get("x509_subject_alternative_name", ()))
     if sender.store_id != subject.store_id:
         raise WrongIdentity(
-            f"the call names store {hex_id(sender.store_id)} as its sender, but the certificate belongs to store "
+            f"sender store {hex_id(sender.store_id)} does not match the certificate's store "
             f"{hex_id(subject.store_id)}",
             hint="start each node with its own join file and data directory",
         )

@@ -95,7 +95,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         """
         if FROM_NAME in metadata or FORWARDED_KEY in metadata:
             raise Refused(
-                "this is a call between nodes, which need a certificate",
+                "peer RPCs require a certificate",
                 hint="start the node with its join file: raftd run --join-file FILE",
             )
         token = _bearer_token(metadata)
@@ -108,7 +108,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         if (invitation := InvitationToken.parse(token)) is not None:
             return self._verifier.authenticate_invitation(invitation)
         raise Unauthenticated(
-            f"the call has {'a wrong token' if token else 'no token'}",
+            f"the request has {'a wrong token' if token else 'no token'}",
             hint="use a join file of this cluster: raftctl --join-file FILE",
         )
 

@@ -337,7 +337,7 @@ def _plan_client_timeouts(view: PlanningView, observations: Observations, limit:
         for client in observations.expired_clients
         for task in sorted(state.indexes.clients.get(client, ()))
     ]
-    reason = f"its client has not reported for {state.settings.client_timeout_ms // 1000} s"
+    reason = f"no heartbeat from its client for {state.settings.client_timeout_ms // 1000} s"
     commands = (
         Cancel(task_id, reason=reason)
         for task_id in tasks

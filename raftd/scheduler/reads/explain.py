@@ -106,12 +106,12 @@ def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
     """Explain a schedule, with the node verdicts that would apply to its runs."""
     task = as_pending.task
     assert task.schedule is not None
-    waits = [*_pause_waits(state, task), f"its next date, {format_utc(task.schedule.next_date_ms)}"]
+    waits = [*_pause_waits(state, task), f"its next run at {format_utc(task.schedule.next_date_ms)}"]
     if has_active_run(state, task.schedule):
-        waits.append(f"its last run t{task.schedule.last_run} to end")
+        waits.append(f"its last run t{task.schedule.last_run} to finish")
     if state.awaits_uncordon:
         waits.append("a node to be uncordoned")
-    summary = f"t{task.id} is a schedule, and waits for {', and for '.join(waits)}"
+    summary = f"t{task.id} is a schedule waiting for {', and for '.join(waits)}"
     return replace(as_pending, summary=summary, waits=tuple(waits), ahead=0)
 
 
@@ -120,18 +120,18 @@ def _explain_running(state: State, task: Task, lease_left_ms: int | None) -> Exp
     if node.health is Health.UP:
         return Explanation(task, summary)
     deadline = "" if lease_left_ms is None else f" within {-(-lease_left_ms // 1_000)} s"
-    wait = f"{node.name} to come back; if it does not{deadline}, the task starts elsewhere"
-    return Explanation(task, f"{summary}; waits for {wait}", (wait,))
+    wait = f"{node.name} to reconnect; if it does not{deadline}, the task is requeued"
+    return Explanation(task, f"{summary}; waiting for {wait}", (wait,))
 
 
 def _describe_running(state: State, task: Task) -> str:
     attempt = task.attempts[-1]
     slots = ", ".join(map(str, attempt.slots))
-    summary = f"t{task.id} runs on {attempt.node}, slot{'s' * bool(attempt.extra_slots)} {slots}"
+    summary = f"t{task.id} is running on {attempt.node}, slot{'s' * bool(attempt.extra_slots)} {slots}"
     summary += f", attempt {attempt.number}"
     if task.id in state.nodes[attempt.node].waiting:
-        summary += ", and waits for other tasks"
-    return summary if attempt.stopping is None else f"{summary}, and has been asked to stop: {attempt.reason}"
+        summary += ", and is waiting for other tasks"
+    return summary if attempt.stopping is None else f"{summary}, and is stopping: {attempt.reason}"
 
 
 def _explain_prefetched(state: State, task: Task) -> Explanation:
@@ -139,10 +139,8 @@ def _explain_prefetched(state: State, task: Task) -> Explanation:
     node = state.nodes[attempt.node]
     queue = prefetched_on(node, attempt.slot)
     ahead = [node.executing[attempt.slot], *queue[: queue.index(task.id)]]
-    wait = (
-        f"its turn on slot {attempt.slot} of {node.name}, after {', '.join(f't{other}' for other in ahead)}"
-    )
-    return Explanation(task, f"t{task.id} waits for {wait}", (wait,))
+    wait = f"slot {attempt.slot} of {node.name}, after {', '.join(f't{other}' for other in ahead)}"
+    return Explanation(task, f"t{task.id} is waiting for {wait}", (wait,))
 
 
 def _explain_pending(
@@ -165,12 +163,12 @@ def _explain_pending(
     )
     ahead, other_owners = (0, 0) if waits else _count_ahead(state, task, disconnected, now_ms)
     if waits:
-        summary = f"t{task.id} waits for {waits[0]}"
+        summary = f"t{task.id} is waiting for {waits[0]}"
         if len(waits) > 1:
             summary += f", and {len(waits) - 1} more"
     elif not any(verdict.fits for verdict in verdicts):
         waits.append("a node that can run it")
-        summary = f"t{task.id} waits for a node that can run it; none of the {len(verdicts)} nodes can"
+        summary = f"t{task.id} is waiting for a node that can run it; none of the {len(verdicts)} nodes can"
         any_python = replace(cls, python="")
         if versions := cls.python and python_mismatch(
             state, cls.python, lambda node: can_run(node, any_python, now_ms)
@@ -181,14 +179,14 @@ def _explain_pending(
     else:
         closest = min(missing, key=lambda name: len(missing[name]))
         waits.append(f"{' and '.join(missing[closest])} to become free")
-        summary = f"t{task.id} waits for {waits[0]}"
+        summary = f"t{task.id} is waiting for {waits[0]}"
         if cls.needs is not None:
             summary += f"; on {closest}, {'; '.join(missing[closest].values())}"
         if other_owners:
             waits.append(
-                f"its turn among {other_owners + 1} owners: the one with the fewest slots or GPUs is next"
+                f"its fair share among {other_owners + 1} owners: whoever uses the fewest slots or GPUs is next"
             )
-    if ahead:
+    if ahead:  # clients match this wording to group similar tasks
         waits.append(
             f"{ahead} tasks before it in the queue" if ahead > 1 else "one task before it in the queue"
         )
@@ -206,15 +204,15 @@ def _pause_waits(state: State, task: Task) -> list[str]:
 
 
 def _dependency_wait(state: State, task: Task, dep: Dependency) -> str:
-    verb = {Condition.OK: "succeed", Condition.FAILED: "fail"}.get(dep.condition, "end")
+    verb = {Condition.OK: "succeed", Condition.FAILED: "fail"}.get(dep.condition, "finish")
     if dep.job:
         job = state.jobs.get(dep.target)
         if job is not None and job.id == task.job_id:
-            return f"its turn: j{job.id} runs at most {job.max_running} tasks at once"
+            return f"its turn: j{job.id} runs at most {job.max_running} tasks concurrently"
         remaining = 0 if job is None else job.pending + job.running + job.retrying
         if dep.condition is Condition.FAILED:
-            return f"j{dep.target} to end without success ({remaining} tasks have not ended)"
-        return f"all tasks of j{dep.target} to {verb} ({remaining} have not ended)"
+            return f"j{dep.target} to finish unsuccessfully ({remaining} tasks unfinished)"
+        return f"all tasks of j{dep.target} to {verb} ({remaining} unfinished)"
     target = state.tasks.get(dep.target)
     return f"t{dep.target} ({_state_name(target)}) to {verb}"
 
@@ -228,7 +226,7 @@ def _delay_wait(task: Task, now_ms: int) -> str:
     remaining_ms = task.not_before_ms - now_ms
     countdown = f"{remaining_ms // 1_000}.{remaining_ms % 1_000 // 100} s"
     if not task.attempts:
-        return f"the end of its delay, in {countdown}"
+        return f"its delay to expire in {countdown}"
     attempt = task.attempts[-1]
     outcome = "" if attempt.outcome is None else f" ({attempt.outcome.name.lower()})"
     return f"the retry after attempt {attempt.number}{outcome}, in {countdown}"
@@ -258,7 +256,7 @@ def _count_ahead(state: State, task: Task, disconnected: frozenset[str], now_ms:
 def _check_node(node: Node, cls: TaskClass, disconnected: frozenset[str], now_ms: int) -> list[str]:
     """Like ``unfit_reasons``, but also report a disconnected node."""
     detached = node.health is Health.UP and node.name in disconnected
-    return [*["it has no working connection to the leader"] * detached, *unfit_reasons(node, cls, now_ms)]
+    return [*["not connected to the leader"] * detached, *unfit_reasons(node, cls, now_ms)]
 
 
 def _shortages(state: State, node: Node, cls: TaskClass, holds: Sequence[Hold]) -> dict[str, str]:
@@ -276,16 +274,16 @@ def _shortages(state: State, node: Node, cls: TaskClass, holds: Sequence[Hold]) 
 
 
 def _slot_shortage(node: Node, needed: int, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
-    resource, free = "a slot" if needed == 1 else f"{needed} slots of one node", node.slots_free
+    resource, free = "a slot" if needed == 1 else f"{needed} slots on one node", node.slots_free
     held_slots = sum([hold.task_class.slots for hold in holds])
     if free < needed:
-        detail = f"{free} of its {node.slots} slots {'is' if free == 1 else 'are'} free, {needed} are needed"
-        yield resource, detail if free else "all its slots are busy"
+        detail = f"{free} of {node.slots} slots free, {needed} requested"
+        yield resource, detail if free else "all slots are busy"
     elif free - held_slots < needed:
         verb = "needs" if len(holds) == 1 else "need"
         yield (
             resource,
-            f"its free slots are kept for {_hold_ids(holds)}, which {verb} {held_slots} slot{'s' * (held_slots > 1)}",
+            f"free slots are reserved for {_hold_ids(holds)}, which {verb} {held_slots} slot{'s' * (held_slots > 1)}",
         )
 
 
@@ -299,16 +297,16 @@ def _capacity_shortage(
     if free.try_fit(Needs(needs.memory_mib)) is None:
         users = _format_running(state, [task_id for task_id, used in running.items() if used.memory_mib])
         spare, need = format_memory(max(free.memory_mib, 0)), format_memory(needs.memory_mib)
-        yield "memory", f"its memory is used by {users}: {spare} free, {need} needed"
+        yield "memory", f"memory is used by {users}: {spare} free, {need} requested"
     elif surplus.try_fit(Needs(needs.memory_mib)) is None:
-        yield "memory", f"its free memory is kept for {_hold_ids(holds)}"
+        yield "memory", f"free memory is reserved for {_hold_ids(holds)}"
     gpus = Needs(milli_gpus=needs.milli_gpus)
     if free.try_fit(gpus) is None:
         users = _format_running(state, [task_id for task_id, used in running.items() if used.milli_gpus])
         spare, need = format_gpus(free.free_share(free.best_gpus(gpus), gpus)), format_gpus(needs.milli_gpus)
-        yield "GPUs", f"its GPUs are used by {users}: {spare} free, {need} needed"
+        yield "GPUs", f"GPUs are used by {users}: {spare} free, {need} requested"
     elif surplus.try_fit(gpus) is None:
-        yield "GPUs", f"its free GPUs are kept for {_hold_ids(holds)}"
+        yield "GPUs", f"free GPUs are reserved for {_hold_ids(holds)}"
 
 
 def _limit_shortage(state: State, needs: Needs, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
@@ -320,7 +318,7 @@ def _limit_shortage(state: State, needs: Needs, holds: Sequence[Hold]) -> Iterat
         if len(running) >= cap:
             yield resource, f"{resource} is used by {_format_running(state, running)}"
         elif len(running) + len(limit_holds) >= cap:
-            yield resource, f"{resource} is kept for {_hold_ids(limit_holds)}"
+            yield resource, f"{resource} is reserved for {_hold_ids(limit_holds)}"
 
 
 def _hold_ids(holds: Sequence[Hold]) -> str:
@@ -332,7 +330,7 @@ def _format_running(state: State, task_ids: Collection[int]) -> str:
     text = _format_ids(sorted(task_ids))
     if waiting := filter_waiting(state, sorted(task_ids)):
         subject = f"{_format_ids(waiting)} {'waits' if len(waiting) == 1 else 'wait'}"
-        text += f" ({subject} for other tasks; if that includes this one, it waits for ever)"
+        text += f" ({subject} for other tasks; a deadlock if they include this one)"
     return text
 
 

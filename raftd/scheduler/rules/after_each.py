@@ -31,8 +31,8 @@ def resolve_pairwise(
     if array.size > state.settings.max_array:
         return Rejection(
             "invalid_request",
-            f"the array has {array.size} tasks; with --after-each, the limit is {state.settings.max_array}",
-            "submit both arrays in parts",
+            f"the job array has {array.size} tasks (limit with --after-each: {state.settings.max_array})",
+            "submit both arrays in batches",
         )
     columns: dict[Dependency, list[int]] = {}
     for dep in after:
@@ -78,23 +78,21 @@ def _find_partners(state: State, job_id: int, array: ArraySpec, owner: str) -> l
         return job_not_found(job_id)
     if not job.kind:
         return Rejection(
-            "invalid_request", f"--after-each needs an array, and j{job_id} is a graph", "--after instead"
+            "invalid_request", f"--after-each requires a job array; j{job_id} is a graph", "--after instead"
         )
     upstream_size, size = job.total + len(job.reused), array.size + len(array.reused)
     if upstream_size != size or job.id in state.arrays:
         rule = "the same length" if upstream_size != size else f"at most {state.settings.max_array} tasks"
-        message = f"--after-each needs {rule}: j{job_id} has {upstream_size} tasks, this one {size}"
+        message = f"--after-each requires {rule}: j{job_id} has {upstream_size} tasks, this one {size}"
         return Rejection("invalid_request", message, _MATCH_HINT)
     task_ids = {task.index: task.task_id for task in array_tasks(state, job)}
     partner_ids = []
     for index in array.indexes:
         if index not in task_ids and None not in task_ids:
-            return Rejection("invalid_request", f"j{job_id} has no task with the index {index}", _MATCH_HINT)
+            return Rejection("invalid_request", f"j{job_id} has no task with index {index}", _MATCH_HINT)
         partner = state.effective_task(task_ids.get(index, 0))
         if partner is None:
-            message = (
-                f"--after-each needs the task of j{job_id} with the index {index}, whose record was deleted"
-            )
+            message = f"--after-each requires index {index} of j{job_id}, which was evicted"
             return Rejection("task_not_found", message, f"--after j{job_id}")
         # The comparison would be an oracle for guessing another owner's values.
         if array.parameters and partner.spec.owner != owner:

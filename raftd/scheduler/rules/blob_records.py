@@ -23,7 +23,7 @@ MAX_BLOB_BYTES = 1 << 50
 MAX_NAME_CHARS = 255
 MAX_NAMES = 1_000_000
 
-LOST_BLOB_HINT = "run the task that returned it again, or store the same file again: raftctl blob put FILE"
+LOST_BLOB_HINT = "rerun the task that produced it, or upload it again: raftctl blob put FILE"
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
@@ -48,7 +48,7 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
     """Record new replicas of a blob, or pin a blob that an attempt is about to store."""
     state, ref = ctx.state, command.ref
     if not is_valid_ref(ref):
-        return Rejection("invalid_request", f"{ref.digest[:80]!r} is not a valid reference to a blob")
+        return Rejection("invalid_request", f"invalid blob reference {ref.digest[:80]!r}")
     record = state.blob(ref.digest)
     if record is not None and record.ref != ref:
         return Rejection(
@@ -159,7 +159,7 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
     """
     state, name = ctx.state, command.name
     if not 0 < len(name) <= MAX_NAME_CHARS:
-        return Rejection("invalid_request", f"the name of a blob has 1 to {MAX_NAME_CHARS} characters")
+        return Rejection("invalid_request", f"a blob name must have 1 to {MAX_NAME_CHARS} characters")
     record = find_blob(state, command.digest)
     if record is None:
         return _not_found(command.digest)
@@ -169,13 +169,11 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
     if binding is not None and binding.digest != command.digest:
         return Rejection(
             "name_taken",
-            f"the name {name!r} refers to blob {binding.digest[:12]}, and can never refer to other bytes",
+            f"name {name!r} is permanently bound to blob {binding.digest[:12]}",
             "choose another name, for example with a version",
         )
     if binding is None and len(state.blob_names) >= MAX_NAMES:
-        return Rejection(
-            "invalid_request", f"there are {MAX_NAMES} names of blobs already, which is the limit"
-        )
+        return Rejection("invalid_request", f"too many blob names (limit: {MAX_NAMES})")
     state.put_blob_name(BlobName(name, command.digest))
     return Named(name, record.ref)
 
@@ -184,7 +182,7 @@ def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
     """Remove a name. The blob is garbage-collected once nothing else references it."""
     binding = ctx.state.blob_names.get(command.name)
     if binding is None or binding.removed:
-        return Rejection("blob_not_found", f"no blob has the name {command.name[:MAX_NAME_CHARS]!r}")
+        return Rejection("blob_not_found", f"blob name {command.name[:MAX_NAME_CHARS]!r} not found")
     ctx.state.put_blob_name(replace(binding, removed=True))
     return Affected(1, None)
 
@@ -192,7 +190,7 @@ def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
 def validate_files(state: State, files: Sequence[tuple[str, str]]) -> Rejection | None:
     """Check the number of input files, and that each has at least one replica."""
     if len(files) > MAX_FILES:
-        return Rejection("invalid_request", f"the task has {len(files)} files, the limit is {MAX_FILES}")
+        return Rejection("invalid_request", f"the task has {len(files)} files (limit: {MAX_FILES})")
     for name, digest in files:
         if (record := find_blob(state, digest)) is None or not record.holders:
             return (_lost_error if record else _not_found)(
@@ -204,14 +202,14 @@ def validate_files(state: State, files: Sequence[tuple[str, str]]) -> Rejection 
 def _not_found(digest: str, purpose: str = "") -> Rejection:
     return Rejection(
         "blob_not_found",
-        f"there is no blob {digest[:12]!r}{purpose}",
-        "store it first; unused blobs are deleted after a while",
+        f"blob {digest[:12]!r}{purpose} not found",
+        "upload it first; unused blobs are garbage-collected",
     )
 
 
 def _lost_error(digest: str, purpose: str = "") -> Rejection:
     return Rejection(
-        "blob_not_found", f"blob {digest[:12]}{purpose} is lost: no member has a copy", LOST_BLOB_HINT
+        "blob_not_found", f"blob {digest[:12]}{purpose} is lost: no member has a replica", LOST_BLOB_HINT
     )
 
 

@@ -75,7 +75,7 @@ def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> T
         return state.tasks.get(task_id) or task_not_found(task_id)
     if job_id is not None and task_id is None:
         return state.jobs.get(job_id) or job_not_found(job_id)
-    return Rejection("invalid_request", "the command must name either a task or a job")
+    return Rejection("invalid_request", "expected either a task or a job")
 
 
 def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
@@ -85,11 +85,11 @@ def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
         return task_not_found(command.task_id)
     attempt = task.current
     if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
-        return Rejection("stale_token", f"attempt {command.attempt} of t{task.id} is not the current one")
+        return Rejection("stale_token", f"attempt {command.attempt} of t{task.id} is stale")
     if command.reason is StopReason.WITHDRAWN and task.state is not TaskState.RESERVED:
-        return Rejection("rejected", f"t{task.id} does not wait for its slot any more", retryable=True)
+        return Rejection("rejected", f"t{task.id} is no longer prefetched", retryable=True)
     if command.reason is StopReason.TIMED_OUT and task.state is TaskState.RESERVED:
-        message = f"t{task.id} still waits for its slot, so its run timeout has not begun"
+        message = f"t{task.id} cannot time out before it starts"
         return Rejection("rejected", message, retryable=True)
     _request_stop(ctx, task, command.reason, stored_strings.STOP_REASONS[command.reason])
     return Marked(task.id)
@@ -103,7 +103,7 @@ def expire(ctx: ApplyContext, command: Expire) -> Reply:
     is_queued = task.state is TaskState.PENDING and not task.after
     deadline_ms = queue_deadline_ms(task) if is_queued else None
     if deadline_ms is None or deadline_ms > ctx.now_ms:
-        return Rejection("rejected", f"the queue timeout of task t{task.id} has not passed", retryable=True)
+        return Rejection("rejected", f"the queue timeout of t{task.id} has not expired", retryable=True)
     reason = stored_strings.QUEUE_TIMEOUT.format(timeout_ms=task.spec.queue_timeout_ms)
     finish_pending(ctx, task, TaskState.FAILED, reason)
     return Expired(task.id)

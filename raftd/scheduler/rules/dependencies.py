@@ -66,17 +66,13 @@ def merge_duplicates(deps: Sequence[Dependency]) -> tuple[Dependency, ...]:
 def validate_conditions(deps: Sequence[Dependency]) -> Rejection | None:
     """Reject contradictory conditions, and ``Condition.EACH`` anywhere but between two arrays."""
     if any(dep.condition is Condition.EACH for dep in deps):
-        return Rejection(
-            "invalid_request",
-            "--after-each needs two arrays: the earlier job, and this one",
-            "--after instead",
-        )
+        return Rejection("invalid_request", "--after-each requires two job arrays", "--after instead")
     must_fail = {(dep.job, dep.target) for dep in deps if dep.condition is Condition.FAILED}
     if any(dep.condition is Condition.OK and (dep.job, dep.target) in must_fail for dep in deps):
         return Rejection(
             "invalid_request",
-            "the task could never start: the same task or job must both fail and succeed",
-            "leave out one of the two; --in requires success, too",
+            "conflicting dependencies: the same task or job must both fail and succeed",
+            "omit one of them; --in also requires success",
         )
     return None
 
@@ -86,15 +82,15 @@ def validate_edges(state: State, count: int) -> Rejection | None:
     if count > MAX_EDGES:
         return Rejection(
             "invalid_request",
-            f"the tasks have {count} dependencies in total, the limit is {MAX_EDGES}",
-            "submit one task that has these dependencies, and let the other tasks depend only on it",
+            f"the tasks have {count} dependencies in total (limit: {MAX_EDGES})",
+            "move these dependencies to one task, and make the others depend on it",
         )
     unmet, limit = len(state.indexes.dependents), _UNMET_PER_TASK * state.settings.max_queue
     if count and unmet + count > limit:
         return Rejection(
             "queue_full",
-            f"the pending tasks have {unmet} dependencies in total, the limit is {limit}",
-            "try again when tasks have ended",
+            f"the pending tasks have {unmet} dependencies in total (limit: {limit})",
+            "retry when tasks have finished",
             retryable=True,
         )
     return None
@@ -122,17 +118,16 @@ def resolve_dependencies(
             )
             if dep in sources:
                 return Rejection(
-                    code,
-                    f"there are no files of {label}: it does not exist, or its record was deleted",
-                    "raftctl task list",
+                    code, f"cannot use the files of {label}: not found or evicted", "raftctl task list"
                 )
-            hint = "leave out dependencies that have ended"
-            return Rejection(code, f"the task depends on {label}, which does not exist", hint)
+            hint = "omit finished dependencies"
+            return Rejection(code, f"dependency {label} not found", hint)
         if isinstance(target, Task) and target.spec.cron:
             return Rejection(
                 "invalid_request",
-                f"a task cannot depend on t{target.id}, which is a schedule",
-                f"name its last run (raftctl task info t{target.id}), or schedule both: --cron ... 'FIRST && SECOND'",
+                f"cannot depend on schedule t{target.id}",
+                f"depend on its last run (raftctl task info t{target.id}), or schedule both: --cron ... "
+                "'FIRST && SECOND'",
             )
         is_source = dep in sources
         if is_source and (rejection := validate_source(state, target)) is not None:

@@ -26,18 +26,16 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
     """Add an invitation, and prune those that are neither valid nor in use."""
     current = current_invitations(ctx.state, ctx.now_ms)
     if not 0 < len(command.name) <= MAX_NAME_CHARS or command.duration_ms > MAX_DURATION_MS:
-        return Rejection("invalid_request", "the name or the duration of the invitation is too long")
+        return Rejection("invalid_request", "invalid invitation name or duration")
     if any(inv.name == command.name and inv.is_valid(ctx.now_ms) for inv in current):
         return Rejection(
             "name_taken",
-            f"there is an invitation {command.name!r} already",
+            f"invitation {command.name!r} already exists",
             f"another name, or first: raftctl cluster uninvite {command.name}",
         )
     if len(current) >= MAX_INVITATIONS:
         return Rejection(
-            "rejected",
-            f"there are {MAX_INVITATIONS} invitations, which is the limit",
-            "raftctl cluster uninvite NAME",
+            "rejected", f"too many invitations (limit: {MAX_INVITATIONS})", "raftctl cluster uninvite NAME"
         )
     if Invitation.derive_id(command.token_digest) in [inv.id for inv in current]:
         return Rejection("name_taken", "another invitation has the same token", "run the command again")
@@ -57,7 +55,7 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
     if not ids:
         return Rejection(
             "not_found",
-            f"there is no invitation {command.name[:MAX_NAME_CHARS]!r}",
+            f"invitation {command.name[:MAX_NAME_CHARS]!r} not found",
             "raftctl cluster invitations",
         )
     ctx.cluster_changed(ClusterChange.UNINVITED, command.name)

@@ -49,43 +49,35 @@ QUOTA_DIVISOR = 4
 def validate_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Check a spec against the static limits and the settings, without consulting the rest of the state."""
     if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
-        return Rejection("invalid_request", f"the name of a task kind has 1 to {MAX_KIND_CHARS} characters")
+        return Rejection("invalid_request", f"a kind name must have 1 to {MAX_KIND_CHARS} characters")
     rejection = validate_sizes((spec,), settings) or validate_priority(spec.priority)
     if rejection is not None:
         return rejection
     if spec.received or spec.schedule_id is not None or spec.scheduled_date_ms or spec.paused:
-        return Rejection(
-            "invalid_request",
-            "only the cluster can set the schedule of a task, its pause, or its received files",
-        )
+        return Rejection("invalid_request", "schedule, pause and received-file fields are read-only")
     if not 0 <= spec.retries <= MAX_RETRIES:
-        return Rejection("invalid_request", f"retries {spec.retries} is not within 0 to {MAX_RETRIES}")
+        return Rejection("invalid_request", f"invalid retries {spec.retries}: expected 0 to {MAX_RETRIES}")
     durations_ms = [spec.run_timeout_ms, spec.queue_timeout_ms, spec.delay_ms]
     if spec.backoff is not None:
         durations_ms += spec.backoff.first_ms, spec.backoff.max_ms
     if min(durations_ms) < 0 or max(durations_ms) > MAX_DURATION_MS:
-        return Rejection(
-            "invalid_request", "a timeout, delay or backoff is negative or longer than ten years"
-        )
+        return Rejection("invalid_request", "timeouts, delays and backoffs must be 0 to ten years")
     if not 1 <= spec.slots <= MAX_SLOTS:
-        return Rejection("invalid_request", f"a task needs 1 to {MAX_SLOTS} slots, not {spec.slots}")
+        return Rejection("invalid_request", f"invalid slots {spec.slots}: expected 1 to {MAX_SLOTS}")
     if len(spec.require) > MAX_LABELS or not all(name for name, _ in spec.require):
         return Rejection(
-            "invalid_request",
-            f"a task can require at most {MAX_LABELS} labels, and no label name may be empty",
+            "invalid_request", f"a task can require at most {MAX_LABELS} labels, with non-empty names"
         )
     if encoded_bytes(spec.name, spec.owner, spec.require) > MAX_LISTED_BYTES:
         return Rejection(
             "payload_too_large",
-            f"the name, the owner and the required labels of a task may have {MAX_LISTED_BYTES} bytes together",
+            f"task name, owner and required labels exceed {MAX_LISTED_BYTES} bytes in total",
             "a shorter --name",
         )
     if (spec.stdout or spec.stderr) and spec.kind != "shell":
-        return Rejection(
-            "invalid_request", f"--stdout and --stderr are for programs, not for {spec.kind} tasks"
-        )
+        return Rejection("invalid_request", f"--stdout and --stderr cannot be used with {spec.kind} tasks")
     if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
-        return Rejection("invalid_request", "the grace of a task is at most 10 minutes", "--grace 2m")
+        return Rejection("invalid_request", "the grace period must be 0 to 10 minutes", "--grace 2m")
     if spec.needs is None:
         return None
     prefix = stored_strings.MAX_RUNNING_LIMIT_PREFIX
@@ -102,18 +94,18 @@ def validate_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection |
     """Check each spec's payload reference, payload size and encoded size."""
     for spec in specs:
         if spec.payload_ref is not None and not is_valid_ref(spec.payload_ref):
-            return Rejection("invalid_request", "the payload is not a valid reference to a blob")
+            return Rejection("invalid_request", "invalid payload blob reference")
         if len(spec.payload) > settings.max_payload_bytes:
             return Rejection(
                 "payload_too_large",
-                f"the payload has {len(spec.payload)} bytes, the limit is {settings.max_payload_bytes}",
+                f"the payload has {len(spec.payload)} bytes (limit: {settings.max_payload_bytes})",
                 "store large inputs as blobs and pass the reference",
             )
         text_bytes = encoded_bytes(spec) - len(spec.payload)
         if text_bytes > settings.max_args_bytes:
             return Rejection(
                 "payload_too_large",
-                f"the task has {text_bytes} bytes without its payload, the limit is {settings.max_args_bytes}",
+                f"the task has {text_bytes} bytes without its payload (limit: {settings.max_args_bytes})",
                 "pass large inputs in a file, or allow up to 1 MiB: raftctl settings max_args_bytes=1048576",
             )
     return None
@@ -133,7 +125,7 @@ def validate_priority(priority: int) -> Rejection | None:
     if -MAX_PRIORITY <= priority <= MAX_PRIORITY:
         return None
     return Rejection(
-        "invalid_request", f"priority {priority} is not within -{MAX_PRIORITY} to {MAX_PRIORITY}"
+        "invalid_request", f"invalid priority {priority}: expected -{MAX_PRIORITY} to {MAX_PRIORITY}"
     )
 
 
@@ -143,7 +135,7 @@ def validate_kind(state: State, kind: str) -> Rejection | None:
         return None
     kinds = ", ".join(sorted(state.kinds)) or "none yet"
     return Rejection(
-        "unknown_kind", f"no node has ever offered tasks of kind {kind!r}", f"the kinds are: {kinds}"
+        "unknown_kind", f"no node has ever offered tasks of kind {kind!r}", f"an available kind: {kinds}"
     )
 
 
@@ -166,8 +158,8 @@ def validate_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: 
             if conflict:
                 return Rejection(
                     "invalid_request",
-                    f"the limit {name} cannot be {limit}: {conflict} has {name}={maximum} and has not ended",
-                    f"--limit {name}={maximum}, or another name, or wait until no task has this limit",
+                    f"limit {name}={limit} conflicts with {conflict}, which is unfinished and has {name}={maximum}",
+                    f"--limit {name}={maximum}, another name, or wait until the limit is unused",
                 )
             if name not in limits_by_owner.get(spec.owner, ()):
                 new_by_owner.setdefault(spec.owner, set()).add(name)
@@ -176,18 +168,18 @@ def validate_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: 
         if (count := len(limits_by_owner.get(owner, ())) + len(names)) > quota:
             return Rejection(
                 "invalid_request",
-                f"the tasks of {owner or 'this owner'} that have not ended would have {count} different limits; "
-                f"one owner may have {quota}",
-                "let tasks share limits, or wait until some of them have ended",
+                f"unfinished tasks of {owner or 'this owner'} would use {count} named limits (maximum per "
+                f"owner: {quota})",
+                "share limits between tasks, or wait for some to finish",
             )
     if len(index) + len(new_limits) <= MAX_LIMIT_NAMES:
         return None
     example = f", such as {_limit_user(state, min(largest_share(limits_by_owner)))}," if index else ""
     return Rejection(
         "invalid_request",
-        f"the tasks that have not ended{example} would have {len(index) + len(new_limits)} different limits; "
-        f"at most {MAX_LIMIT_NAMES} are allowed",
-        "let tasks share limits, or wait until some of them have ended",
+        f"unfinished tasks{example} would use {len(index) + len(new_limits)} named limits (maximum: "
+        f"{MAX_LIMIT_NAMES})",
+        "share limits between tasks, or wait for some to finish",
     )
 
 
@@ -213,8 +205,8 @@ def validate_fan_in(count: int, settings: Settings) -> Rejection | None:
         return None
     return Rejection(
         "invalid_request",
-        f"the task has {count} dependencies, the limit is {settings.max_dependencies}",
-        "submit the dependencies as one job, and let the task depend on the job",
+        f"the task has {count} dependencies (limit: {settings.max_dependencies})",
+        "submit the dependencies as one job, and depend on that job",
     )
 
 
@@ -225,8 +217,8 @@ def validate_queue(state: State, count: int) -> Rejection | None:
         return None
     return Rejection(
         "queue_full",
-        f"the queue holds {pending} pending tasks, the limit is {limit}",
-        "try again when tasks have ended",
+        f"the queue is full: {pending} pending tasks (limit: {limit})",
+        "retry when tasks have finished",
         retryable=True,
     )
 
@@ -271,13 +263,13 @@ def _size_error(settings: Settings, name: str, new_bytes: int, used_bytes: int) 
     if not used_bytes:
         return Rejection(
             "payload_too_large",
-            f"the inputs of these tasks have {new_bytes} bytes, {limit}",
-            "submit them in parts, or raise the limit: raftctl settings --help",
+            f"task inputs total {new_bytes} bytes, {limit}",
+            "submit them in batches, or raise the limit: raftctl settings --help",
         )
     return Rejection(
         "queue_full",
-        f"the inputs of all tasks that have not ended would have {used_bytes + new_bytes} bytes, {limit}",
-        "try again when tasks have ended, or raise the limit: raftctl settings --help",
+        f"inputs of unfinished tasks would total {used_bytes + new_bytes} bytes, {limit}",
+        "retry when tasks have finished, or raise the limit: raftctl settings --help",
         retryable=True,
     )
 
@@ -294,22 +286,22 @@ def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
     if array.size > settings.tasks_kept and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
         return Rejection(
             "invalid_request",
-            f"the map has {array.size} tasks, and the cluster keeps only {settings.tasks_kept} results (tasks_kept)",
-            "run several calls in each task: RaftExecutor(name=...).map(..., chunksize=N)",
+            f"the map has {array.size} tasks, but only {settings.tasks_kept} results are kept (tasks_kept)",
+            "batch the calls: RaftExecutor(name=...).map(..., chunksize=N)",
         )
     if array.size > settings.max_queue:
         return Rejection(
             "invalid_request",
-            f"the array has {array.size} tasks, and the queue has room for {settings.max_queue}",
-            "submit it in parts, or raise max_queue: raftctl settings --help",
+            f"the job array has {array.size} tasks (queue limit: {settings.max_queue})",
+            "submit it in batches, or raise max_queue: raftctl settings --help",
         )
     indexes = (array.last_index, *array.further_indexes)
     ascending = all(lower < upper for lower, upper in pairwise(indexes))
     if not 0 <= array.first_index <= array.last_index <= indexes[-1] <= MAX_ARRAY_INDEX or not ascending:
         return Rejection(
             "invalid_request",
-            f"the array indexes must be within 0 to {MAX_ARRAY_INDEX}, in ascending order",
-            "write them as FIRST-LAST, for example 0-63",
+            f"array indexes must be ascending, from 0 to {MAX_ARRAY_INDEX}",
+            "FIRST-LAST, such as 0-63",
         )
     if not 0 <= array.max_running <= MAX_ARRAY_INDEX:
         return Rejection(
@@ -327,9 +319,9 @@ def _validate_items(count: int, spec: TaskSpec) -> Rejection | None:
         return None
     return Rejection(
         "invalid_request",
-        f"with {len(spec.args)} arguments, {len(spec.env)} variables and {files_count} input files, "
-        f"an array can have {MAX_ITEMS // items} tasks",
-        "submit it in parts, or name a directory or a pattern instead of many files",
+        f"with {len(spec.args)} arguments, {len(spec.env)} variables and {files_count} input files, a job "
+        f"array is limited to {MAX_ITEMS // items} tasks",
+        "submit it in batches, or pass a directory or pattern instead of many files",
     )
 
 
@@ -339,7 +331,7 @@ def _validate_parameters(array: ArraySpec) -> Rejection | None:
     if len(array.parameters) > MAX_PARAMETERS or any(len(name) > MAX_KIND_CHARS for name in array.names):
         return Rejection(
             "invalid_request",
-            f"an array can have {MAX_PARAMETERS} parameters, with names of up to {MAX_KIND_CHARS} characters",
+            f"a job array is limited to {MAX_PARAMETERS} parameters, with names of up to {MAX_KIND_CHARS} characters",
         )
     count = array.combination_count
     is_complete = (array.first_index, array.size) == (0, count)
@@ -347,8 +339,8 @@ def _validate_parameters(array: ArraySpec) -> Rejection | None:
     if len(set(array.names)) < len(array.parameters) or not in_range:
         return Rejection(
             "invalid_request",
-            f"the array has {array.size} indexes for {count} combinations of values, or a name twice",
-            "ArrayRange.each makes such an array",
+            f"the job array has {array.size} indexes for {count} combinations, or a duplicate name",
+            "build it with ArrayRange.each",
         )
     return None
 
@@ -363,9 +355,8 @@ def _validate_expansion(array: ArraySpec, spec: TaskSpec, settings: Settings) ->
         if (size_bytes := expanded_bytes(texts, array, spec)) > settings.max_args_bytes:
             return Rejection(
                 "payload_too_large",
-                f"with its values, a task could have {size_bytes} bytes of arguments, the limit is "
-                f"{settings.max_args_bytes}",
-                "write long values into files, and pass their names",
+                f"expanded arguments could reach {size_bytes} bytes (limit: {settings.max_args_bytes})",
+                "pass long values in files",
             )
     return None
 

@@ -152,9 +152,7 @@ def validate_changes(state: State, changes: Sequence[MembershipChange]) -> Rejec
     """
     store_ids = {change.store_id for change in changes}
     if not changes or len(store_ids) < len(changes):
-        return Rejection(
-            "invalid_change", "a membership change must change at least one store, and each store only once"
-        )
+        return Rejection("invalid_change", "a membership change requires one or more distinct stores")
     rejections = (_validate_change(state, change) for change in changes)
     rejection = next((rejection for rejection in rejections if rejection is not None), None)
     if rejection is not None:
@@ -177,9 +175,7 @@ def _validate_unique(state: State, changes: Sequence[MembershipChange]) -> Rejec
         ("address", [change.address for change in added]),
     ):
         if len(set(values)) < len(values):
-            return Rejection(
-                "name_taken", f"two new members cannot have the same {field}: {', '.join(values)}"
-            )
+            return Rejection("name_taken", f"new members have the same {field}: {', '.join(values)}")
     replaced = [change.replaces for change in changes if change.replaces]
     if len(set(replaced)) < len(replaced):
         return Rejection("invalid_change", "two new members cannot replace the same member")
@@ -195,7 +191,7 @@ def _validate_change(state: State, change: MembershipChange) -> Rejection | None
     if change.store_id in state.removed_stores:
         return Rejection(
             "store_removed",
-            f"store {change.store_id:016x} was removed from this cluster and cannot be added again",
+            f"store {change.store_id:016x} was removed and cannot rejoin",
             "add the node with a new data directory: raftctl node add",
         )
     rejection = _validate_join(state, change) if member is None else _validate_existing(state, change, member)
@@ -209,21 +205,21 @@ def _validate_existing(state: State, change: MembershipChange, member: MemberRec
     return Rejection(
         "name_taken",
         f"store {member.store_id:016x} is already a member: {member.name} at {member.address}",
-        "every new node needs a data directory of its own",
+        "give each new node its own data directory",
     )
 
 
 def _validate_join(state: State, change: MembershipChange) -> Rejection | None:
     if not 0 < change.store_id <= MAX_U64:
-        return Rejection("invalid_request", "a member needs a store id")
+        return Rejection("invalid_request", "a member requires a store id")
     if not 0 < len(change.name) <= MAX_NAME_CHARS or not 0 < len(change.address) <= MAX_TEXT_CHARS:
         return Rejection(
             "invalid_request",
-            f"a member needs a name of at most {MAX_NAME_CHARS} and an address of at most {MAX_TEXT_CHARS} characters",
+            f"a member requires a name (up to {MAX_NAME_CHARS} characters) and an address (up to {MAX_TEXT_CHARS})",
         )
     for member in state.members:
         if member.name == change.name:
-            return Rejection("name_taken", f"there is already a member {change.name}", "choose another name")
+            return Rejection("name_taken", f"member {change.name} already exists", "choose another name")
         if change.address in _addresses(state, member):
             return Rejection("name_taken", f"{member.name} already has the address {change.address}")
     for node in state.nodes.values():
@@ -237,8 +233,8 @@ def _validate_join(state: State, change: MembershipChange) -> Rejection | None:
             )
         return Rejection(
             "name_taken",
-            f"the name {change.name} is taken: the node with this name is still up (store {node.store_id:016x})",
-            "choose another name, or wait until its lease has expired",
+            f"node name {change.name} is already in use by store {node.store_id:016x}",
+            "choose another name, or wait for its lease to expire",
             retryable=True,
         )
     return None

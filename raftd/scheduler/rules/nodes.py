@@ -171,7 +171,7 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
         return Rejection(
             "rejected",
             f"the lease of node {node.name} has not expired",
-            "if the node is down, wait a few seconds and repeat the command",
+            "if the node is down, retry in a few seconds",
             retryable=True,
         )
     if node.health is Health.UNREACHABLE:
@@ -202,8 +202,7 @@ def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
         return _not_found(ctx.state, command.name)
     if ctx.state.is_removed(node):
         return Rejection(
-            "store_removed",
-            f"node {node.name} was removed from the cluster; its record is deleted when its lease ends",
+            "store_removed", f"node {node.name} was removed; it is listed until its lease expires"
         )
     if node.dismissal and command.eligibility is not Eligibility.DRAINING:
         return invitation_error(node.name)
@@ -220,12 +219,12 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
         return _not_found(ctx.state, command.name)
     names = [name for name, _ in command.set]
     if len({*names, *command.remove}) < len(names) + len(command.remove):
-        return Rejection("invalid_request", "a label is given twice", "set or remove each label only once")
+        return Rejection("invalid_request", "duplicate label", "set or remove each label only once")
     texts = [text for label in command.set for text in label]
     if not all(names) or any(len(text) > MAX_TEXT_CHARS for text in texts):
         return Rejection(
             "invalid_request",
-            f"a label needs a name; name and value have at most {MAX_TEXT_CHARS} characters each",
+            f"a label requires a name; name and value are limited to {MAX_TEXT_CHARS} characters each",
         )
     if rejection := validate_with(check_labels, command.set):
         return rejection
@@ -234,7 +233,7 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
         labels.pop(name, None)
     if len(labels) > MAX_LABELS:
         return Rejection(
-            "invalid_request", f"node {node.name} would have {len(labels)} labels, the limit is {MAX_LABELS}"
+            "invalid_request", f"node {node.name} would have {len(labels)} labels (limit: {MAX_LABELS})"
         )
     return _update(ctx, node, replace(node, operator_labels=tuple(sorted(labels.items()))))
 
@@ -269,7 +268,7 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
             f"node {node.name} is {node.health.name.lower()}",
             f"raftctl node declare-dead {node.name}"
             if node.health is Health.UNREACHABLE
-            else "stop it, and wait until its lease has expired",
+            else "stop it and wait for its lease to expire",
             retryable=True,
         )
     dismiss_worker(ctx, node, Dismissal.AT_ONCE)
@@ -296,8 +295,8 @@ def _update(ctx: ApplyContext, old: Node, new: Node) -> NodeUpdated:
 
 def _not_found(state: State, name: str) -> Rejection:
     names = ", ".join(sorted(state.nodes)) or "none yet"
-    hint = f"the nodes are: {names[:1_000]}"
-    return Rejection("node_not_found", f"no node {name[:MAX_TEXT_CHARS]!r} has registered", hint)
+    hint = f"a registered node: {names[:1000]}"
+    return Rejection("node_not_found", f"node {name[:MAX_TEXT_CHARS]!r} not found", hint)
 
 
 def _record_out_of_memory(ctx: ApplyContext, address: str) -> None:
@@ -362,7 +361,7 @@ def validate_registration(command: RegisterNode) -> Rejection | None:
         return None
     return Rejection(
         "invalid_request",
-        f"node {command.name[:MAX_NAME_CHARS]!r} has sent a registration with a value that is empty or over its limit",
+        f"registration of {command.name[:MAX_NAME_CHARS]!r} has an empty or oversized value",
         f"at most {MAX_SLOTS} slots, {MAX_KINDS} kinds, {MAX_LABELS} labels",
     )
 
@@ -371,7 +370,7 @@ def _validate_identity(state: State, command: RegisterNode) -> Rejection | None:
     if command.store_id in state.removed_stores:
         return Rejection(
             "store_removed",
-            f"store {command.store_id:016x} was removed from this cluster and cannot be added again",
+            f"store {command.store_id:016x} was removed and cannot rejoin",
             "add the node with a new data directory: raftctl node add",
         )
     for member in state.members:
@@ -392,8 +391,8 @@ def _validate_identity(state: State, command: RegisterNode) -> Rejection | None:
     ):
         return Rejection(
             "incarnation_lost",
-            f"incarnation {command.incarnation} of node {command.name!r} has ended "
-            f"(the latest is {old.incarnation}, {old.health.name.lower()})",
+            f"incarnation {command.incarnation} of node {command.name!r} is stale (latest: "
+            f"{old.incarnation}, {old.health.name.lower()})",
             "register again with a higher incarnation",
         )
     return None
@@ -414,14 +413,14 @@ def invitation_error(name: str) -> Rejection:
     """Return the rejection for a worker whose invitation has expired or was revoked."""
     return Rejection(
         "store_removed",
-        f"the worker {name} must leave the cluster: its invitation has ended or was withdrawn",
-        "start it with a new join file. An operator makes one with: raftctl cluster invite NAME --role worker",
+        f"worker {name} must leave the cluster: its invitation expired or was revoked",
+        "ask an operator for a new join file: raftctl cluster invite NAME --role worker",
     )
 
 
 def still_leaving_error(node: Node) -> Rejection:
     """Return the rejection for a dismissed worker that restarted. It is retryable: the invitation may be new."""
-    return Rejection("unavailable", f"{node.name} must wait until its old leases have ended", retryable=True)
+    return Rejection("unavailable", f"{node.name} must wait for its old leases to expire", retryable=True)
 
 
 def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:
@@ -443,7 +442,7 @@ def _validate_takeover(state: State, command: RegisterNode, holder: Node) -> Rej
     return Rejection(
         "name_taken",
         f"node name {command.name!r} belongs to store {holder.store_id:016x}, not {command.store_id:016x}",
-        "wait until its lease has expired" if is_member else "give the new node another name",
+        "wait for its lease to expire" if is_member else "give the new node another name",
         retryable=is_member,
     )
 
@@ -451,7 +450,7 @@ def _validate_takeover(state: State, command: RegisterNode, holder: Node) -> Rej
 def _identity_error(command: RegisterNode, name: str, store_id: int) -> Rejection:
     return Rejection(
         "wrong_identity",
-        f"node {name!r} has store {store_id:016x}; this does not match "
-        f"node {command.name!r} with store {command.store_id:016x}",
-        "start the node with the data directory that belongs to its name",
+        f"node {name!r} with store {store_id:016x} conflicts with node {command.name!r} with store "
+        f"{command.store_id:016x}",
+        "start the node with its own data directory",
     )

@@ -251,14 +251,14 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     if task.state is not TaskState.PENDING:
         return _retryable(f"task t{task.id} is {task.state.name.lower()}, not pending")
     if task.after:
-        return _retryable(f"task t{task.id} depends on {len(task.after)} tasks or jobs that have not ended")
+        return _retryable(f"task t{task.id} has {len(task.after)} unmet dependencies")
     if task.spec.paused:
         return _retryable(f"task t{task.id} is paused")
     if task.not_before_ms > ctx.now_ms:
         return _retryable(f"task t{task.id} must not start before cluster time {task.not_before_ms}")
     node = state.nodes.get(command.node)
     if node is None:
-        return Rejection("node_not_found", f"no node {command.node!r} has registered")
+        return Rejection("node_not_found", f"node {command.node!r} not found")
     slots = ctx.node_slots(node)
     rejection = _validate_node(node, command) or _validate_slots(slots, command, task.spec)
     if rejection is not None:
@@ -312,11 +312,10 @@ def occupy_new(ctx: ApplyContext, command: OccupyNew) -> Reply:
     if isinstance(reply, Merged) and 0 <= offset < len(reply.replies):
         reply, offset = reply.replies[offset], 0
     if not isinstance(reply, Accepted) or reply.duplicate:
-        return _retryable(f"command {command.position} of this entry has created no task")
+        return _retryable(f"command {command.position} of this entry created no task")
     if not 0 <= offset < reply.count:
         return _retryable(
-            f"command {command.position} of this entry has created only {reply.count} tasks, so none has the "
-            f"offset {offset}"
+            f"command {command.position} created {reply.count} tasks; offset {offset} is out of range"
         )
     task_id = reply.first_task_id + offset
     target = (command.node, command.incarnation, command.slot, command.extra_slots)
@@ -332,8 +331,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     attempt = task.current
     if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
         return Rejection(
-            "stale_token",
-            f"attempt {command.attempt} of t{task.id} with token {command.token} is not the current one",
+            "stale_token", f"attempt {command.attempt} of t{task.id} with token {command.token} is stale"
         )
     outcome, reason, result = command.outcome, command.reason, command.result
     outputs = command.output_files
@@ -496,7 +494,7 @@ def _validate_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Reject
     if len(requested) != spec.slots:
         return _retryable(f"task t{command.task_id} needs {spec.slots} slots, not {len(requested)}")
     if command.extra_slots and any(not lower < upper for lower, upper in pairwise(requested)):
-        return _retryable("the slots of an attempt must be in ascending order")
+        return _retryable("slots must be in ascending order")
     for slot in requested:
         if not 0 <= slot < len(slots.executing):
             return _retryable(f"node {node.name!r} has no slot {slot}")
@@ -507,27 +505,19 @@ def _validate_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Reject
     for name, value in spec.require:
         # The label may have been removed since the proposal.
         if (name, value) not in node.all_labels:
-            return _retryable(
-                f"node {node.name!r} has no label {name}={value}, which t{command.task_id} requires"
-            )
+            return _retryable(f"node {node.name!r} has no label {name}={value} for t{command.task_id}")
     return None
 
 
 def _validate_prefetch(state: State, slots: NodeSlots, slot: int) -> Rejection | None:
     name, running_id = slots.node.name, slots.executing[slot]
     if running_id is not None and state.tasks[running_id].attempts[-1].extra_slots:
-        return _retryable(
-            f"no task can be reserved on slot {slot} of node {name!r}, because t{running_id} occupies several slots"
-        )
+        return _retryable(f"cannot prefetch to slot {slot} of {name!r}: t{running_id} occupies several slots")
     if running_id in slots.waiting:
-        return _retryable(
-            f"no task can be reserved on slot {slot} of node {name!r}, because t{running_id} waits for other tasks"
-        )
+        return _retryable(f"cannot prefetch to slot {slot} of {name!r}: t{running_id} waits for other tasks")
     depth = state.settings.reserve_depth
     if len(slots.reserved[slot]) >= depth:
-        return _retryable(
-            f"slot {slot} of node {name!r} already has {depth} reserved attempts, which is the limit"
-        )
+        return _retryable(f"slot {slot} of {name!r} is at its prefetch limit of {depth}")
     return None
 
 
@@ -537,13 +527,13 @@ def _pick_gpus(
     """Check a new attempt's resource requests and named limits, and return the GPUs to assign to it."""
     if is_prefetch:
         # The executor starts prefetched attempts on its own, so resources could not be checked at start time.
-        return _retryable("a task that needs memory, GPUs or a limit cannot be reserved")
+        return _retryable("cannot prefetch a task that requests memory, GPUs or a limit")
     for name, limit in needs.limits:
         if len(state.indexes.limits[name].running) >= limit:
             return _retryable(f"the limit {name}={limit} is reached")
     gpus = free_capacity(state, slots.node, slots.executing).try_fit(needs, position)
     if gpus is None:
-        return _retryable(f"node {slots.node.name!r} has too little free memory or too few free GPUs")
+        return _retryable(f"node {slots.node.name!r} has insufficient free memory or GPUs")
     return gpus
 
 

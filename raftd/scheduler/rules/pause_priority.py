@@ -25,10 +25,8 @@ def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
     tasks, affected = _select_unfinished(state, target)
     if not affected.count:
         if isinstance(target, Task):
-            return Rejection("rejected", f"the priority of t{target.id} cannot change: it has ended")
-        return Rejection(
-            "rejected", f"the priority of j{target.id} cannot change: all of its tasks have ended"
-        )
+            return Rejection("rejected", f"cannot change the priority of finished task t{target.id}")
+        return Rejection("rejected", f"cannot change the priority of finished job j{target.id}")
     for task in tasks:
         if task.spec.priority != priority:
             # Intern the spec so that array tasks keep sharing one object.

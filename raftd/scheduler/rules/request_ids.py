@@ -116,18 +116,18 @@ def deduplicate(ctx: ApplyContext, command: IdempotentCommand) -> Accepted | Rej
             return Rejection(
                 "request_id_conflict",
                 f"request id {request_id!r} was used for another request",
-                "use a new request id, or repeat the first request unchanged",
+                "use a new request id, or resend the original request",
             )
         return Accepted(record.first_task_id, record.count, record.job_id, True, record.revived_count)
     if command.created_ms and ctx.now_ms - command.created_ms > settings.request_retention_ms:
         return Rejection(
             "request_expired",
-            f"request id {request_id!r} is too old: ids are remembered for "
-            f"{settings.request_retention_ms} ms, so it is unknown whether the request was accepted before",
+            f"request id {request_id!r} is too old to deduplicate (retention: "
+            f"{settings.request_retention_ms} ms); it may already have been accepted",
             "check whether the task exists; if not, submit it with a new request id",
         )
     if not 0 < len(request_id) <= MAX_REQUEST_ID_CHARS:
-        return Rejection("invalid_request", f"a request id has 1 to {MAX_REQUEST_ID_CHARS} characters")
+        return Rejection("invalid_request", f"a request id must have 1 to {MAX_REQUEST_ID_CHARS} characters")
     return None
 
 

@@ -144,14 +144,14 @@ def purge(ctx: ApplyContext, command: Purge) -> Reply:
     if id_count > MAX_PURGED:
         return Rejection(
             "invalid_request",
-            f"the request has {id_count} task and job ids, the limit is {MAX_PURGED}",
+            f"too many ids: {id_count} (limit: {MAX_PURGED})",
             "split it into several requests",
         )
     if bool(id_count) == bool(command.ended_before_ms):
-        return Rejection("invalid_request", "a Purge must have either task and job ids, or a time")
+        return Rejection("invalid_request", "purge requires either ids or a time")
     non_terminal = [task_state for task_state in command.states if not task_state.terminal]
     if non_terminal:
-        return Rejection("invalid_request", f"tasks that are {non_terminal[0].name.lower()} cannot be purged")
+        return Rejection("invalid_request", f"cannot purge {non_terminal[0].name.lower()} tasks")
     if not id_count:
         return Purged(_purge_by_age(state, command.ended_before_ms, command.states))
     return _purge_by_id(state, command)
@@ -175,7 +175,7 @@ def _purge_by_id(state: State, command: Purge) -> Purged:
         if job is None:
             rejections.append((f"j{job_id}", job_not_found(job_id)))
         elif job.pending or job.running:
-            message = f"{job.pending + job.running} tasks of job j{job_id} have not ended"
+            message = f"job j{job_id} has {job.pending + job.running} unfinished tasks"
             rejections.append((f"j{job_id}", _unfinished_error(message)))
         else:
             count += _purge_job(state, job_id, MAX_PURGED - count)
@@ -204,4 +204,4 @@ def _purge_by_age(state: State, ended_before_ms: int, states: tuple[TaskState, .
 
 
 def _unfinished_error(message: str) -> Rejection:
-    return Rejection("rejected", message, "cancel it first, or wait until it has ended", retryable=True)
+    return Rejection("rejected", message, "cancel it, or wait for it to finish", retryable=True)

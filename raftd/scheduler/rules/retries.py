@@ -128,13 +128,13 @@ class _Request:
         notes = []
         if paused := " ".join(sorted(self.paused)):
             notes.append(
-                f"retries of a paused job or task are paused, too; to start them: raftctl resume {paused}"
+                f"retries of a paused job or task start paused; to run them: raftctl resume {paused}"
             )
         if self.skipped:
             (task_id, rejection), *rest = self.skipped.items()
             suffix = f" and {len(rest)} more" if rest else ""
             notes.append(
-                f"left out t{task_id}{suffix}: {rejection.message}; try: {rejection.hint or 'submit it again'}"
+                f"skipped t{task_id}{suffix}: {rejection.message}; try: {rejection.hint or 'submit it again'}"
             )
         return "; ".join(notes)
 
@@ -222,7 +222,7 @@ def _plan_retry(request: _Request) -> _Plan | Rejection:
 def _plan_schedule(request: _Request, task: Task, schedule: Schedule) -> _Plan | Rejection:
     ctx, command = request.ctx, request.command
     if command.memory_mib:
-        message = f"t{task.id} is a schedule, and a retry cannot change its memory"
+        message = f"a retry cannot change the memory of schedule t{task.id}"
         return Rejection("invalid_request", message, "submit it again with --replace and --mem")
     if rejection := validate_run_now(ctx, task, schedule) or _validate_environment(task.spec, f"t{task.id}"):
         return rejection
@@ -233,7 +233,7 @@ def _plan_task(request: _Request, task: Task) -> _Plan | Rejection:
     if not task.state.terminal:
         return Rejection(
             "rejected",
-            f"task t{task.id} is {task.state.public_state.name.lower()}: only an ended task can be retried",
+            f"task t{task.id} is {task.state.public_state.name.lower()}: only finished tasks can be retried",
             f"raftctl wait t{task.id}, or raftctl cancel t{task.id}",
             retryable=True,
         )
@@ -245,13 +245,13 @@ def _plan_array(request: _Request, job: Job) -> _Plan | Rejection:
     if not job.kind:
         return Rejection(
             "invalid_request",
-            f"j{job.id} is a graph: its tasks depend on each other and cannot be retried together",
+            f"j{job.id} is a task graph and cannot be retried as a whole",
             "raftctl retry t1 t2, or submit the graph again",
         )
     if not failed_only and not job.finished_at_ms:
         return Rejection(
             "rejected",
-            f"j{job.id} has tasks that have not ended",
+            f"j{job.id} has unfinished tasks",
             f"raftctl {'cancel' if job.paused else 'wait'} j{job.id}, or raftctl retry j{job.id} --failed",
             retryable=True,
         )
@@ -275,7 +275,7 @@ def _plan_array(request: _Request, job: Job) -> _Plan | Rejection:
     for task in reused:
         insort(tasks, task, key=lambda task: task.array_index or 0)
     if not tasks:
-        return next(iter(request.skipped.values()), Rejection("rejected", f"no task of j{job.id} has failed"))
+        return next(iter(request.skipped.values()), Rejection("rejected", f"j{job.id} has no failed tasks"))
     return _plan_from_records(request, tasks, job)
 
 
@@ -292,11 +292,11 @@ def _select_tasks(request: _Request, job: Job) -> dict[int, int] | Rejection:
     evicted_count = (job.failed + job.cancelled if failed_only else job.total) - len(selected)
     if evicted_count > 0:
         # A large array can still be retried in full from its template.
-        retry_hint = f"run all of its tasks again: raftctl retry j{job.id}"
-        hint = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
+        retry_hint = f"retry the whole job: raftctl retry j{job.id}"
+        hint = f"resubmit the job array, or retry the remaining tasks: raftctl task list --job j{job.id}"
         return Rejection(
             "rejected",
-            f"the records of {evicted_count} tasks that j{job.id} would run again were deleted",
+            f"cannot retry j{job.id}: {evicted_count} of its tasks were evicted",
             retry_hint if job.id in state.arrays else hint,
         )
     return selected
@@ -344,7 +344,7 @@ def _failed_reused(request: _Request, job: Job) -> Iterator[Task]:
         if task.array_index == reused.index:
             yield task
         else:  # its files are stored under its own index
-            message = f"j{job.id} reuses t{task.id} under another index, so it needs a retry of its own"
+            message = f"t{task.id} must be retried separately: j{job.id} reuses it under another index"
             request.skipped[task.id] = Rejection("rejected", message, f"raftctl retry t{task.id}")
 
 
@@ -394,8 +394,8 @@ def _plan_from_template(request: _Request, template: LargeArray, array: ArraySpe
 def _dependency_error(target: str, resolution: Resolution) -> Rejection:
     return Rejection(
         "rejected",
-        f"{target} cannot run again: {resolution.cancel_reason}",
-        "retry what has failed, or submit it again without this dependency",
+        f"cannot retry {target}: {resolution.cancel_reason}",
+        "retry the failed dependency, or resubmit without it",
     )
 
 
@@ -408,9 +408,7 @@ def _validate_not_replaced(state: State, task: Task, *, failed_only: bool) -> Re
 
 
 def _resubmitted_error(old_id: int, new_id: int) -> Rejection:
-    return Rejection(
-        "rejected", f"t{old_id} was already submitted again, as t{new_id}", f"raftctl wait t{new_id}"
-    )
+    return Rejection("rejected", f"t{old_id} was already resubmitted as t{new_id}", f"raftctl wait t{new_id}")
 
 
 def _validate_inputs(state: State, specs: Sequence[TaskSpec], extra_bytes: int = 0) -> Rejection | None:
@@ -418,18 +416,17 @@ def _validate_inputs(state: State, specs: Sequence[TaskSpec], extra_bytes: int =
     if any(spec.payload_ref is not None and state.blob(spec.payload_ref.digest) is None for spec in specs):
         return Rejection(
             "blob_not_found",
-            f"the input of the task was deleted when it had succeeded, because it has more than "
-            f"{INLINE_PAYLOAD_BYTES} bytes",
+            f"the task's input was deleted on success because it exceeds {INLINE_PAYLOAD_BYTES} bytes",
             "submit the task again",
         )
     if any(spec.payload_ref is not None and is_lost(state, spec.payload_ref.digest) for spec in specs):
         return Rejection(
-            "blob_not_found", "the input of the task is lost: no member has a copy", "submit the task again"
+            "blob_not_found", "the task's input is lost: no member has a replica", "submit the task again"
         )
     for files in dict.fromkeys([spec.files for spec in specs]):
         if (rejection := validate_files(state, files)) is not None:
             has_lost = any(is_lost(state, digest) for _, digest in files)
-            alternative = ", or store the same file with raftctl blob put FILE" if has_lost else ""
+            alternative = ", or upload the file with raftctl blob put FILE" if has_lost else ""
             return replace(rejection, hint=f"submit the task again{alternative}")
     return validate_queue_bytes(state, specs, extra_bytes) or validate_named_limits(state, specs)
 
@@ -438,9 +435,7 @@ def _validate_environment(spec: TaskSpec, target: str) -> Rejection | None:
     if (SURROUNDINGS_VARIABLE, NOT_IN_BACKUP) not in spec.env:
         return None
     return Rejection(
-        "rejected",
-        f"{target} cannot run again: its environment is not in the backup from which this cluster was made",
-        "submit it again",
+        "rejected", f"cannot retry {target}: its environment is not in the restored backup", "submit it again"
     )
 
 
@@ -486,7 +481,7 @@ def _accept(request: _Request, new_ids: range, job_id: int | None, dependents: S
     requeued_count = state.next_task_id - new_ids.stop
     accepted = record_request(ctx, command, new_ids.start, len(new_ids), job_id, requeued_count)
     if (template := state.arrays.get(command.job_id or 0)) and len(new_ids) < template.array.size:
-        note = f"j{template.job_id} is so large that its name now means only the new tasks; for all, use both job ids"
+        note = f"j{template.job_id} is so large that its name now selects only the new tasks; use both job ids for all"
         return replace(accepted, note=f"{note}; {request.note}".removesuffix("; "))
     return replace(accepted, note=request.note)
 
@@ -578,7 +573,7 @@ def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
         if edges > MAX_EDGES or ctx.created_count >= MAX_CREATED:
             target = f"t{task.id}" if task.job_id is None else f"j{task.job_id} --failed"
             rejection = Rejection(
-                "rejected", "one retry cannot bring back this many tasks", f"raftctl retry {target}"
+                "rejected", "too many tasks to requeue in one retry", f"raftctl retry {target}"
             )
             request.skipped = dict.fromkeys((task_id, *heap), rejection) | request.skipped
             return

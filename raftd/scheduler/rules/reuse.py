@@ -19,8 +19,8 @@ from raftd.scheduler.state.replies import Rejection
 def validate_reused(state: State, array: ArraySpec, owner: str) -> Rejection | None:
     """Check that ``owner`` may reuse the tasks listed in a new array."""
     if len(array.reused) > MAX_REUSED:
-        message = f"the array would reuse {len(array.reused)} earlier tasks, the limit is {MAX_REUSED}"
-        return Rejection("rejected", message, "try again when these tasks have ended")
+        message = f"the array would reuse {len(array.reused)} earlier tasks (limit: {MAX_REUSED})"
+        return Rejection("rejected", message, "retry when these tasks have finished")
     counts = Counter(ref.task_id for ref in array.reused)
     seen = set(array.further_indexes) if array.reused else set()
     for ref in array.reused:
@@ -34,16 +34,12 @@ def validate_reused(state: State, array: ArraySpec, owner: str) -> Rejection | N
             or ref.index is None
             or ref.index < 0
         ):
-            message = (
-                f"t{ref.task_id} cannot be reused: it was deleted or retried, is named twice, or is not yours"
-            )
+            message = f"cannot reuse t{ref.task_id}: it was evicted, retried or listed twice, or is not yours"
             return Rejection("rejected", message, "run the command again")
         if task.spec.cron:  # the job would wait for it forever
-            return Rejection(
-                "invalid_request", f"t{task.id} cannot be reused: it is a schedule", "another --name"
-            )
+            return Rejection("invalid_request", f"cannot reuse schedule t{task.id}", "another --name")
         if ref.index in seen or array.first_index <= ref.index <= array.last_index:
-            return Rejection("invalid_request", f"the array would have two tasks with the index {ref.index}")
+            return Rejection("invalid_request", f"duplicate array index {ref.index}")
         seen.add(ref.index)
     return None
 

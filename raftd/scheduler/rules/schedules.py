@@ -35,29 +35,27 @@ def validate_schedule(state: State, command: Submit) -> Rejection | None:
     """Check a submission's schedule options, name uniqueness and the schedule quotas."""
     spec = command.spec
     if bool(spec.cron) != (command.schedule is not None) or (spec.zone and not spec.cron):
-        return Rejection("invalid_request", "--timezone is only for schedules", "add --cron '30 2 * * *'")
+        return Rejection("invalid_request", "--timezone requires --cron", "add --cron '30 2 * * *'")
     if command.replaces and not (spec.cron and spec.name):
         return Rejection(
-            "invalid_request",
-            "--replace is only for schedules with a name",
-            "--name backup --cron '30 2 * * *'",
+            "invalid_request", "--replace requires --cron and --name", "--name backup --cron '30 2 * * *'"
         )
     if (schedule := command.schedule) is None:
         return None
     if min(schedule.last_date_ms, schedule.next_date_ms, schedule.run_date_ms) < 0:
-        return Rejection("invalid_request", "a date of the schedule is before 1970")
+        return Rejection("invalid_request", "schedule time is before 1970")
     for conflict, option, alternative in (
-        (command.array, "an array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
+        (command.array, "a job array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
         (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
         (spec.delay_ms, "--delay", "--cron '30 2 * * *' 'sleep 10; PROGRAM'"),
-        (spec.client or spec.complete_output, "a client that waits", "--cron '30 2 * * *' PROGRAM"),
+        (spec.client or spec.complete_output, "a waiting client", "--cron '30 2 * * *' PROGRAM"),
     ):
         if conflict:
             return Rejection(
-                "invalid_request", f"--cron cannot be combined with {option}", f"raftctl run -d {alternative}"
+                "invalid_request", f"--cron cannot be used with {option}", f"raftctl run -d {alternative}"
             )
     if existing := find_schedule(state, spec):
-        message = f"there is already a schedule with the name {spec.name!r}: t{existing[0].id}"
+        message = f"schedule {spec.name!r} already exists: t{existing[0].id}"
         return (
             None if command.replaces else Rejection("rejected", message, "add --replace, or use another name")
         )
@@ -65,14 +63,14 @@ def validate_schedule(state: State, command: Submit) -> Rejection | None:
     if len(schedules_by_owner.get(spec.owner, ())) >= quota:
         return Rejection(
             "rejected",
-            f"{spec.owner or 'this owner'} has {quota} schedules, which is the limit for one owner",
+            f"{spec.owner or 'this owner'} has reached the per-owner limit of {quota} schedules",
             "cancel some of them: raftctl task list --state scheduled --mine",
         )
     if len(state.indexes.schedules) >= MAX_SCHEDULES:
         example = task_label(state, min(largest_share(schedules_by_owner)))
         return Rejection(
             "rejected",
-            f"there are {MAX_SCHEDULES} schedules, such as {example}, which is the limit",
+            f"the cluster has reached its limit of {MAX_SCHEDULES} schedules, including {example}",
             "ask their owners or an operator to cancel some: raftctl task list --state scheduled",
         )
     return None
@@ -112,10 +110,10 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, schedule: S
 def validate_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejection | None:
     """Check that a schedule can be triggered manually."""
     if task.state.terminal or _is_unauthorized(ctx, schedule):
-        return Rejection("rejected", f"the schedule t{task.id} has ended", "submit it again")
+        return Rejection("rejected", f"schedule t{task.id} is no longer active", "submit it again")
     if has_active_run(ctx.state, schedule):
         run = f"t{schedule.last_run}"
-        message = f"the schedule t{task.id} has one run at a time, and {run} has not ended"
+        message = f"runs of schedule t{task.id} cannot overlap, and {run} has not finished"
         return Rejection("rejected", message, f"raftctl wait {run}, or raftctl cancel {run}", retryable=True)
     return None
 
@@ -158,7 +156,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
         return Rejection("rejected", f"t{command.task_id} is not a schedule")
     prev = task.schedule
     if error := _validate_fire(ctx, prev, command):
-        return Rejection("rejected", f"t{task.id} does not fire: {error}")
+        return Rejection("rejected", f"cannot fire t{task.id}: {error}")
     if command.error:
         finish_pending(ctx, task, TaskState.FAILED, command.error[:MAX_REASON_CHARS])
         return Affected(1, TaskState.FAILED)
@@ -166,16 +164,18 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     when = format_utc(command.date_ms)
     if command.is_reset:
         history = tuple(dict.fromkeys((*prev.used_dates_ms, prev.run_date_ms)))[-_MAX_FIRE_HISTORY:]
-        msg = f"its last date {format_utc(prev.last_date_ms)} is ahead of the leader's clock; it goes on from {when}"
+        msg = f"last fire time {format_utc(prev.last_date_ms)} is ahead of the leader's clock; continuing from {when}"
         _update(ctx, task, replace(sched, used_dates_ms=history), TaskChange.RESET, msg)
     elif task.spec.paused:
-        _update(ctx, task, sched, TaskChange.SKIPPED, f"{when} has no run, because the schedule is paused")
+        _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: the schedule is paused")
     elif command.date_ms in prev.used_dates_ms:
-        _update(ctx, task, sched, TaskChange.SKIPPED, f"{when} has had its run before the schedule was reset")
+        _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: already ran before the reset")
     else:
         msg = f"for {when}"
         if command.merged:
-            msg += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_COALESCED)}"
+            msg += (
+                f"; missed runs coalesced: {command.merged}{' or more' * (command.merged >= MAX_COALESCED)}"
+            )
         sched = replace(sched, run_date_ms=command.date_ms, last_run_by_hand=False)
         # Use a separate request id, or evicting the run would also evict the schedule's request record.
         request_id = stored_strings.SCHEDULED_RUN_REQUEST_ID.format(request_id=task.request_id, date=when)
@@ -185,18 +185,22 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
 
 def _validate_fire(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
     if command.seen_date_ms != schedule.last_date_ms:
-        return "its last date has changed"
+        return "its last fire time has changed"
     if command.error:
         return ""
     if min(command.date_ms, command.next_date_ms) < 0:
-        return "the date is before 1970"
+        return "the fire time is before 1970"
     if command.is_reset:
-        return "" if schedule.last_date_ms > command.date_ms + MAX_CLOCK_SKEW_MS else "its last date is near"
+        return (
+            ""
+            if schedule.last_date_ms > command.date_ms + MAX_CLOCK_SKEW_MS
+            else "its last fire time is too close for a reset"
+        )
     if command.date_ms <= schedule.last_date_ms:
-        return "the date is not later than its last one"
+        return "the fire time is not after the last one"
     if _is_unauthorized(ctx, schedule):
-        return "its invitation has ended"
-    return "its last run has not ended" if has_active_run(ctx.state, schedule) else ""
+        return "its invitation has expired"
+    return "its last run has not finished" if has_active_run(ctx.state, schedule) else ""
 
 
 def _update(ctx: ApplyContext, task: Task, schedule: Schedule, change: TaskChange, message: str) -> None:

@@ -44,7 +44,7 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "request_retention_ms": SettingRange(
             60_000,
             30 * _DAY_MS,
-            down_only="the cluster has forgotten older request ids; if such a request is repeated, it would run twice",
+            down_only="older request ids were already evicted, so a resent request would run twice",
         ),
         "tasks_kept": SettingRange(0, 10_000_000),
         "tasks_kept_ms": SettingRange(1_000, 10 * 365 * _DAY_MS),
@@ -53,9 +53,7 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "crash_limit": SettingRange(1, 1_000),
         # A new value takes effect under the next leader, as executors attach to it.
         "lease_ms": SettingRange(
-            300,
-            600_000,
-            up_only="nodes still hold leases of this length; with a lower value, their tasks could run twice",
+            300, 600_000, up_only="nodes still hold leases of this length, so their tasks could run twice"
         ),
         "ageing_ms": SettingRange(0, 365 * _DAY_MS),
         "placement": SettingRange(min(Placement), max(Placement)),
@@ -80,7 +78,7 @@ def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
     for name, value in command.changes:
         rejection = _validate_setting(current, name, value)
         if rejection is None and name in values:
-            rejection = Rejection("invalid_request", f"the setting {name} is given twice")
+            rejection = Rejection("invalid_request", f"duplicate setting {name}")
         if rejection is not None:
             return rejection
         values[name] = Placement(value) if name == "placement" else value
@@ -101,11 +99,11 @@ def use_format(ctx: ApplyContext, command: UseFormat) -> Reply:
 def _validate_setting(settings: Settings, name: str, value: int) -> Rejection | None:
     bounds = SETTING_RANGES.get(name)
     if bounds is None:
-        hint = f"the settings are: {', '.join(SETTING_RANGES)}"
-        return Rejection("invalid_request", f"there is no setting {name[:64]!r}", hint)
+        hint = f"one of {', '.join(SETTING_RANGES)}"
+        return Rejection("invalid_request", f"unknown setting {name[:64]!r}", hint)
     if not bounds.minimum <= value <= bounds.maximum:
         return Rejection(
-            "invalid_request", f"{name} {value} is not within {bounds.minimum} to {bounds.maximum}"
+            "invalid_request", f"invalid {name} {value}: expected {bounds.minimum} to {bounds.maximum}"
         )
     current: int = getattr(settings, name)
     if bounds.up_only and value < current:

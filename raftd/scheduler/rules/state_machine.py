@@ -100,7 +100,7 @@ def _compare_states(ctx: ApplyContext, _command: CompareStates) -> ComparisonDue
 
 
 def _record_backup(ctx: ApplyContext, command: RecordBackup) -> Reply:
-    ctx.cluster_changed(ClusterChange.BACKUP, f"begun on {command.node}")
+    ctx.cluster_changed(ClusterChange.BACKUP, f"started on {command.node}")
     return Affected(1, None)
 
 

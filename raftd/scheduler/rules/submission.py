@@ -253,12 +253,10 @@ def _validate_graph(state: State, command: SubmitGraph) -> Rejection | None:
         return Rejection(
             "invalid_request",
             f"a graph must have 1 to {settings.max_graph} tasks, not {len(tasks)}",
-            "submit it in parts: tasks can depend on those of an earlier graph",
+            "submit it in batches: tasks can depend on those of an earlier graph",
         )
     if len(command.name.encode()) > MAX_LISTED_BYTES:
-        return Rejection(
-            "payload_too_large", f"the name has more than {MAX_LISTED_BYTES} bytes", "a shorter name"
-        )
+        return Rejection("payload_too_large", f"the name exceeds {MAX_LISTED_BYTES} bytes", "a shorter name")
     if len({task.spec.owner for task in tasks}) > 1:
         return Rejection("invalid_request", "all tasks of a graph must have the same owner")
     rejection = validate_max_failures(command.max_failures)
@@ -299,7 +297,7 @@ def _validate_graph_tasks(state: State, tasks: Sequence[GraphTask]) -> Rejection
             if not 0 <= min([edge.position for edge in task.after]) <= max_position < len(tasks):
                 rejection = Rejection(
                     "invalid_request",
-                    f"it depends on a task that is not in the graph: the positions are 0 to {len(tasks) - 1}",
+                    f"dependency is not in the graph: expected a position from 0 to {len(tasks) - 1}",
                 )
             rejection = rejection or validate_conditions(
                 [Dependency(edge.position, False, edge.condition) for edge in task.after]
@@ -362,7 +360,7 @@ def _describe_cycle(tasks: Sequence[GraphTask], cycle: Sequence[int]) -> str:
     labels = [_task_label(tasks, position) for position in rotated[:_MAX_CYCLE_SHOWN]]
     overflow = len(rotated) - len(labels)
     end = f"{overflow} more, and so on" if overflow else _task_label(tasks, rotated[0])
-    return f"the graph has a cycle, in which each task depends on the next: {', '.join(labels)}, {end}"
+    return f"dependency cycle (each task depends on the next): {', '.join(labels)}, {end}"
 
 
 def _task_label(tasks: Sequence[GraphTask], position: int) -> str:

@@ -91,19 +91,17 @@ def validate_inputs(
         # Lazily materialized tasks might be created after their sources have been evicted.
         return Rejection(
             "invalid_request",
-            f"the array has {count} tasks; with files of earlier tasks, the limit is {settings.max_array}",
-            "submit it in parts",
+            f"the job array has {count} tasks (limit with upstream files: {settings.max_array})",
+            "submit it in batches",
         )
     if len(spec.inputs) > MAX_FILES:
-        return Rejection(
-            "invalid_request", f"the task has {len(spec.inputs)} inputs, the limit is {MAX_FILES}"
-        )
+        return Rejection("invalid_request", f"the task has {len(spec.inputs)} inputs (limit: {MAX_FILES})")
     for text in spec.inputs:
         if parse_input(text) is None and not (in_graph and _GRAPH_INPUT.fullmatch(text)):
             return Rejection(
                 "invalid_request",
-                f"{text[:80]!r} does not name a file of an earlier task",
-                "write the id of the task or job, a colon and a name or pattern: t17:model.bin or j3:*.csv",
+                f"invalid upstream file {text[:80]!r}",
+                "ID:PATTERN, such as t17:model.bin or j3:*.csv",
             )
     return None
 
@@ -123,8 +121,8 @@ def validate_graph_sources(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Reject
         if match and not _has_outputs(tasks[int(match[1])].spec):
             return Rejection(
                 "invalid_request",
-                f"its input {text[:80]!r} will not exist, because task {match[1]} has no outputs",
-                "add the names of its files to the outputs of that task",
+                f"invalid input {text[:80]!r}: task {match[1]} has no outputs",
+                "declare the files as outputs of that task",
             )
     return None
 
@@ -137,7 +135,7 @@ def validate_source(state: State, source: Task | Job) -> Rejection | None:
         label = f"t{source.id}" if isinstance(source, Task) else f"j{source.id}"
         return Rejection(
             "invalid_request",
-            f"{label} returns no files, because it was submitted without --out",
+            f"{label} has no output files: it was submitted without --out",
             "submit it again with --out NAME, and use the new id",
         )
     if isinstance(source, Task):
@@ -145,14 +143,14 @@ def validate_source(state: State, source: Task | Job) -> Rejection | None:
     if (total := source.total + len(source.reused)) > MAX_TASKS:
         return Rejection(
             "invalid_request",
-            f"j{source.id} has {total} tasks; files can be taken from jobs with up to {MAX_TASKS}",
-            f"name the tasks that return the files: t{source.first_task_id}:model.bin",
+            f"j{source.id} has too many tasks to use as an input: {total} (limit: {MAX_TASKS})",
+            f"select individual tasks: t{source.first_task_id}:model.bin",
         )
     if source.forgotten:
         return Rejection(
             "task_not_found",
-            f"the records of {source.forgotten} tasks of j{source.id} were deleted, and with them their files",
-            "submit the job again, or name the tasks that still exist: raftctl task list",
+            f"{source.forgotten} tasks of j{source.id} were evicted along with their files",
+            "resubmit the job, or select the remaining tasks: raftctl task list",
         )
     return None
 

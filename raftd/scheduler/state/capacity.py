@@ -159,19 +159,19 @@ def can_run(node: Node, task_class: TaskClass, now_ms: int) -> bool:
 def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[str]:
     """Yield each reason why a node could not run a task of this class even when idle."""
     if node.health is not Health.UP:
-        yield f"it is {node.health_status}"
+        yield f"node is {node.health_status}"
     elif task_class.time_ms and 0 < node.ends_at_ms < now_ms + task_class.time_ms:
         remaining, needed = format_duration(node.ends_at_ms - now_ms), format_duration(task_class.time_ms)
-        yield f"its time limit ends in {remaining}, and --run-timeout and --grace need {needed}"
+        yield f"time limit expires in {remaining}, but --run-timeout and --grace require {needed}"
     if node.eligibility is not Eligibility.READY:
-        yield f"it is {node.eligibility.name.lower()}"
+        yield f"node is {node.eligibility.name.lower()}"
     if task_class.kind not in node.kinds:
-        yield f"it does not offer tasks of kind {task_class.kind}"
+        yield f"does not offer tasks of kind {task_class.kind}"
     if task_class.python:
         if python_version(node) not in (task_class.python, ""):
-            yield f"it has Python {python_version(node)}, not {task_class.python}"
+            yield f"has Python {python_version(node)}, not {task_class.python}"
         if node.name in task_class.avoided:
-            yield "it has lacked a module of this program in the last minute"
+            yield "a required module was missing in the last minute"
     if task_class.require:
         yield from _label_mismatches(node, task_class)
     if node.slots < task_class.slots:
@@ -179,10 +179,8 @@ def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[st
     if task_class.needs is not None:
         (memory_mib, gpus), needs = total_capacity(node), task_class.needs
         if memory_mib < needs.memory_mib:
-            reason = (
-                f"it has {format_memory(memory_mib)} of memory, {format_memory(needs.memory_mib)} are needed"
-            )
-            yield reason if memory_mib else "it offers no memory"
+            reason = f"has {format_memory(memory_mib)} of memory, {format_memory(needs.memory_mib)} requested"
+            yield reason if memory_mib else "offers no memory"
         if len(gpus) < _gpu_count(needs):
             yield _format_shortfall("GPU", len(gpus), _gpu_count(needs))
 
@@ -197,6 +195,4 @@ def _label_mismatches(node: Node, task_class: TaskClass) -> Iterator[str]:
 
 
 def _format_shortfall(noun: str, count: int, needed: int) -> str:
-    return (
-        f"it has {count} {noun}{'s' * (count != 1)}, {needed} are needed" if count else f"it has no {noun}s"
-    )
+    return f"has {count} {noun}{'s' * (count != 1)}, {needed} requested" if count else f"has no {noun}s"

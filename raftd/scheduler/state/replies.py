@@ -33,12 +33,12 @@ class Rejection(Struct, frozen=True, gc=False):
 
 def task_not_found(task_id: int) -> Rejection:
     """Return the rejection for an unknown task."""
-    return Rejection("task_not_found", f"no task t{task_id}")
+    return Rejection("task_not_found", f"task t{task_id} not found")
 
 
 def job_not_found(job_id: int) -> Rejection:
     """Return the rejection for an unknown job."""
-    return Rejection("job_not_found", f"no job j{job_id}")
+    return Rejection("job_not_found", f"job j{job_id} not found")
 
 
 class Registered(Struct, frozen=True, gc=False):

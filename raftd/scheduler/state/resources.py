@@ -48,7 +48,9 @@ def parse_memory_mib(text: str) -> int:
     """
     match = re.fullmatch(r"(?ai)(\d{1,13}(?:\.\d{1,9})?) ?([KMGT])(?:i?B)?", text)
     if match is None:
-        raise InvalidRequest(f"{text!r} is not a size of memory with a unit", "500M, 8G or 1.5T")
+        raise InvalidRequest(
+            f"invalid memory size {text!r}: expected a number and a unit", "500M, 8G or 1.5T"
+        )
     return ceil(float(match[1]) * _UNITS_MIB[match[2].upper()])
 
 
@@ -80,7 +82,7 @@ def new_needs(mem: str, gpus: float, limits: Mapping[str, int]) -> Needs:
     """
     memory_mib = parse_memory_mib(mem) if mem else 0
     if mem and not memory_mib:
-        raise InvalidRequest(f"a task cannot run in {mem} of memory", "--mem 8G")
+        raise InvalidRequest(f"memory request {mem} is too small", "--mem 8G")
     if gpus and not 1 / WHOLE_GPU <= gpus <= MAX_GPUS:
         raise _invalid_gpus(str(gpus))
     needs = Needs(rounded_up(memory_mib), round(gpus * WHOLE_GPU), tuple(sorted(limits.items())))
@@ -91,17 +93,21 @@ def new_needs(mem: str, gpus: float, limits: Mapping[str, int]) -> Needs:
 def check_needs(needs: Needs) -> None:
     """Raise `InvalidRequest` if a resource request is invalid."""
     if not 0 <= needs.memory_mib <= MAX_MEMORY_MIB:
-        raise InvalidRequest(f"a task can need at most {format_memory(MAX_MEMORY_MIB)} of memory", "--mem 8G")
+        raise InvalidRequest(
+            f"a task can request at most {format_memory(MAX_MEMORY_MIB)} of memory", "--mem 8G"
+        )
     whole, share = divmod(needs.milli_gpus, WHOLE_GPU)
     if not 0 <= whole <= MAX_GPUS or (whole and share):
         raise _invalid_gpus(format_gpus(needs.milli_gpus))
     if len(dict(needs.limits)) < len(needs.limits) or len(needs.limits) > MAX_LIMITS:
-        raise InvalidRequest(f"a task can have at most {MAX_LIMITS} limits, each once", "--limit db=2")
+        raise InvalidRequest(
+            f"a task can have at most {MAX_LIMITS} limits, without duplicates", "--limit db=2"
+        )
     for name, maximum in needs.limits:
         if not re.fullmatch(_NAME, name) or not 1 <= maximum <= MAX_LIMIT:
             raise InvalidRequest(
-                f"the limit {name[:80]!r} needs a name of at most 64 letters and digits, and a number from 1 to "
-                f"{MAX_LIMIT}; it has the number {maximum}",
+                f"invalid limit {name[:80]!r}={maximum}: expected a name of up to 64 letters and digits, and "
+                f"a number from 1 to {MAX_LIMIT}",
                 "--limit db=2",
             )
 
@@ -114,7 +120,7 @@ def check_max_running(max_running: int) -> None:
 
 def _invalid_gpus(text: str) -> InvalidRequest:
     return InvalidRequest(
-        f"a task can need up to {MAX_GPUS} whole GPUs or a part of one, not {text}",
+        f"invalid GPU request {text}: expected up to {MAX_GPUS} whole GPUs or a fraction of one",
         "--gpus 2, or --gpus 0.5 to share one",
     )
 
@@ -127,7 +133,7 @@ def parse_gpus(text: str) -> tuple[str, ...]:
     """
     names = tuple(text.split(",")) if text else ()
     if not all(map(GPU_NAME.fullmatch, names)) or len(set(names)) < len(names):
-        raise InvalidRequest(f"{text!r} is not a list of different GPUs, by their numbers or UUIDs", "0,1")
+        raise InvalidRequest(f"expected distinct GPU indexes or UUIDs, got {text!r}", "0,1")
     return names
 
 
@@ -136,8 +142,8 @@ def check_labels(labels: Iterable[tuple[str, str]]) -> None:
     for name, value in labels:
         if name == PYTHON_LABEL and not re.fullmatch(r"[0-9]{1,2}\.[0-9]{1,3}", value):
             raise InvalidRequest(
-                f"the label python is invalid: {value[:80]!r} is not a version such as 3.12",
-                "leave it out, because each node sets it; give a label of your own another name",
+                f"invalid label python: expected a version such as 3.12, got {value[:80]!r}",
+                "omit or rename the label; nodes set it automatically",
             )
         try:
             if name == MEMORY_LABEL:
@@ -147,6 +153,5 @@ def check_labels(labels: Iterable[tuple[str, str]]) -> None:
         except InvalidRequest as error:
             example = "mem=64G" if name == MEMORY_LABEL else "gpus=0,1 for two GPUs, or gpus= for none"
             raise InvalidRequest(
-                f"the label {name} is invalid: {error.message}",
-                f"{example}; give a label of your own another name",
+                f"invalid label {name}: {error.message}", f"{example}; or rename your label"
             ) from None

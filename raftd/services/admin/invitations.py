@@ -27,7 +27,7 @@ class InvitationMixin(MemberService):
     async def Invite(self, request: pb.InviteRequest, context: Context) -> pb.InviteResponse:
         """Create an invitation token for a user or for workers; see admin.proto."""
         if request.role not in INVITED_ROLES:
-            raise InvalidRequest(f"{request.role!r} is not a role", hint=f"one of {', '.join(INVITED_ROLES)}")
+            raise InvalidRequest(f"unknown role {request.role!r}", hint=f"one of {', '.join(INVITED_ROLES)}")
         secret = InvitationToken.make_secret(request.role, check_name("the name", request.name))
         digest = hashlib.sha256(secret.encode()).digest()
         command = Invite(request.name, request.role, digest, request.duration_ms, by=current_principal().user)
@@ -85,8 +85,8 @@ class InvitationMixin(MemberService):
         principal = current_principal()
         if principal.store_id not in (0, store_id):
             raise Refused(
-                f"{principal.node} can renew only the certificate of its own store",
-                hint="start a further worker with a join file: raftd run --join-file FILE",
+                f"{principal.node} can renew only its own certificate",
+                hint="start each worker with a join file: raftd run --join-file FILE",
             )
         # A removed member can forge any certificate with the old key, but does not have the invitation token.
         if principal.key and principal.key != self._member.local.tls.keys[0]:
@@ -95,7 +95,7 @@ class InvitationMixin(MemberService):
             await self._member.forwarder.read_barrier(context)  # the worker's record may not be applied yet
             if not self._admits(principal, store_id):
                 raise Unauthenticated(
-                    "the invitation has ended, and admits no new workers",
+                    "the invitation has expired and admits no new workers",
                     hint="ask an operator for a new one: raftctl cluster invite NAME --role worker",
                 )
         return pb.JoinResponse(
@@ -114,6 +114,6 @@ def _check_token(worker: Principal, raw_token: str) -> None:
     token = InvitationToken.parse(raw_token.encode())
     if token is None or token.invitation != worker.invitation:
         raise Unauthenticated(
-            f"{worker.node} needs the token of its invitation to get a certificate of the new signing key",
-            hint=f"give it its join file again, or: raftctl node remove {worker.node} --force",
+            f"{worker.node} requires its invitation token after a key rotation",
+            hint=f"restore its join file, or: raftctl node remove {worker.node} --force",
         )

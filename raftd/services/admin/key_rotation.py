@@ -119,11 +119,11 @@ class KeyRotationMixin(MemberService):
         received = Signer(request.keys, request.certificates if request.keys else b"")
         if not received.keys.keys() <= set(member.state.keys.trusted):
             log.warning("rejected a signing key from %s: unknown fingerprint", current_principal().node)
-            raise Rejected(f"{member.local.name} refuses a signing key that the log does not name")
+            raise Rejected(f"{member.local.name} rejected a signing key that is not in the log")
         keyring.update(received)
         if keyring.active.certificate != request.certificates:
             raise ConfigError(
-                f"{member.local.name} has other signing keys than the leader",
+                f"the signing keys of {member.local.name} differ from the leader's",
                 hint="copy token, signing_certificates and signing_key from the leader's join file, and restart it",
             )
         return pb.UpdateKeysResponse()

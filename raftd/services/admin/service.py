@@ -91,7 +91,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         """Query a worker on a client's behalf. Clients never send tokens to workers, which could replay them."""
         node = self._member.members.node(name)
         if node is None:
-            raise NodeNotFound(f"there is no node {name!r}", hint="raftctl node list")
+            raise NodeNotFound(f"node {name!r} not found", hint="raftctl node list")
         with sanitize_errors(node, about_attempt=False):
             response = await self._member.peer_client.unary(node.remote, NODE_INFO, b"", remaining_s(context))
             info = pb.NodeInfoResponse.FromString(response)
@@ -213,7 +213,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     ) -> pb.CheckDepartureResponse:
         """Verify and re-replicate the blobs of a decommissioning or removed member; see admin.proto."""
         if max(len(request.name), len(request.successor)) > MAX_NAME_CHARS:
-            raise InvalidRequest(f"the name of a node has at most {MAX_NAME_CHARS} characters")
+            raise InvalidRequest(f"node name exceeds {MAX_NAME_CHARS} characters")
         wait_s = min(1.0, remaining_s(context) / 2)
         progress = await self._member.membership.check_decommission(request.name, request.successor, wait_s)
         return pb.CheckDepartureResponse(
@@ -240,10 +240,10 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         eligibility = _ELIGIBILITY.get(request.eligibility)
         if eligibility is None:
             raise InvalidRequest(
-                f"{request.eligibility!r} is not an eligibility", hint=f"one of {', '.join(_ELIGIBILITY)}"
+                f"invalid eligibility {request.eligibility!r}", hint=f"one of {', '.join(_ELIGIBILITY)}"
             )
         if request.deadline_ms > MAX_DURATION_MS:
-            raise InvalidRequest("the deadline is more than ten years away", hint="0 waits forever")
+            raise InvalidRequest("the deadline is more than ten years away", hint="0 to wait indefinitely")
         deadline_ms = self._member.cluster_clock.now_ms() + request.deadline_ms if request.deadline_ms else 0
         command = SetEligibility(request.node, eligibility, deadline_ms, current_principal().user)
         reply = await self._execute(command, context)
@@ -282,7 +282,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         """Update settings atomically; see admin.proto."""
         if not request.changes:
             raise InvalidRequest(
-                "the request contains no settings", hint=f"the settings are: {', '.join(SETTING_RANGES)}"
+                "the request contains no settings", hint=f"one of {', '.join(SETTING_RANGES)}"
             )
         changes = tuple(sorted(request.changes.items()))
         await self._execute(SetSettings(changes, current_principal().user), context)

@@ -116,7 +116,7 @@ class SigningKeys:
             raise ConfigError(
                 f"cannot write the new signing key to {path}: it now belongs to {content.role} {content.name} of "
                 f"cluster {content.cluster} ({content.cluster_id}), not to {loaded.name} of {loaded.cluster_id}",
-                hint=f"put the right file back. If it is lost: raftctl node replace {loaded.name}",
+                hint=f"restore the original file or, if it is lost: raftctl node replace {loaded.name}",
             )
         # Write the new token only once the new key signs; by then, all members accept it.
         token = self._member.local.tokens.get(key_id(pem_blocks(keys.certificate)[0]), keys.token)
@@ -129,5 +129,5 @@ class SigningKeys:
         except OSError as error:
             raise ConfigError(
                 f"cannot write the new signing key to {path}: {error.strerror}",
-                hint=f"let the user of the node write to the directory {path.parent}",
+                hint=f"make {path.parent} writable for the node's user",
             ) from None

@@ -25,16 +25,18 @@ async def serve_executor(
     """
     peer = current_principal()
     is_worker = peer.role is AccessRole.WORKER
-    partition_message = f"the network between {peer.node} and the leader is cut"
+    partition_message = f"{peer.node} is partitioned from the leader"
 
     async def incoming() -> AsyncIterator[AttachUp]:
         async for request in requests:
             if member.faults.drops_from(peer.node):
                 raise PeerUnreachable(partition_message)
             if is_worker and request.HasField("hello") and request.hello.role != "worker":
-                raise InvalidRequest(f"{peer.node} has the certificate of a worker, but claims another role")
+                raise InvalidRequest(f"{peer.node} has a worker certificate but claims another role")
             if len(request.ended) > MAX_PER_MESSAGE:  # decoding 100,000 results would stall the leader
-                raise InvalidRequest(f"{peer.node} reports more than {MAX_PER_MESSAGE} ends in one message")
+                raise InvalidRequest(
+                    f"{peer.node} reported more than {MAX_PER_MESSAGE} outcomes in one message"
+                )
             yield decode_up(request, peer.node, peer.store_id)
 
     async def write(message: AttachDown) -> None:

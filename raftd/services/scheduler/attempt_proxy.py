@@ -47,9 +47,9 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     def _task_node(self, task_id: int) -> str:
         task = self._member.state.tasks.get(task_id)
         if task is None:
-            raise TaskNotFound(f"task t{task_id} does not exist", hint="raftctl task list")
+            raise TaskNotFound(f"task t{task_id} not found", hint="raftctl task list")
         if task.state is not TaskState.RUNNING:
-            raise NotRunning(f"t{task_id} does not run at the moment", hint=f"raftctl task info t{task_id}")
+            raise NotRunning(f"t{task_id} is not running", hint=f"raftctl task info t{task_id}")
         return task.attempts[-1].node
 
     @rpc_handler
@@ -68,7 +68,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         for attempt in () if task is None else task.attempts:
             if attempt.number == request.attempt:
                 return attempt.node
-        raise LogsGone(f"this node does not know attempt {request.attempt} of {request.task_id}")
+        raise LogsGone(f"attempt {request.attempt} of {request.task_id} not found on this node")
 
     @rpc_handler
     async def EndInterpreters(
@@ -104,7 +104,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     async def _proxy(self, name: str, method: str, request: Message, context: Context) -> None:
         node = self._member.members.node(name)
         if node is None:
-            raise PeerUnreachable(f"{name}, which has run the attempt, has left the cluster")
+            raise PeerUnreachable(f"{name} ran the attempt but has left the cluster")
         with sanitize_errors(node):
             await self._member.peer_client.unary(
                 node.remote, SERVICE + method, request.SerializeToString(), remaining_s(context), Purpose.LOGS

@@ -81,7 +81,7 @@ class LocalAttemptMixin:
         """Acknowledge the declaration, then hold the RPC open until the task cancels it."""
         attempt = current_principal().attempt
         if attempt is None:
-            raise InvalidRequest("only a task can make this call, with the token of its attempt")
+            raise InvalidRequest("this RPC requires a task's attempt token")
         with self._executor.slots.declare_waiting(attempt.token):
             yield pb.DeclareWaitingResponse()
             await asyncio.Event().wait()

@@ -89,7 +89,7 @@ class LogsHandler(MemberService):
             )
         except OSError as error:
             cls = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
-            raise cls(f"{self._member.local.name} cannot store copies of output: {error.strerror}") from None
+            raise cls(f"{self._member.local.name} cannot store output replicas: {error.strerror}") from None
         response = pb.StoreLogsResponse()
         if request.is_handed_over:
             for task_id, number in filter(self._is_missing, attempts):
@@ -101,9 +101,7 @@ class LogsHandler(MemberService):
         await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         member = self._member.state.member(sender)
         if member is None or not member.departing:
-            raise Refused(
-                f"store {hex_id(sender)} hands over output, but is not a member that is being removed"
-            )
+            raise Refused(f"output handoff from store {hex_id(sender)}, which is not being decommissioned")
         # The outcome of the sender's own attempts may not be committed yet.
         return {
             key
@@ -278,7 +276,7 @@ class LogsHandler(MemberService):
                         del data
                         data = await anext(stream, None)
         except TimeoutError:
-            raise PeerUnreachable(f"{node.name} does not answer") from None
+            raise PeerUnreachable(f"{node.name} is not responding") from None
         except RpcFailed as failure:
             if failure.code is grpc.StatusCode.UNAVAILABLE:
                 raise PeerUnreachable(failure.details) from None
@@ -296,7 +294,7 @@ class LogsHandler(MemberService):
         if attempt is not None:
             return attempt
         if self._member.state.tasks.get(task_id) is None:
-            raise TaskNotFound(f"task {task_name(task_id)} does not exist", hint="raftctl task list")
+            raise TaskNotFound(f"task {task_name(task_id)} not found", hint="raftctl task list")
         raise LogsGone(f"{task_name(task_id)} has no attempt {attempt_number or 'yet'}")
 
     def _get_attempt(self, task_id: int, attempt_number: int) -> Attempt | None:
@@ -326,8 +324,8 @@ def _not_found_error(task_id: int, attempt: Attempt, unreachable: Sequence[str])
             hint=f"raftctl node start {' '.join(unreachable)}; without raftctl: start raftd there",
         )
     if attempt.outcome is None:
-        return LogsGone(f"attempt {attempt.number} of {task} has not begun yet")
+        return LogsGone(f"attempt {attempt.number} of {task} has not started")
     return LogsGone(
-        f"no node has {output}: the attempt has not begun, or its output was removed or lost with {attempt.node}",
+        f"no node has {output}: it never started, or the output was deleted or lost with {attempt.node}",
         hint=f"raftctl task info {task}",
     )

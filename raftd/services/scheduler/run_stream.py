@@ -94,7 +94,7 @@ class RunStream:
 
     def interrupted(self) -> None:
         """See ``TaskWaiter``."""
-        self.fail(Unavailable("this node may have missed the end of a task", hint="open another stream"))
+        self.fail(Unavailable("this node may have missed a task completion", hint="open another stream"))
 
     def resume(self, task: Task) -> None:
         """Resume waiting for a previously accepted task, or report its result if it has already finished."""
@@ -137,7 +137,7 @@ class RunStream:
         A non-empty ``request_id`` means that the client has just resubmitted the task; that submission is rejected.
         """
         if request_id:
-            error = TaskNotFound(f"{task_id} was accepted before, and its record has been deleted")
+            error = TaskNotFound(f"{task_id} was accepted earlier and has been evicted")
             rejection = encode_rejection(to_rejection(error))
             self.send_replies([pb.SubmitReply(request_id=request_id, refusal=rejection)])
         else:
@@ -402,10 +402,9 @@ def _check_request(request: pb.RunRequest) -> None:
     for submission in request.submit.submissions:
         if not submission.request_id:
             raise InvalidRequest(
-                "the Run stream needs a request id for each submission", hint="choose one, or call Submit"
+                "Run requires a request id for each submission", hint="set one, or call Submit"
             )
         if submission.HasField("array") and not request.number:
             raise InvalidRequest(
-                "the Run stream waits only for single tasks, not for arrays",
-                hint="to submit arrays without waiting for them, set RunRequest.number",
+                "Run cannot wait for job arrays", hint="set RunRequest.number to submit without waiting"
             )

@@ -111,7 +111,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         command = decode_purge(request, self._member.cluster_clock.now_ms())
         if not request.ids and ownership.is_restricted():
             raise errors.Refused(
-                "only an operator may delete records by their age, because this includes those of other owners",
+                "only an operator may purge by age, which affects all owners",
                 hint="raftctl task purge ID. To list your own: raftctl task list --mine",
             )
         for target in request.ids:
@@ -219,7 +219,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         job = self._member.state.jobs.get(job_id)
         if job is None:
             raise JobNotFound(
-                f"there is no job j{job_id}{_eviction_hint(job_id, self._member.state.next_job_id)}"
+                f"job j{job_id} not found{_eviction_hint(job_id, self._member.state.next_job_id)}"
             )
         include_ids = request.with_task_ids and (job.reused or job.last_retry_id)
         return pb.GetJobResponse(
@@ -335,10 +335,10 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         for job in (state.jobs[job_id] for job_id in state.arrays):
             if task_id in job.task_ids[job.total - job.uncreated :] and not job.stopping:
                 raise TaskNotFound(
-                    f"t{task_id} is pending in j{job.id}; there is more to see when earlier tasks have ended",
+                    f"t{task_id} is pending in j{job.id}; no details until earlier tasks finish",
                     hint=f"raftctl job info j{job.id}",
                 )
-        raise TaskNotFound(f"there is no task t{task_id}{_eviction_hint(task_id, state.next_task_id)}")
+        raise TaskNotFound(f"task t{task_id} not found{_eviction_hint(task_id, state.next_task_id)}")
 
     # --- streams ------------------------------------------------------------------------------------------------
 
@@ -391,7 +391,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         return self._member.members.name_of(self._member.node.leader)
 
     def _leader_change(self, leader: str) -> pb.Change:
-        message = f"{leader} leads" if leader else "no leader is known"
+        message = f"{leader} is the leader" if leader else "no leader is known"
         return pb.Change(
             index=self._member.state.applied_index,
             time_ms=self._member.state.dates.date_ms(self._member.cluster_clock.now_ms()),
@@ -433,7 +433,7 @@ def _parse_search(request: pb.ListRequest) -> TaskMatcher | None:
     longest = max(len(request.name_pattern), len(request.search))
     if longest > MAX_PATTERN_CHARS:
         raise InvalidRequest(
-            f"the pattern has {longest} characters; the limit is {MAX_PATTERN_CHARS}", hint="a part of it"
+            f"the pattern has {longest} characters (limit: {MAX_PATTERN_CHARS})", hint="a shorter pattern"
         )
     return TaskMatcher(request.name_pattern, request.search, ownership.redact) if longest else None
 
@@ -441,11 +441,10 @@ def _parse_search(request: pb.ListRequest) -> TaskMatcher | None:
 def _parse_ids(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:
     """Map each id, such as ``t5`` or ``j2``, to (task id, None) or (None, job id)."""
     if not ids:
-        raise InvalidRequest("the request names no task or job")
+        raise InvalidRequest("a task or job id is required")
     if len(ids) > MAX_IDS:
         raise InvalidRequest(
-            f"{len(ids)} ids in one call; the limit is {MAX_IDS}",
-            hint="pass the id of a job instead of the ids of its tasks",
+            f"{len(ids)} ids in one request (limit: {MAX_IDS})", hint="pass the job id instead"
         )
     return {
         id_: (None, parse_id(id_, "j")) if id_.startswith("j") else (parse_id(id_, "t"), None) for id_ in ids

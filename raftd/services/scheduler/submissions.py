@@ -96,9 +96,7 @@ class SubmissionHandler(MemberService):
             request_count: how many client requests the batch merges. Each counts towards ``MAX_CONCURRENT_SUBMITS``.
         """
         if self._in_flight >= MAX_CONCURRENT_SUBMITS:
-            raise Overloaded(
-                "too many requests wait for an answer of the leader", hint="try again in a second"
-            )
+            raise Overloaded("the leader is overloaded: too many pending requests", hint="retry shortly")
         self._in_flight += request_count
         try:
             return await self._prepare_and_submit(request, context)
@@ -119,7 +117,7 @@ class SubmissionHandler(MemberService):
         limit = self._member.state.settings.max_graph
         if len(graph.tasks) > limit:
             raise InvalidRequest(
-                f"the graph has {len(graph.tasks)} tasks; the limit is {limit}", hint="submit it in parts"
+                f"the graph has {len(graph.tasks)} tasks (limit: {limit})", hint="submit it in batches"
             )
         self._assign_ids((graph,))
         ownership.assign_owner(task.submission for task in graph.tasks)
@@ -368,7 +366,7 @@ class SubmissionHandler(MemberService):
         try:
             refs, holders = await self._member.blobs.store(payloads)
         except DiskFull as error:
-            raise QueueFull(f"the inputs cannot be stored: {error.message}", hint=error.hint) from None
+            raise QueueFull(f"cannot store the inputs: {error.message}", hint=error.hint) from None
         stored = dict(zip(payloads, refs, strict=True))
         rewritten = [_with_stored_payloads(request, stored, holders) for request in requests]
         return rewritten, sum(map(len, payloads))

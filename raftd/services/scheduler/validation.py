@@ -41,13 +41,13 @@ def check_count(items: Sized, noun: str) -> None:
     if not count:
         raise InvalidRequest("the request is empty")
     if count > MAX_SUBMISSIONS:
-        raise InvalidRequest(f"{count} {noun} in one call; the limit is {MAX_SUBMISSIONS}")
+        raise InvalidRequest(f"{count} {noun} in one request (limit: {MAX_SUBMISSIONS})")
 
 
 def check_task_count(count: int) -> None:
     """Reject a request that creates more than ``MAX_TASKS`` tasks."""
     if count > MAX_TASKS:
-        raise InvalidRequest(f"{count} tasks in one call; the limit is {MAX_TASKS}", hint="submit in parts")
+        raise InvalidRequest(f"{count} tasks in one request (limit: {MAX_TASKS})", hint="submit in batches")
 
 
 def count_tasks(state: State, submissions: Sequence[pb.Submission]) -> int:
@@ -76,7 +76,7 @@ def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_char
     patterns = [pattern for pattern in spec.inputs if has_placeholder(pattern, array)]
     size = count * expanded_bytes(patterns, array, spec) if patterns else 0
     if searched_chars + size > MAX_SEARCHED_CHARS:
-        raise InvalidRequest("the inputs of these tasks have too long names", hint="submit in parts")
+        raise InvalidRequest("the input names are too long", hint="submit in batches")
     return size
 
 
@@ -103,8 +103,8 @@ def check_python(state: State, version: str) -> None:
         state, version, lambda node: "python" in node.kinds and node.slots > 0
     ):
         raise InvalidArguments(
-            f"the function was pickled by Python {version}, and the nodes have Python {available}",
-            hint=f"submit it from their version, or start the cluster from Python {version}",
+            f"the function was pickled by Python {version}, but the nodes have Python {available}",
+            hint=f"submit with their version, or start the cluster with Python {version}",
         )
 
 

@@ -29,7 +29,7 @@ def sanitize_errors(node: MemberView, *, about_attempt: bool = True) -> Iterator
     try:
         yield
     except DecodeError:
-        raise PeerUnreachable(f"{node.name} has sent an invalid answer") from None
+        raise PeerUnreachable(f"invalid response from {node.name}") from None
     except RpcFailed as failure:
         if not node.is_worker:
             raise

@@ -33,7 +33,7 @@ def render_frame(frame: FrameSpec, bundle_file: Path | None = None) -> Iterator[
 
         def unpack(digest: str) -> Path:
             if bundle_file is None or _digest(bundle_file) != digest:
-                raise InvalidRequest(f"scene blob:{digest} needs its bundle: give the file with --bundle")
+                raise InvalidRequest(f"scene blob:{digest} requires its bundle: pass --bundle FILE")
             return bundle.unpack(bundle_file, Path(scratch) / "scene")
 
         for tile in range(frame.tile_count):
@@ -64,12 +64,12 @@ def _split_options(argv: Sequence[str]) -> tuple[Path, Path | None, list[str]]:
         if arg in ("--out", "--bundle"):
             value = next(args, None)
             if value is None:
-                raise InvalidArguments(f"{arg} needs a file")
+                raise InvalidArguments(f"{arg} requires a file")
             paths[arg] = Path(value)
         else:
             rest.append(arg)
     if "--out" not in paths:
-        raise InvalidArguments("--out FILE is missing: the file for the tiles")
+        raise InvalidArguments("--out FILE is required")
     return paths["--out"], paths.get("--bundle"), rest
 
 

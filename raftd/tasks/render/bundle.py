@@ -104,7 +104,7 @@ def unpack(archive: Path | BinaryIO, into: Path) -> Path:
 
 def _check_entries(entries: list[zipfile.ZipInfo]) -> None:
     if len(entries) > MAX_FILES:
-        raise InvalidRequest(f"the scene bundle has {len(entries)} files, the limit is {MAX_FILES}")
+        raise InvalidRequest(f"the scene bundle has {len(entries)} files (limit: {MAX_FILES})")
     seen: set[str] = set()
     for entry in entries:
         name = entry.filename
@@ -117,16 +117,14 @@ def _check_entries(entries: list[zipfile.ZipInfo]) -> None:
             raise InvalidRequest(f"the scene bundle has an unsafe path: {name!r}")
         kind = stat.S_IFMT(entry.external_attr >> 16)
         if kind not in (0, stat.S_IFREG, stat.S_IFDIR):
-            raise InvalidRequest(
-                f"the scene bundle has an entry that is neither file nor directory: {name!r}"
-            )
+            raise InvalidRequest(f"the scene bundle has a special file: {name!r}")
         if not entry.is_dir() and path.suffix.casefold() not in DATA_SUFFIXES:
             raise InvalidRequest(
                 f"the scene bundle has a file that is not scene data: {name!r}", _one_of(DATA_SUFFIXES)
             )
         # Names that differ only in case collide on case-insensitive filesystems.
         if str(path).casefold() in seen:
-            raise InvalidRequest(f"the scene bundle has two entries with one path: {name!r}")
+            raise InvalidRequest(f"the scene bundle has a duplicate path: {name!r}")
         seen.add(str(path).casefold())
     if not any(entry.filename == ROOT_NAME for entry in entries):
         raise InvalidRequest(f"the scene bundle has no {ROOT_NAME} at its root")
@@ -141,16 +139,14 @@ def _extract(bundle: zipfile.ZipFile, entry: zipfile.ZipInfo, into: Path, budget
         with bundle.open(entry) as source, target.open("xb") as sink:
             while chunk := source.read(_CHUNK_BYTES):
                 if size == 0 and chunk.startswith(_EXECUTABLE_MAGIC):
-                    raise InvalidRequest(
-                        f"the scene bundle has a program instead of data: {entry.filename!r}"
-                    )
+                    raise InvalidRequest(f"the scene bundle has an executable: {entry.filename!r}")
                 size += len(chunk)
                 if size > budget:
                     raise InvalidRequest(f"the scene bundle unpacks to more than {MAX_UNPACKED_BYTES} bytes")
                 sink.write(chunk)
     except (FileExistsError, NotADirectoryError, IsADirectoryError) as error:
         raise InvalidRequest(
-            f"the scene bundle has a file and a directory with one path: {entry.filename!r}"
+            f"scene bundle path {entry.filename!r} is both a file and a directory"
         ) from error
     return size
 
@@ -249,7 +245,7 @@ class _SceneParser:
                 if "$" in value:
                     element.set(attribute, self._replace_parameters(source, value))
             if element.tag == "path":
-                raise InvalidRequest("the scene adds a search path; name files relative to the scene instead")
+                raise InvalidRequest("the scene adds a search path; use paths relative to the scene")
             if element.tag == "default":
                 self._parameters.setdefault(element.get("name", ""), element.get("value", ""))
             elif (key := filename_attribute(element)) is not None:
@@ -302,12 +298,12 @@ def filename_attribute(element: ET.Element) -> str | None:
 
 def _resolve_inside(root: Path, document: Path, name: str) -> Path:
     if not name or "\0" in name or len(name.encode()) > MAX_NAME_BYTES:
-        raise InvalidRequest(f"{document.name} names a file as {name[:80]!r}: this is not a path in a bundle")
+        raise InvalidRequest(f"{document.name} references an invalid path: {name[:80]!r}")
     target = (root / name).resolve()
     if not target.is_relative_to(root):
-        raise InvalidRequest(f"{document.name} names a file outside the bundle: {name!r}")
+        raise InvalidRequest(f"{document.name} references a file outside the bundle: {name!r}")
     if not target.is_file():
-        raise InvalidRequest(f"{document.name} names a file that is not in the bundle: {name!r}")
+        raise InvalidRequest(f"{document.name} references a file that is not in the bundle: {name!r}")
     return target
 
 
@@ -318,15 +314,12 @@ def _check_plugins(elements: Sequence[ET.Element]) -> None:
         if kind is not None and kind not in shipped:
             matches = difflib.get_close_matches(kind[:80].casefold(), shipped, n=1)
             raise InvalidRequest(
-                f"the scene contains <{element.tag} type={kind[:80]!r}>, but the installed Mitsuba has no plugin with "
-                "this name for scenes",
+                f"the installed Mitsuba has no plugin for <{element.tag} type={kind[:80]!r}>",
                 f'type="{matches[0]}"' if matches else "",
             )
         # Mitsuba interpolates the material name into a data file path.
         if element.get("name") == "material" and set(element.get("value", "")) & set("/\\"):
-            raise InvalidRequest(
-                f"the name of a material must not be a path: {element.get('value', '')[:80]!r}"
-            )
+            raise InvalidRequest(f"a material name must not be a path: {element.get('value', '')[:80]!r}")
 
 
 @functools.cache
@@ -337,7 +330,7 @@ def _shipped_plugins() -> frozenset[str]:
     roots = spec.submodule_search_locations if spec is not None else None
     files = [file for root in roots or () for file in Path(root, "plugins").glob("*.*")]
     if not files:
-        raise RaftdError("the renderer is not installed on this node: no plugins of Mitsuba were found")
+        raise RaftdError("the renderer is not installed on this node: no Mitsuba plugins found")
     return frozenset(file.stem for file in files) - _UNSAFE_PLUGINS
 
 

@@ -79,8 +79,8 @@ class FrameSpec:
         _check_grid(self)
         if self.scene != SPHERES and not _BLOB.fullmatch(self.scene):
             raise InvalidArguments(
-                f"scene {_quote(self.scene)} is unknown",
-                hint=f"use {SPHERES}, or blob:DIGEST with the digest of a scene bundle (64 lower-case hex digits)",
+                f"unknown scene {_quote(self.scene)}",
+                hint=f"{SPHERES}, or blob:DIGEST for a scene bundle (64 lowercase hex digits)",
             )
 
     @property
@@ -155,7 +155,7 @@ def parse_args(args: Sequence[str]) -> TileRequest:
     """
     options, positional = _split(args)
     if not positional:
-        raise InvalidArguments("render-tile needs the number of a tile", hint="raftctl submit render-tile 42")
+        raise InvalidArguments("render-tile requires a tile number", hint="raftctl submit render-tile 42")
     if len(positional) > 1:
         raise InvalidArguments(f"render-tile takes one tile number, got {' '.join(map(_quote, positional))}")
     tile = _parse_int("tile", positional[0])
@@ -189,13 +189,13 @@ def _split(args: Sequence[str]) -> tuple[dict[str, str], list[str]]:
         name, equals, value = arg[2:].partition("=")
         if name not in _OPTIONS:
             known = " ".join(f"--{option}" for option in _OPTIONS)
-            raise InvalidArguments(f"render-tile has no option {_quote(arg)}", hint=f"it has {known}")
+            raise InvalidArguments(f"render-tile has no option {_quote(arg)}", hint=f"one of {known}")
         if name in options:
             raise InvalidArguments(f"--{name} is given twice")
         if not equals:
             next_arg = next(rest, None)
             if next_arg is None:
-                raise InvalidArguments(f"--{name} needs a value")
+                raise InvalidArguments(f"--{name} requires a value")
             value = next_arg
         options[name] = value
     return options, positional
@@ -217,7 +217,7 @@ def _build_frame(options: dict[str, str]) -> FrameSpec:
 def _parse_grid(text: str) -> tuple[int, int]:
     match = _GRID.fullmatch(text)
     if match is None:
-        raise InvalidArguments(f"tiles {_quote(text)} is not of the form COLUMNSxROWS", hint="--tiles 8x8")
+        raise InvalidArguments(f"invalid tiles {_quote(text)}: expected COLUMNSxROWS", hint="--tiles 8x8")
     return int(match.group(1)), int(match.group(2))
 
 
@@ -228,15 +228,13 @@ def _check_grid(frame: FrameSpec) -> None:
     if frame.tiles_x > frame.width or frame.tiles_y > frame.height:
         raise InvalidArguments(f"{grid} do not fit into a frame of {frame.width}x{frame.height} pixels")
     if frame.tile_count > MAX_TILE_COUNT:
-        raise InvalidArguments(
-            f"{grid}: {frame.tile_count} tiles are too many, the limit is {MAX_TILE_COUNT}"
-        )
+        raise InvalidArguments(f"{grid}: {frame.tile_count} tiles (limit: {MAX_TILE_COUNT})")
     # Ceiling division gives the largest tile's dimensions.
     largest = -(-frame.width // frame.tiles_x) * -(-frame.height // frame.tiles_y)
     if largest > MAX_TILE_PIXELS:
         raise InvalidArguments(
-            f"{grid} of {frame.width}x{frame.height} are up to {largest} pixels each, the limit is {MAX_TILE_PIXELS}",
-            hint="cut the frame into more tiles",
+            f"{grid} of {frame.width}x{frame.height} are up to {largest} pixels each (limit: {MAX_TILE_PIXELS})",
+            hint="use more tiles",
         )
 
 
@@ -246,7 +244,7 @@ def _tile_edge(position: int, pixels: int, tiles: int) -> int:
 
 def _parse_int(name: str, text: str) -> int:
     if not _INTEGER.fullmatch(text):
-        raise InvalidArguments(f"{name} {_quote(text)} is not a whole number")
+        raise InvalidArguments(f"invalid {name} {_quote(text)}: expected an integer")
     return int(text)
 
 

@@ -183,9 +183,7 @@ class LoadedScene:
         self._parameters.update()
         image = _mitsuba().render(self._scene, sensor=self._sensor, spp=samples, seed=seed)
         if tuple(image.shape) != (rect.height, rect.width, CHANNELS):
-            raise InvalidRequest(
-                f"the scene renders an image of shape {tuple(image.shape)}, not one with three channels"
-            )
+            raise InvalidRequest(f"the scene renders shape {tuple(image.shape)}; expected three channels")
         values = array.array("f", image.array)
         if sys.byteorder == "big":
             values.byteswap()
@@ -228,7 +226,7 @@ def load_xml(prepared: Path) -> LoadedScene:
     except RuntimeError as error:
         # Strip the node's temporary directory from paths.
         reason = str(error).replace(f"{prepared.parent.parent}/", "")
-        raise InvalidRequest(f"the scene does not load: {reason}") from error
+        raise InvalidRequest(f"cannot load the scene: {reason}") from error
 
 
 @functools.cache
@@ -238,7 +236,7 @@ def _mitsuba() -> Any:
         import mitsuba
     except ImportError as error:
         hint = INSTALL if isinstance(error, ModuleNotFoundError) else _IMPORT_HINT
-        raise RaftdError(f"the renderer does not load on this node: {error}", hint) from error
+        raise RaftdError(f"cannot load the renderer on this node: {error}", hint) from error
     mitsuba.set_variant(VARIANT)
     drjit.set_thread_count(_RENDERING_THREADS)
     # The first scene in a process fixes the thread count for building all later acceleration structures. Load an empty

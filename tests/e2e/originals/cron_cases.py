@@ -48,7 +48,7 @@ MATCHING_CASES = [
 
 # The last field is our error message. Cron never fires most of these.
 REJECTED_CASES = [
-    ("@reboot", WINTER, "2027-12-30 22:50 CET", "@reboot has no dates"),
+    ("@reboot", WINTER, "2027-12-30 22:50 CET", "@reboot is not supported"),
     ("0 0 * * monday", WINTER, "", "bad day-of-week"),
     ("0 0 * January *", WINTER, "", "bad month"),
     ("0 0 * * tues-thurs", WINTER, "", "bad day-of-week"),

@@ -81,7 +81,7 @@ LISTED = {
 
 REFUSED = {
     "pipe": ("mkfifo p; sent p true", "p is a named pipe"),
-    "link to nothing": ("ln -s none l; sent l true", "l is a link to nothing"),
+    "link to nothing": ("ln -s none l; sent l true", "l is a broken symlink"),
 }
 
 

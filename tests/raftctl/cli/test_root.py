@@ -93,7 +93,7 @@ def test_global_options_are_accepted_between_group_and_command(capsys: pytest.Ca
         (["version", "--nonsense"], "no such option: --nonsense"),
         (["version", "-o", "xml"], "invalid output format 'xml'"),
         (["result", "t1", "-o", "yaml"], "try: -o json"),
-        (["version", "--timeout", "soon"], "'soon' is not a duration"),
+        (["version", "--timeout", "soon"], "invalid duration 'soon'"),
         (["submit"], "missing argument KIND"),
         (["cluster", "up", "-n", "five"], "'five' is not an integer"),
         (["submit", "noop", "--priority", "high"], "'high' is not an integer"),

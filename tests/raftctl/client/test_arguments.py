@@ -78,7 +78,7 @@ def test_a_text_is_never_split_into_letters() -> None:
     with pytest.raises(TypeError, match=re.escape("try: ['sh', '-c', 'echo hi']")):
         Submission("shell", "echo hi")
     for values in ("a.png", {"lr": "0.1"}):
-        with pytest.raises(TypeError, match="letters"):
+        with pytest.raises(TypeError, match=r"letters|not a string"):
             ArrayRange.each(values)
 
 

@@ -20,10 +20,10 @@ ELECTED_US = 1_700_000_000_000_000
 def election(cluster: ThreadedCluster) -> ThreadedCluster:
     """Return a cluster in which n3 is down and n2 restarted during the election."""
     asks = pb.RaftEvent(
-        time_us=ELECTED_US - 2_000, event="asks_for_votes", message="n1 asks for votes in term 2"
+        time_us=ELECTED_US - 2_000, event="asks_for_votes", message="n1 requests votes in term 2"
     )
     votes = pb.RaftEvent(time_us=ELECTED_US - 1_500, event="voted", message="n2 votes for n1 in term 2")
-    leads = pb.RaftEvent(time_us=ELECTED_US + 2_000, event="leads", message="n1 leads in term 2")
+    leads = pb.RaftEvent(time_us=ELECTED_US + 2_000, event="leads", message="n1 is the leader in term 2")
     asks.number, votes.number, leads.number, leads.term = 1, 1, 2, 2
     cluster.nodes["n1"].override_response("WatchRaft", events=[asks, leads])
     cluster.nodes["n2"].override_response("WatchRaft", events=[votes], since_us=votes.time_us)
@@ -37,9 +37,9 @@ def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
 ) -> None:
     ran = shell("raft", "timeline")
     assert [line[14:] for line in ran.out.splitlines()] == [
-        "n1 asks for votes in term 2",
+        "n1 requests votes in term 2",
         "n2 votes for n1 in term 2",
-        "n1 leads in term 2",
+        "n1 is the leader in term 2",
     ]
     silent, known = ran.err.splitlines()
     assert silent == "note: n3 is unreachable"
@@ -57,7 +57,7 @@ def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
         "change": "leads",
         "peers": [],
         "entry": None,
-        "message": "n1 leads in term 2",
+        "message": "n1 is the leader in term 2",
     }
 
 
@@ -80,15 +80,17 @@ def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster
 @pytest.mark.cluster(2)
 def test_new_events_are_printed_until_ctrl_c(cluster: ThreadedCluster, words: tuple[str, ...]) -> None:
     with spawn_command(cluster, *words) as following:
-        following.line("n1 leads in term 2")
+        following.line("n1 is the leader in term 2")
         if words[0] == "events":
             wait_until(cluster.watch_stream_count, 20, "the watch is open")
             cluster.submit()
             following.line("t1     submitted")
         cluster.lead("n2")
-        following.line("n2 asks for votes in term 3")
+        following.line("n2 requests votes in term 3")
         assert following.interrupt() == ExitCode.INTERRUPTED
-        assert len([line for line in following.out if "n1 leads" in line]) == 1, "each event is printed once"
+        assert len([line for line in following.out if "n1 is the leader" in line]) == 1, (
+            "each event is printed once"
+        )
 
 
 @pytest.mark.cluster(3)

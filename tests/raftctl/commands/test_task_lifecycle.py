@@ -268,7 +268,7 @@ def test_the_priority_of_tasks_and_jobs_can_be_changed(shell: Shell, cluster: Th
     cluster.end("t1")
     ran = shell("task", "priority", "t1", "t2", "3")
     assert (ran.code, ran.out) == (ExitCode.REJECTED, "t2 has priority 3\n")
-    assert "t1 cannot change: it has ended" in ran.err
+    assert "priority of finished task t1" in ran.err
 
 
 @pytest.mark.parametrize(
@@ -408,7 +408,7 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
 def test_a_failed_retry_prints_what_was_submitted(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     async def retry(client: AsyncClient, task_id: str, **_: object) -> Accepted:
         if task_id == "t99":
-            raise TaskNotFound("no task t99")
+            raise TaskNotFound("task t99 not found")
         return await client.submit(Submission("noop"))
 
     shell("submit", "noop", "--array", "0-1")

@@ -76,7 +76,7 @@ async def test_all_pages_share_one_watch_of_a_follower(cluster: ThreadedCluster)
             await page.wait_for_finished(1)
             assert (page.titles, page.failed) == ({1: "noop"}, {1: "exit code 3"})
         await eventually(lambda: cluster.watch_stream_count() == 1, TIMEOUT_S, "one watch for all pages")
-        assert cluster.nodes["n1"].calls["Watch"] == 0, "n1 leads"
+        assert cluster.nodes["n1"].calls["Watch"] == 0, "n1 is the leader"
         for page in pages:
             await page.close()
         await eventually(

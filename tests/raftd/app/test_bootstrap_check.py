@@ -46,7 +46,7 @@ async def test_all_members_start_when_the_last_one_is_up(
 
 async def test_a_store_that_another_member_remembers_is_not_created_again(machines: Machines) -> None:
     async with serving(machines.member(2), machines.member(3, knows={1: Start(4)})):
-        with pytest.raises(LostStore, match="n3 knows start 4 of this node") as caught:
+        with pytest.raises(LostStore, match="n3 has seen incarnation 4 of this node") as caught:
             await asyncio.wait_for(machines.start(1), 30)
         assert "raftctl node replace n1" in caught.value.hint
 
@@ -63,7 +63,7 @@ async def test_only_the_machine_at_the_address_of_the_member_can_start(
     """If a join file was copied to two machines, both would vote with the same store."""
     async with serving(*(machines.member(number) for number in (1, 2, 3))):
         copy = machines.start(1, f"127.0.0.1:{free_port()}")
-        await eventually(lambda: "leads to another process" in caplog.text, 30, "it has noticed that")
+        await eventually(lambda: "another process responds" in caplog.text, 30, "it has noticed that")
         assert not copy.done()
         copy.cancel()
         await asyncio.gather(copy, return_exceptions=True)
@@ -72,6 +72,6 @@ async def test_only_the_machine_at_the_address_of_the_member_can_start(
 async def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp_path: Path) -> None:
     caller = PeerClient(member_node(CLUSTER, 1, "n1"), FaultTable("n1", None))
     async with serving(machines.member(2)):
-        with pytest.raises(PeerUnreachable, match="n3 is a worker, or another node than expected"):
+        with pytest.raises(PeerUnreachable, match="n3 is a worker, or not the expected node"):
             await fetch_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
     await caller.close()

@@ -130,14 +130,14 @@ def test_every_founder_gets_the_same_first_entry(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("members", "said"),
     [
-        (("n2=1@127.0.0.1:1",), "it does not contain the identity of a member"),
-        (("n1",), "'n1' is not of the form NAME=STORE_ID@HOST:PORT"),
+        (("n2=1@127.0.0.1:1",), "missing member identity"),
+        (("n1",), "'n1': expected NAME=STORE_ID@HOST:PORT"),
         (("n1=0@127.0.0.1:1",), "store id '0'"),
-        (("n1=1@127.0.0.1",), "not a host:port address"),
-        (("n1=1@127.0.0.1:0",), "n1 = 127.0.0.1:0: a node needs a fixed port"),
-        ((MEMBER, "n1=2@127.0.0.1:2"), "two members have the name n1"),
-        ((MEMBER, "n2=1@127.0.0.1:2"), "two members have the store id 0000000000000001"),
-        ((MEMBER, "n2=2@127.0.0.1:7401"), "two members have the address 127.0.0.1:7401"),
+        (("n1=1@127.0.0.1",), "expected HOST:PORT"),
+        (("n1=1@127.0.0.1:0",), "n1 = 127.0.0.1:0: a node requires two consecutive fixed ports"),
+        ((MEMBER, "n1=2@127.0.0.1:2"), "duplicate member name n1"),
+        ((MEMBER, "n2=1@127.0.0.1:2"), "duplicate member store id 0000000000000001"),
+        ((MEMBER, "n2=2@127.0.0.1:7401"), "duplicate member address 127.0.0.1:7401"),
     ],
 )
 def test_invalid_members_exit_2_and_create_nothing(

@@ -255,8 +255,8 @@ async def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> No
     await server.start()
     await eventually(lambda: bool(ended), 30, "it notices")
     await asyncio.wait_for(server.stop(), 30)
-    assert "is an old copy" in str(ended[0])
-    with pytest.raises(Condemned, match=r"must not be used any more: .* is an old copy"):
+    assert "is a stale copy" in str(ended[0])
+    with pytest.raises(Condemned, match=r"must not be reused: .* is a stale copy"):
         open_directory(config)
 
 
@@ -316,7 +316,7 @@ async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path
         await eventually(lambda: ended, 30, "it is refused")
         await asyncio.wait_for(server.stop(), 30)
         assert isinstance(ended[0], OldCopy)
-        with pytest.raises(Condemned, match="is an old copy"):
+        with pytest.raises(Condemned, match="is a stale copy"):
             open_directory(second)
 
 
@@ -326,7 +326,7 @@ async def test_a_data_directory_can_be_moved_after_its_node_was_stopped(tmp_path
         await eventually(lambda: server.member.slots_ready, 30, "it runs")
         shutil.copytree(config.data_dir, tmp_path / "early")
     shutil.copytree(config.data_dir, tmp_path / "late")
-    with pytest.raises(CopiedDirectory, match="made while the node ran"):
+    with pytest.raises(CopiedDirectory, match="without a clean shutdown"):
         DataDirectory.open(str(tmp_path / "early"), moved=True)
     DataDirectory.open(str(tmp_path / "late"), moved=True).close()
 
@@ -335,9 +335,7 @@ async def test_an_unknown_kind_in_allow_is_refused_at_startup(tmp_path: Path) ->
     config = bootstrap_config(tmp_path, 1, allow=("shell", "render"))
     directory = open_directory(config)
     try:
-        with pytest.raises(
-            ConfigError, match="--allow render: this is not one of the kinds that need --allow"
-        ):
+        with pytest.raises(ConfigError, match="--allow render: not an opt-in task kind"):
             MemberServer(config, directory, fatal)
     finally:
         directory.close()
@@ -355,7 +353,7 @@ async def test_a_kind_that_cannot_be_loaded_is_logged_and_named_in_refusals(
         await eventually(lambda: server.member.slots_ready, 60, "the node is ready")
         request = pb.SubmitRequest(submissions=[pb.Submission(kind="count", request_id="a")])
         [reply] = (await stub.Submit(request, timeout=20)).replies
-        assert "it cannot be loaded: ModuleNotFoundError" in reply.refusal.message
+        assert "failed to load: ModuleNotFoundError" in reply.refusal.message
 
 
 @pytest.mark.parametrize("failure", [DiskFull("no space"), PeerUnreachable("no member answers")])

@@ -70,7 +70,7 @@ async def test_all_members_start_after_all_were_moved(machines: Machines) -> Non
 async def test_a_copy_that_lacks_a_start_is_refused(machines: Machines, known: Start) -> None:
     copy = move(machines, 2)
     async with serving(machines.member(1, knows={2: known}), machines.member(3)):
-        with pytest.raises(UnconfirmedCopy, match="old copy of the data directory of n2") as caught:
+        with pytest.raises(UnconfirmedCopy, match="stale copy of the data directory of n2") as caught:
             await confirm_copy(machines.config(2), copy)
         assert "raftctl node replace NODE" in caught.value.hint
     copy.close()
@@ -81,7 +81,7 @@ async def test_a_member_that_waits_answers_with_the_starts_on_its_disk(machines:
     first, second = move(machines, 1), move(machines, 2)
     first.starts.record(2, Start(1, 77))
     waiting = asyncio.create_task(confirm_copy(machines.config(1), first))
-    with pytest.raises(UnconfirmedCopy, match="lacks a start that n1 knows"):
+    with pytest.raises(UnconfirmedCopy, match="n1 has seen another start"):
         await confirm_copy(machines.config(2), second)
     waiting.cancel()
     await asyncio.gather(waiting, return_exceptions=True)
@@ -94,7 +94,7 @@ async def test_a_member_that_only_an_answer_names_is_asked(machines: Machines) -
     machines.founders.pop()
     copy = move(machines, 1)
     async with serving(machines.member(2), machines.member(3, knows={1: Start(2)})):
-        with pytest.raises(UnconfirmedCopy, match="lacks a start that n3 knows"):
+        with pytest.raises(UnconfirmedCopy, match="n3 has seen another start"):
             await confirm_copy(machines.config(1), copy)
     copy.close()
 
@@ -104,7 +104,7 @@ async def test_a_member_that_was_added_in_the_log_is_asked(machines: Machines) -
     added = MembershipChange(MembershipChangeKind.ADD_LEARNER, 2, "n2", machines.addresses[1])
     copy = move(machines, 1, [added], commit_index=2)
     async with serving(machines.member(2, knows={1: Start(2)}, stores=(1, 2))):
-        with pytest.raises(UnconfirmedCopy, match="lacks a start that n2 knows"):
+        with pytest.raises(UnconfirmedCopy, match="n2 has seen another start"):
             await confirm_copy(machines.config(1), copy)
     copy.close()
 
@@ -124,6 +124,6 @@ async def test_a_removed_member_is_not_asked_even_if_another_still_names_it(
 async def test_a_member_whose_removal_is_not_committed_is_asked(machines: Machines) -> None:
     copy = move(machines, 1, [MembershipChange(MembershipChangeKind.REMOVE, 3, "n3", machines.addresses[2])])
     async with serving(machines.member(2, stores=(1, 2)), machines.member(3, knows={1: Start(2)})):
-        with pytest.raises(UnconfirmedCopy, match="lacks a start that n3 knows"):
+        with pytest.raises(UnconfirmedCopy, match="n3 has seen another start"):
             await confirm_copy(machines.config(1), copy)
     copy.close()

@@ -19,10 +19,10 @@ from tests.support.waiting import eventually
 @pytest.mark.parametrize(
     ("flags", "reason", "listen"),
     [
-        ({}, "no way to m1:1", "127.0.0.1:7411"),
-        ({"advertise": "w1:9"}, "no way to m1:1", "127.0.0.1:7411"),
-        ({"listen": "w1:9"}, "w1 is not a name", "w1:9"),
-        ({"listen": "127.0.0.1:9", "metrics": "w1:7"}, "w1 is not a name", "127.0.0.1:9"),
+        ({}, "no route to m1:1", "127.0.0.1:7411"),
+        ({"advertise": "w1:9"}, "no route to m1:1", "127.0.0.1:7411"),
+        ({"listen": "w1:9"}, "w1 is not a local", "w1:9"),
+        ({"listen": "127.0.0.1:9", "metrics": "w1:7"}, "w1 is not a local", "127.0.0.1:9"),
     ],
 )
 async def test_unknown_names_are_waited_for(
@@ -60,4 +60,4 @@ def test_a_worker_gives_up_with_a_code_that_systemd_restarts(tmp_path: Path, opt
     command = [sys.executable, "-m", "raftd", f"--join-file={tmp_path}/w.join", option]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert ended.returncode == 1
-    assert "error: none of 127.0.0.1:1 answers" in ended.stderr
+    assert "error: cannot reach any of 127.0.0.1:1" in ended.stderr

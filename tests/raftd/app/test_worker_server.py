@@ -266,7 +266,7 @@ async def test_a_worker_that_has_a_certificate_starts_without_a_member(tmp_path:
     member = bootstrap_config(tmp_path, 1)
     config = worker_config(tmp_path, member.listen)
     path, invitation = str(config.data_dir), read(config.join_file)
-    with pytest.raises(Unavailable, match=f"none of {member.listen} answers"):
+    with pytest.raises(Unavailable, match=f"cannot reach any of {member.listen}"):
         await accept_invitation(path, invitation, wait_ms=0)
     async with running(member):
         with pytest.raises(Unauthenticated):

@@ -50,7 +50,7 @@ def test_a_changed_byte_is_found_anywhere(tmp_path: Path) -> None:
         with pytest.raises((StorageError, UnknownFormat)):
             check_backup(path)
     path.write_bytes(VALID_ARCHIVE + b"more")
-    with pytest.raises(StorageError, match="its checksum is wrong"):
+    with pytest.raises(StorageError, match="checksum mismatch"):
         check_backup(path)
 
 

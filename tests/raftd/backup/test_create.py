@@ -65,7 +65,7 @@ async def test_it_fails_if_no_node_can_send_a_blob_unless_that_is_allowed(
     source, path = BackupSource(tmp_path), tmp_path / "a.backup"
     await source.store(data, ("n2",))
     source.network.cut.add("n2")
-    with pytest.raises(BlobNotFound, match="no node can send 1 "):
+    with pytest.raises(BlobNotFound, match="1 inputs or results are unavailable"):
         await source.write(path)
     await source.write(path, allow_missing=True)
     found = check_backup(path)

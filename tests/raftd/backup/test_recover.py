@@ -44,7 +44,7 @@ def test_one_disk_of_three_is_enough(cluster: KilledCluster) -> None:
     )
     backup = check_backup(cluster.path / "a.backup")
     assert (backup, backup.blob_count, backup.missing_count) == (found.backup, 2, 0)
-    assert f"All entries up to {last} are here" in found.text()
+    assert f"complete up to entry {last}," in found.text()
     assert "Never start n2, n3 again" in found.text()
 
 
@@ -59,7 +59,7 @@ def test_a_dry_run_finds_the_same_and_writes_nothing(cluster: KilledCluster) -> 
     found = recover([cluster.stores[2]], None)
     assert replace(cluster.recover(3), backup=None) == found
     assert found.tasks_without_files == ("t1", "t2")
-    assert "missing: t1, t2" in found.text()
+    assert "missing inputs or results: t1, t2" in found.text()
 
 
 def test_files_come_from_all_directories_and_damaged_copies_are_not_used(cluster: KilledCluster) -> None:
@@ -72,7 +72,7 @@ def test_files_come_from_all_directories_and_damaged_copies_are_not_used(cluster
 
 
 def test_a_normal_start_is_enough_if_a_majority_is_intact(cluster: KilledCluster) -> None:
-    with pytest.raises(StorageError, match="n1, n3 are intact, and a majority"):
+    with pytest.raises(StorageError, match="n1, n3 are intact and form a quorum"):
         cluster.recover(1, 3)
     (cluster.stores[0] / "incarnation.json").unlink()  # the node would not start
     assert cluster.recover(1, 3).unusable.keys() == {"n1"}
@@ -87,7 +87,7 @@ def test_force_overrules_an_intact_majority(cluster: KilledCluster) -> None:
 
 def test_moved_directories_can_start_only_if_all_members_can_answer(cluster: KilledCluster) -> None:
     copies = [cluster.move(number) for number in (1, 2, 3)]
-    with pytest.raises(StorageError, match="nothing has to be recovered"):
+    with pytest.raises(StorageError, match="no recovery needed"):
         recover(copies, None)
     assert recover(copies[1:], None).unusable.keys() == {"n2", "n3"}
 
@@ -113,7 +113,7 @@ def test_only_a_committed_removal_changes_the_majority(tmp_path: Path) -> None:
     assert cluster.recover(1).lost_nodes == ("n2",)
     with cluster.running(1) as directory:
         directory.log.append(HardState(1, 0, directory.recovered.last_index), [], sync=True)
-    with pytest.raises(StorageError, match="n1 are intact, and a majority"):
+    with pytest.raises(StorageError, match="n1 are intact and form a quorum"):
         cluster.recover(1)
 
 
@@ -143,7 +143,7 @@ def test_directories_must_be_stopped_members_of_one_cluster(cluster: KilledClust
     with pytest.raises(WrongIdentity, match="different clusters"):
         recover([cluster.stores[0], other.stores[1]], None)
     shutil.copytree(cluster.stores[0], cluster.path / "copy")
-    with pytest.raises(WrongIdentity, match="copies of the same directory, that of n1"):
+    with pytest.raises(WrongIdentity, match=r"copies of the same directory \(n1"):
         recover([cluster.stores[0], cluster.path / "copy"], None)
     bootstrap.create_worker_dir(cluster.path / "worker", "w1", 0xC1)
     with pytest.raises(ConfigError, match="workers have no log"):
@@ -158,7 +158,7 @@ def test_directories_must_be_stopped_members_of_one_cluster(cluster: KilledClust
 def test_what_is_lost_on_all_disks_must_be_accepted(cluster: KilledCluster) -> None:
     for number in (1, 2):
         cluster.corrupt(number, 3)
-    with pytest.raises(StorageError, match=r"which entry 10 is valid, .* entries 10 to 12 are lost"):
+    with pytest.raises(StorageError, match=r"entry 10 ambiguous; entries 10 to 12 are lost"):
         cluster.recover(1, 2)
     assert not (cluster.path / "a.backup").exists()
     found = cluster.recover(1, 2, accept_loss=True)
@@ -167,13 +167,13 @@ def test_what_is_lost_on_all_disks_must_be_accepted(cluster: KilledCluster) -> N
 
 
 def test_errors_name_the_file(cluster: KilledCluster) -> None:
-    with pytest.raises(StorageError, match=r"missing/a\.backup cannot be written: No such file"):
+    with pytest.raises(StorageError, match=r"cannot write .*missing/a\.backup: No such file"):
         recover([cluster.stores[0]], cluster.path / "missing" / "a.backup")
 
 
 def test_a_damaged_end_must_be_accepted(cluster: KilledCluster) -> None:
     cluster.corrupt(1, 5)
-    with pytest.raises(StorageError, match="the end of the log of n1 is damaged"):
+    with pytest.raises(StorageError, match="the log tail of n1 is corrupt"):
         cluster.recover(1)
     assert cluster.recover(1, accept_loss=True).counts.pending == SUBMITTED - 1
 
@@ -184,7 +184,7 @@ def test_a_damaged_snapshot_is_replaced_by_the_log_of_another_node(cluster: Kill
     whole = cluster.recover(1)
     assert whole.counts.pending == SUBMITTED
     snapshot.write_bytes(snapshot.read_bytes()[:-1])
-    with pytest.raises(StorageError, match="nothing can be recovered"):
+    with pytest.raises(StorageError, match="cannot recover"):
         cluster.recover(1, accept_loss=True)
     assert cluster.recover(1, 2, accept_loss=True).counts == whole.counts
 
@@ -198,7 +198,7 @@ def test_a_snapshot_of_a_node_with_a_wrong_state_is_used_only_if_nothing_else_is
     directory.condemn("any words", StateDiverged.code)
     directory.close()
     assert cluster.recover(1, 3).counts.pending == SUBMITTED
-    with pytest.raises(StorageError, match=r"only n1 has a snapshot, and .* its state was wrong"):
+    with pytest.raises(StorageError, match=r"only n1 has a snapshot, and its state has diverged"):
         cluster.recover(1)
     assert cluster.recover(1, accept_loss=True).counts.pending == SUBMITTED - 1
 

@@ -88,7 +88,7 @@ def test_the_epoch_is_higher_than_in_the_backup_even_if_the_clock_is_wrong(backu
 
 
 def test_members_refuse_a_file_that_has_changed(backup: Path) -> None:
-    with pytest.raises(StorageError, match="is not the backup from which"):
+    with pytest.raises(StorageError, match="is not this cluster's initial backup"):
         restore_member(backup, "n1", checksum="ab" * 32)
     damaged = bytearray(backup.read_bytes())
     damaged[len(damaged) // 2] ^= 1

@@ -91,15 +91,14 @@ def test_a_limit_that_the_system_does_not_support_is_refused(monkeypatch: pytest
     monkeypatch.setattr("sys.platform", "darwin")
     load({"data_dir": "/d", "task_file_bytes": 1, "task_output_bytes": 1}, {}, None)
     for key in ("task_cpu_ms", "task_memory_bytes", "task_processes"):
-        assert "this limit works only on Linux" in config_error({key: 1})
+        assert "requires Linux" in config_error({key: 1})
 
 
 def test_the_error_for_a_number_names_the_limits_and_the_source(tmp_path: Path) -> None:
     assert [load({**DATA, "slot_nice": value}, {}, None).slot_nice for value in ("0", 19)] == [0, 19]
     for wrong in (-1, 20, "20", "", "ten", "1.5", "9" * 5_000, True, 1.5):
         assert (
-            config_error({"slot_nice": wrong})
-            == f"--slot-nice = {wrong!r} must be a whole number from 0 to 19"
+            config_error({"slot_nice": wrong}) == f"--slot-nice = {wrong!r} must be an integer from 0 to 19"
         )
     assert config_error({}, {"RAFTD_SLOT_NICE": "20"}).startswith("RAFTD_SLOT_NICE = '20' must be")
     file = toml(tmp_path, "slot_nice = 20")
@@ -118,7 +117,7 @@ def test_every_setting_has_a_help_text_and_every_number_has_limits(setting: conf
         ({"one_machine": 2}, "must be true or false"),
         ({"data_dir": ""}, "must be a path"),
         ({"data_dir": 7}, "must be a path"),
-        ({"allow": [1]}, "must be a list of words"),
+        ({"allow": [1]}, "must be a list of strings"),
         ({"labels": ["novalue"]}, "--label = ['novalue'] must be a list of KEY=VALUE"),
         ({"labels": ["=x"]}, "must be a list of KEY=VALUE"),
         ({"labels": {"a": 1}}, "must be a list of KEY=VALUE"),
@@ -126,25 +125,25 @@ def test_every_setting_has_a_help_text_and_every_number_has_limits(setting: conf
         ({"labels": ["a=" + "x" * 257]}, "at most 64 labels, of at most 256 characters"),
         ({"log_level": "loud"}, "'loud' must be debug, info, warning or error"),
         ({"log_format": "xml"}, "'xml' must be text or json"),
-        ({"metrics": "127.0.0.1:0"}, "needs a fixed port"),
+        ({"metrics": "127.0.0.1:0"}, "requires a fixed port"),
         ({"election_ticks": 4, "heartbeat_ticks": 2}, "must be more than twice"),
         ({"vote_delay_ms": 250}, "must be less than a quarter of the election timeout (20 ticks of 50 ms)"),
-        ({"listen": "localhost"}, "not a host:port address"),
-        ({"listen": ":7411"}, "not a host:port address"),
-        ({"listen": "127.0.0.1:"}, "not a host:port address"),
-        ({"listen": "127.0.0.1:65536"}, "not a host:port address"),
-        ({"listen": "127.0.0.1:" + "9" * 5_000}, "not a host:port address"),
-        ({"listen": "127.0.0.1:٣"}, "not a host:port address"),
-        ({"listen": "::1:7411"}, "not a host:port address"),
-        ({"listen": "a b:7411"}, "not a host:port address"),
-        ({"listen": "127.0.0.1:0"}, "--listen = 127.0.0.1:0: a node needs a fixed port"),
-        ({"listen": "127.0.0.1:65535"}, "--listen = 127.0.0.1:65535: a node needs a fixed port, and also"),
-        ({"advertise": "127.0.0.1:0"}, "--advertise = 127.0.0.1:0: a node needs a fixed port"),
-        ({"advertise": "h" * 300 + ":1"}, "at most 256 characters"),
-        ({"listen": "0.0.0.0:7411"}, "--listen = 0.0.0.0:7411 does not tell other nodes which address to call"),
-        ({"listen": "[::]:7411"}, "--listen = [::]:7411 does not tell other nodes which address to call"),
-        ({"advertise": "0.0.0.0:1"}, "--advertise = 0.0.0.0:1 does not tell other nodes which address to call"),
-        ({"peers": ["m1=1@0.0.0.0:1"]}, "--peer m1=1@0.0.0.0:1 does not tell other nodes which address to call"),
+        ({"listen": "localhost"}, "expected HOST:PORT"),
+        ({"listen": ":7411"}, "expected HOST:PORT"),
+        ({"listen": "127.0.0.1:"}, "expected HOST:PORT"),
+        ({"listen": "127.0.0.1:65536"}, "expected HOST:PORT"),
+        ({"listen": "127.0.0.1:" + "9" * 5_000}, "expected HOST:PORT"),
+        ({"listen": "127.0.0.1:٣"}, "expected HOST:PORT"),
+        ({"listen": "::1:7411"}, "expected HOST:PORT"),
+        ({"listen": "a b:7411"}, "expected HOST:PORT"),
+        ({"listen": "127.0.0.1:0"}, "--listen = 127.0.0.1:0: a node requires two consecutive fixed ports"),
+        ({"listen": "127.0.0.1:65535"}, "--listen = 127.0.0.1:65535: a node requires two consecutive fixed ports"),
+        ({"advertise": "127.0.0.1:0"}, "--advertise = 127.0.0.1:0: a node requires two consecutive fixed ports"),
+        ({"advertise": "h" * 300 + ":1"}, "exceeds 256 characters"),
+        ({"listen": "0.0.0.0:7411"}, "--listen = 0.0.0.0:7411 is a wildcard address, which peers cannot connect to"),
+        ({"listen": "[::]:7411"}, "--listen = [::]:7411 is a wildcard address, which peers cannot connect to"),
+        ({"advertise": "0.0.0.0:1"}, "--advertise = 0.0.0.0:1 is a wildcard address, which peers cannot connect to"),
+        ({"peers": ["m1=1@0.0.0.0:1"]}, "--peer m1=1@0.0.0.0:1 is a wildcard address, which peers cannot connect to"),
         ({"name": "../w1"}, "--name '../w1' is not a valid name"),
     ],
 )  # fmt: skip
@@ -156,7 +155,7 @@ def test_the_error_names_the_wrong_setting(flags: dict[str, Any], said: str) -> 
 def test_a_node_can_listen_on_all_addresses_if_it_names_one_of_them(host: str) -> None:
     with pytest.raises(ConfigError) as raised:
         load({**DATA, "listen": f"{host}:7411"}, {}, None)
-    assert raised.value.hint == "add --advertise HOST:7411, with the name or an address of this machine"
+    assert raised.value.hint == "add --advertise HOST:7411 with this machine's hostname or IP address"
     assert load({**DATA, "listen": f"{host}:7411", "advertise": "m1:1"}, {}, None).address == "m1:1"
 
 
@@ -174,11 +173,11 @@ def test_addresses_are_split_into_host_and_port() -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('listen = "a..b:7000"', "is not the name or the address of a machine"),
+        ('listen = "a..b:7000"', "invalid host"),
         ("slots = ", "is not valid TOML"),
         ("slot = 1", "unknown setting 'slot'"),
-        ("slots = 1.5", "slots = 1.5 must be a whole number"),
-        ("[slots]\na = 1", "must be a whole number"),
+        ("slots = 1.5", "slots = 1.5 must be an integer"),
+        ("[slots]\na = 1", "must be an integer"),
     ],
 )
 def test_the_error_names_an_invalid_file(tmp_path: Path, text: str, said: str) -> None:

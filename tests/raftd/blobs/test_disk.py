@@ -317,7 +317,7 @@ def test_a_deleted_blob_is_removed_from_the_disk(tmp_path: Path) -> None:
         (errno.EIO, StorageError, ""),
         (errno.ENOSPC, DiskFull, DISK_FULL_HINT),
         (errno.EDQUOT, DiskFull, DISK_FULL_HINT),
-        (errno.EMFILE, Unavailable, "wait until connections or files have been closed, and repeat this"),
+        (errno.EMFILE, Unavailable, "retry when fewer files and connections are open"),
     ],
 )
 def test_a_blob_that_could_not_be_synced_is_not_stored(

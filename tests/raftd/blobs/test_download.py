@@ -118,13 +118,13 @@ async def test_the_leader_is_asked_before_a_blob_is_reported_as_missing(
 
 async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path) -> None:
     _, directory, blobs, _ = await store_on_peers(tmp_path)
-    with pytest.raises(BlobNotFound, match="there is no blob"):
+    with pytest.raises(BlobNotFound, match=r"blob .* not found"):
         await blobs.fetch(compute_ref(b"never").digest)
     directory.set_holders(compute_ref(b"lost"), "n1")
     with pytest.raises(BlobNotFound, match="no other node"):
         await blobs.fetch(compute_ref(b"lost").digest)
     directory.set_holders(compute_ref(b"gone"), "n2")
-    with pytest.raises(BlobNotFound, match="n2: it has no copy"):
+    with pytest.raises(BlobNotFound, match="n2: no replica"):
         await blobs.fetch(compute_ref(b"gone").digest)
     with pytest.raises(BadDigest):
         await blobs.fetch("../etc/passwd")

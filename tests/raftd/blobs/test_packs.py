@@ -280,14 +280,14 @@ def test_small_blobs_leave_space_for_the_log() -> None:
     packs = open_packs(disk)
     disk.free_bytes = HEADROOM_BYTES + SECTOR_BYTES
     put(packs, b"fits")
-    with pytest.raises(DiskFull, match="there is no space for 1 small blobs"):
+    with pytest.raises(DiskFull, match="no space for 1 small blobs"):
         put(packs, b"does not fit")
 
 
 def test_a_directory_that_cannot_be_read_is_an_error() -> None:
     disk = SimulatedDisk()
     disk.put("/packs", b"a file")
-    with pytest.raises(StorageError, match="opening the small blobs in /packs"):
+    with pytest.raises(StorageError, match="opening the blob packs in /packs"):
         open_packs(disk)
 
 

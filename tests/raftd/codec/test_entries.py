@@ -235,8 +235,8 @@ def test_an_entry_of_a_later_version_raises_an_error_with_both_versions(data: by
     with pytest.raises(UnknownFormat) as caught:
         decode_batch(data)
     assert caught.value.message == (
-        f"an entry of the log has format {FORMAT + 1} of raftd 12.3.4; "
-        f"this is raftd {__version__}, which knows the formats up to {FORMAT}"
+        f"a log entry has format {FORMAT + 1} of raftd 12.3.4; "
+        f"raftd {__version__} supports formats up to {FORMAT}"
     )
     assert caught.value.hint == "install raftd 12.3.4 on this node"
 
@@ -316,7 +316,7 @@ def removal(store_id: int) -> MembershipChange:
         ((), "must change at least one member"),
         ((removal(0),), "must be positive"),
         ((removal(1 << 64),), "can't serialize"),
-        ((removal(2), removal(2)), "twice"),
+        ((removal(2), removal(2)), "duplicate node"),
     ],
 )
 def test_invalid_membership_changes_are_not_encoded(changes: tuple[MembershipChange, ...], why: str) -> None:

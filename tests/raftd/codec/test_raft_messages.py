@@ -80,7 +80,7 @@ def test_fields_of_a_newer_version_are_ignored() -> None:
 
 
 def test_unknown_types_of_messages_and_entries_raise_an_error() -> None:
-    with pytest.raises(UnknownFormat, match="type of a message"):
+    with pytest.raises(UnknownFormat, match="message type"):
         decode_message(pb.RaftMessage.FromString(NEWER_FIELD))
     append = pb.AppendEntries(entries=[pb.Entry(type=pb.EntryType.ValueType(9))])
     with pytest.raises(UnknownFormat, match="EntryType 9"):

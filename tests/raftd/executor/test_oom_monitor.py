@@ -42,9 +42,9 @@ async def test_reason_names_the_lack_of_memory(tmp_path: Path, oom: OomKiller) -
         for counter, body in enumerate(killed, 3):
             end = await one.run(assignment(counter, "shell", "sh", "-c", body))
             assert end.outcome is AttemptOutcome.FAILED
-            assert end.reason.startswith("killed for lack of memory: ")
+            assert end.reason.startswith("out of memory: ")
         end = await one.run(assignment(5, "shell", "sh", "-c", "echo a process of the pool died >&2; exit 1"))
-        assert end.reason.startswith("exit status 1: a process of the pool died (the kernel has just killed")
+        assert end.reason.startswith("exit status 1: a process of the pool died (the OOM killer just ran")
         end = await one.run(assignment(6, "shell", "sh", "-c", "echo exit status 137 >&2; exit 1"))
         assert end.reason.startswith("exit status 1: "), "the words of a program do not count"
 

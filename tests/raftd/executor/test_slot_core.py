@@ -219,7 +219,7 @@ def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> Non
     world.wait(1)
     assert world.calls == ["stop 1", "kill slot 0"]
     world.exit()
-    assert world.ended[1].reason == "killed because it had not ended within the grace period of 1 s"
+    assert world.ended[1].reason == "killed because it had not exited within the grace period of 1 s"
     assert world.ended[1].measured.killed_after_grace
     world.start_process()
     world.run()
@@ -285,7 +285,7 @@ def test_an_attempt_is_stopped_at_its_run_timeout() -> None:
     world.end(outcome="stopped")
     world.read()
     end = world.ended[1]
-    assert (end.outcome, end.reason) == (TIMED_OUT, "ran longer than its timeout of 0.1 s")
+    assert (end.outcome, end.reason) == (TIMED_OUT, "exceeded its run timeout of 0.1 s")
     assert end.ended_at_ms - end.started_at_ms == 100, "not 60: it would seem to have been stopped too early"
 
 
@@ -586,7 +586,7 @@ def test_too_many_waiting_attempts_are_refused() -> None:
     world.begin()
     world.begin_waiting(1)
     world.assign(2, slot=1)
-    with pytest.raises(TooManyWaiting, match=f"occupy {MAX_WAITING} slots, and the limit is {MAX_WAITING}"):
+    with pytest.raises(TooManyWaiting, match=f"occupy {MAX_WAITING} slots .*limit: {MAX_WAITING}"):
         world.begin_waiting(2)
 
 

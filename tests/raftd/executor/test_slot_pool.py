@@ -101,7 +101,7 @@ async def test_reason_says_how_a_program_failed(tmp_path: Path) -> None:
                 "killed by signal 9 (SIGKILL): out of luck",
                 128 + signal.SIGKILL,
             ),
-            (3, ("no-such-program",), "no program 'no-such-program' on this node", 127),
+            (3, ("no-such-program",), "program 'no-such-program' not found on this node", 127),
             (4, (str(tmp_path),), f"'{tmp_path}' is a directory", 126),
             (
                 5,
@@ -140,7 +140,7 @@ async def test_invalid_arguments_fail_with_a_traceback_in_the_log(tmp_path: Path
     async with Rig(tmp_path) as rig:
         end = await rig.run(assignment(1, "sleep", "soon"))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason.startswith("InvalidArguments: sleep 'soon'")
+        assert end.reason.startswith("InvalidArguments: invalid sleep duration 'soon'")
         assert b"Traceback" in rig.output(1, "stderr")
 
 
@@ -228,7 +228,7 @@ async def test_run_timeout_stops_an_attempt(tmp_path: Path, what: tuple[str, ...
         end = await rig.run(assignment(1, kind, *args, run_timeout_ms=100))
         assert (end.outcome, end.reason) == (
             AttemptOutcome.TIMED_OUT,
-            "ran longer than its timeout of 0.1 s",
+            "exceeded its run timeout of 0.1 s",
         )
 
 
@@ -332,7 +332,7 @@ async def test_result_that_cannot_be_stored_fails_the_attempt(tmp_path: Path) ->
         end = await rig.run(assignment(1, "test-bytes", "100000"))
         assert (end.outcome, end.reason) == (
             AttemptOutcome.FAILED,
-            "the result cannot be stored: disk is damaged",
+            "cannot store the result: disk is damaged",
         )
 
 
@@ -343,7 +343,7 @@ async def test_result_over_the_limit_fails_the_attempt(tmp_path: Path) -> None:
         end = await rig.run(assignment(1, "test-bytes", "100000"))
         assert (end.outcome, end.reason) == (
             AttemptOutcome.FAILED,
-            "the result has 100000 bytes, the limit is 50000",
+            "the result has 100000 bytes (limit: 50000)",
         )
 
 

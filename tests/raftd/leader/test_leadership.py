@@ -173,7 +173,7 @@ async def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
         back = make_worker(101, incarnation=2).attach(leader)
         await eventually(lambda: back.error, 10, "the refusal")
         assert type(back.error) is NameTaken
-        assert "store 0000000000000066, and this one has store 0000000000000065" in back.error.message
+        assert "store 0000000000000066 (this is store 0000000000000065)" in back.error.message
         await submit_task(leader, "b")
         await eventually(lambda: new.started, 10, "assignment to the new worker")
         assert (new.error, back.started) == (None, {})

@@ -85,9 +85,9 @@ def test_every_kind_of_event_has_a_sentence() -> None:
 def test_a_voter_says_for_whom_it_votes() -> None:
     member = Member()
     assert member.new_events() == ["n1 starts in term 4"]
-    assert member.step(RequestVote(3, 1, 5, 0, 0, pre_vote=True)) == ["n1 would vote for n3 in term 5"]
+    assert member.step(RequestVote(3, 1, 5, 0, 0, pre_vote=True)) == ["n1 grants n3 a pre-vote for term 5"]
     assert member.step(RequestVote(3, 1, 5, 0, 0)) == ["n1 votes for n3 in term 5"]
-    assert member.step(RequestVote(2, 1, 5, 0, 0)) == ["n1 does not vote for n2 in term 5"]
+    assert member.step(RequestVote(2, 1, 5, 0, 0)) == ["n1 denies n2 a vote in term 5"]
     assert member.step(AppendEntries(3, 1, 5, 0, 0, (), 0)) == ["n1 follows n3 in term 5"]
     assert not member.step(AppendEntries(3, 1, 5, 0, 0, (), 0)), "a heartbeat is not an event"
 
@@ -96,11 +96,11 @@ def test_a_node_without_a_leader_becomes_the_leader_and_steps_down() -> None:
     member = Member()
     member.step(AppendEntries(2, 1, 4, 0, 0, (), 0))
     asked = member.wait(lambda: bool(member.sent) and isinstance(member.sent[-1], RequestVote))
-    assert asked == ["n1 no longer hears the leader n2", "n1 asks who would vote for it in term 5"]
-    assert member.step(RequestVoteReply(3, 1, 5, True, pre_vote=True)) == ["n1 asks for votes in term 5"]
-    assert member.step(RequestVoteReply(3, 1, 5, True)) == ["n1 leads in term 5"]
+    assert asked == ["n1 loses contact with leader n2", "n1 requests pre-votes for term 5"]
+    assert member.step(RequestVoteReply(3, 1, 5, True, pre_vote=True)) == ["n1 requests votes in term 5"]
+    assert member.step(RequestVoteReply(3, 1, 5, True)) == ["n1 is the leader in term 5"]
     assert member.step(AppendEntries(3, 1, 7, 0, 0, (), 0)) == [
-        "n1 stops leading: it has heard of term 7",
+        "n1 steps down: saw term 7",
         "n1 follows n3 in term 7",
     ]
 
@@ -113,7 +113,7 @@ def test_a_node_that_is_cut_off_for_long_does_not_fill_the_list() -> None:
         asks[0] = sum(isinstance(message, RequestVote) for message in member.sent)
         return asks[0] >= 20
 
-    assert member.wait(has_asked_often) == ["n1 starts in term 4", "n1 asks who would vote for it in term 5"]
+    assert member.wait(has_asked_often) == ["n1 starts in term 4", "n1 requests pre-votes for term 5"]
     member.events.on_peer_exited(2)
     member.wait(lambda: sum(isinstance(one, RequestVote) for one in member.sent) > asks[0])
     assert member.events.after(0)[-1].kind is RaftEventKind.ASKS_FOR_PRE_VOTES, (
@@ -140,10 +140,10 @@ def test_cuts_name_all_nodes_and_the_direction() -> None:
     )
     events.on_partitions("n1", [("n1", "n4")])
     assert [event.describe("n1") for event in events.after(0)] == [
-        "n1 is cut off from n2 and n3",
+        "n1 is partitioned from n2 and n3",
         "messages from n1 to n4 are dropped",
         "messages to n1 from n5 are dropped",
-        "n1 is connected to n2, n3 and n5 again",
+        "n1 is reconnected to n2, n3 and n5",
     ]
 
 
@@ -168,9 +168,9 @@ def test_each_change_of_the_members_is_named() -> None:
     events.on_transition(changed(configuration=Configuration((1, 2, 7), (), (1, 2, 3))))
     events.on_transition(changed(configuration=Configuration((1, 2, 7))))
     assert [event.describe("n1") for event in events.after(0)] == [
-        "n1 learns that 0000000000000007 gets the log from now on, without a vote",
-        "n1 learns that 0000000000000007 votes from now on",
-        "n1 learns that n3 is not a member any more",
+        "n1 learns that 0000000000000007 is now a learner",
+        "n1 learns that 0000000000000007 is now a voter",
+        "n1 learns that n3 was removed",
     ]
 
 

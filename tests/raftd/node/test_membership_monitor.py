@@ -211,4 +211,4 @@ def test_an_old_copy_of_a_directory_is_detected_by_its_incarnation() -> None:
     assert not harness.fatal
     harness.register(1, 4)
     (error,) = harness.fatal
-    assert "old copy" in str(error)
+    assert "stale copy" in str(error)

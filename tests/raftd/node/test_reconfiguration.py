@@ -262,7 +262,7 @@ async def test_a_learner_stays_one_until_it_is_promoted() -> None:
         await eventually(lambda: "n2" in standing(learner), 20, "it has the log")
         await submit_many(cluster, "r", 3)
         assert standing(leader)["n2"] is Standing.LEARNER
-        with pytest.raises(InvalidChange, match="n2 is a learner: it cannot lead"):
+        with pytest.raises(InvalidChange, match="learner n2 cannot be the leader"):
             await leader.membership.transfer("n2", timeout=10)
         await leader.membership.promote("n2", timeout=10)
         await wait_for_voters(cluster, "n1", "n2")
@@ -331,11 +331,11 @@ async def test_a_change_that_cannot_be_appended_is_refused_with_its_reason() -> 
             await change([removal], timeout=0)
         with pytest.raises(InvalidChange, match="already have these roles"):
             await change([MembershipChange(MembershipChangeKind.ADD_VOTER, other)], timeout=60)
-        with pytest.raises(InvalidChange, match="cannot be written to the log"):
+        with pytest.raises(InvalidChange, match="cannot encode"):
             await change([MembershipChange(MembershipChangeKind.REMOVE, other, replaces=2**64)], timeout=60)
         cluster.wire.isolate(other)
         leader.node.transfer_leadership(other)
-        with pytest.raises(NoLeader, match="being transferred"):
+        with pytest.raises(NoLeader, match="transfer in progress"):
             await change([removal], timeout=60)
         assert standing(leader) == before
 

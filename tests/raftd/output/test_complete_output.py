@@ -277,7 +277,7 @@ async def test_a_signal_reaches_the_program_and_its_children(tmp_path: Path) -> 
         end = await rig.leader.wait_for_end(token(1))
         assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "exit status 7")
         assert rig.output(1) == b"ready\ninterrupted\n"
-        with pytest.raises(NotRunning, match="t1 does not run"):
+        with pytest.raises(NotRunning, match="t1 is not running"):
             rig.executor.signal(1, "INT")
 
 
@@ -287,5 +287,5 @@ async def test_only_programs_get_signals(tmp_path: Path) -> None:
         await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
         with pytest.raises(InvalidRequest, match="kind sleep"):
             rig.executor.signal(1, "INT")
-        with pytest.raises(InvalidRequest, match="'KILL' is not one of the signals INT, TERM"):
+        with pytest.raises(InvalidRequest, match="invalid signal 'KILL': expected one of INT, TERM"):
             rig.executor.signal(1, "KILL")

@@ -169,7 +169,7 @@ def test_oldest_output_is_removed_first_but_never_that_of_a_running_attempt(tmp_
     output = store.begin(7, 1)
     output.write("stdout", b"x")
     output.end()
-    with pytest.raises(LogsGone, match="has been removed"):
+    with pytest.raises(LogsGone, match="was deleted"):
         reader.read("stdout", 0)
     running.end()
 

@@ -278,12 +278,12 @@ def test_the_check_for_a_stalled_disk_can_be_disabled() -> None:
 
 def test_the_host_cannot_report_an_unknown_ready_as_durable() -> None:
     peer = Peer(1, THREE)
-    with pytest.raises(ValueError, match="there was no Ready"):
+    with pytest.raises(ValueError, match="unknown Ready"):
         peer.raw.persisted(1)
 
 
 def test_the_host_cannot_apply_entries_that_it_did_not_get() -> None:
-    with pytest.raises(InvariantViolation, match="received only entries up to"):
+    with pytest.raises(InvariantViolation, match="exceeds delivered index"):
         Peer(1, THREE, log=make_log(1)).raw.applied(1)
 
 

@@ -46,7 +46,7 @@ def test_a_follower_detects_lost_entries_at_the_next_heartbeat(compacts: bool, n
     cluster.tick()
     lost = cluster[3].raw.lost_entries
     assert lost is not None
-    assert "the leader of term 1 relies on entry 4, and the log ends at entry 2" in lost.message
+    assert "the leader of term 1 expects entry 4, but the log ends at entry 2" in lost.message
     assert "raftctl node replace" in lost.hint
     row = cluster[1].raw.status().progress[2]
     assert (row.node, row.state, row.match_index) == (3, ProgressState.LOST.value, 0)

@@ -68,7 +68,7 @@ def test_an_invalid_change_is_refused(before: Configuration, changes: tuple[str,
 
 
 def test_a_change_contains_each_node_at_most_once() -> None:
-    with pytest.raises(ValueError, match="twice"):
+    with pytest.raises(ValueError, match="duplicate node"):
         parse_change("+4", "-4")
     with pytest.raises(ValueError, match="positive"):
         parse_change("+0")

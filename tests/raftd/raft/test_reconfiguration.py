@@ -148,9 +148,9 @@ def test_an_invalid_change_is_refused_before_it_is_in_the_log() -> None:
         cluster[1].change("-4")
     with pytest.raises(NotLeader):
         cluster[2].change("-3")
-    with pytest.raises(ValueError, match="the change is empty"):
+    with pytest.raises(ValueError, match="empty change"):
         cluster[1].raw.propose_conf_change(LEAVE_JOINT, b"x")
-    with pytest.raises(ValueError, match="the change is empty"):
+    with pytest.raises(ValueError, match="empty change"):
         cluster[1].raw.propose_conf_change(parse_change("-3"), b"")
     cluster.isolate(1)
     cluster.propose(1, b"x")

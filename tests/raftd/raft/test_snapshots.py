@@ -243,7 +243,7 @@ def test_no_snapshot_is_sent_that_ends_before_the_log_begins() -> None:
 def test_a_snapshot_contains_only_applied_entries_and_the_newest_is_used() -> None:
     peer = CoreCluster(1).elect(1)[1]
     peer.propose(b"x")
-    with pytest.raises(ValueError, match="only 2 is applied"):
+    with pytest.raises(ValueError, match="exceeds applied index 2"):
         peer.raw.snapshot_taken(Snapshot(3, 1, Configuration((1,))))
     peer.raw.snapshot_taken(Snapshot(2, 1, Configuration((1,))))
     peer.raw.snapshot_taken(Snapshot(1, 1, Configuration((1,))))
@@ -423,7 +423,7 @@ def test_a_snapshot_that_no_leader_sends_changes_nothing(snapshot: Snapshot) -> 
 
 
 def test_a_snapshot_never_removes_committed_entries() -> None:
-    with pytest.raises(InvariantViolation, match="cannot replace a log that is committed"):
+    with pytest.raises(InvariantViolation, match="is not beyond commit index"):
         behind(1, 1, commit=2).raw.state.log.restore(Snapshot(2, 1, THREE))
 
 

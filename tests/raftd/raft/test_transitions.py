@@ -168,7 +168,7 @@ def test_no_other_change_of_role_is_possible() -> None:
             if role in change.before:
                 assert role_after(role, event) is change.after
             else:
-                with pytest.raises(InvariantViolation, match="cannot have the event"):
+                with pytest.raises(InvariantViolation, match="invalid event"):
                     role_after(role, event)
 
 
@@ -221,7 +221,7 @@ def test_every_change_of_a_replication_state_occurs(before: ProgressState, event
 
 def test_an_event_that_a_replication_state_does_not_allow_is_an_error() -> None:
     _, known = progress(ProgressState.SNAPSHOT)
-    with pytest.raises(InvariantViolation, match="cannot have the event 'lacks"):
+    with pytest.raises(InvariantViolation, match="invalid event 'lacks"):
         known.become_snapshot(9)
 
 

@@ -105,7 +105,7 @@ async def test_a_full_disk_during_a_snapshot_is_reported_as_disk_full(tmp_path: 
             host, StorageFull("/data/snapshots", "the snapshot of entry 7")
         )
         assert failed.code() is Code.RESOURCE_EXHAUSTED
-        assert failed.details() == "no room for the snapshot of entry 7 in /data/snapshots"
+        assert failed.details() == "no space for the snapshot of entry 7 in /data/snapshots"
         assert trailing["raftd-error"] == "disk_full"
         assert trailing["raftd-try"].startswith("free space")
 
@@ -199,7 +199,7 @@ async def test_cuts_in_both_directions_affect_calls(tmp_path: Path) -> None:
         await host.caller.unary(other.remote, method, b"", 10)
         for cut in (("n1", "n2"), ("n2", "n1")):
             host.faults.change([cut], [], heal=True)
-            with pytest.raises(errors.PeerUnreachable, match="cut"):
+            with pytest.raises(errors.PeerUnreachable, match="partitioned"):
                 await host.caller.unary(other.remote, method, b"", 10)
         host.faults.change([], [], heal=True)
         await host.caller.unary(other.remote, method, b"", 10)

@@ -101,6 +101,6 @@ async def test_a_client_of_a_removed_node_is_told_to_ask_another_node(
             code, trailing = await rpc_failure(asked)
             assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
         assert n1.scheduler.answered == 0
-        with pytest.raises(Unavailable, match="n1 refuses calls from n2") as caught:
+        with pytest.raises(Unavailable, match="n1 rejects RPCs from n2") as caught:
             await GrpcMemberClient(n2.caller, n2.others.get).read_index(1, 20.0)
         assert type(caught.value) is Unavailable

@@ -38,11 +38,11 @@ async def test_errors_of_unknown_requests_name_both_versions(tmp_path: Path) -> 
     async with serving(host), channel_to(host.address) as channel:
         unknown = await details(channel, "DoSomethingNew", b"", LATER)
         assert unknown == (
-            f"this node has raftd {__version__}, which does not know the call DoSomethingNew of version 12.3.4"
+            f"this node runs raftd {__version__}, which does not support RPC DoSomethingNew of version 12.3.4"
         )
         option = await details(channel, "Submit", LATER_FIELD, LATER)
         assert option == (
-            f"this node has raftd {__version__}, which does not know an option in a request of version 12.3.4"
+            f"this node runs raftd {__version__}, which does not support an option sent by version 12.3.4"
         )
         code, _ = await rpc_failure(start(channel, "Submit", b"", LATER))
         assert code is grpc.StatusCode.UNAVAILABLE, "without a leader, that is the answer to a valid request"

@@ -222,7 +222,7 @@ def test_a_certificate_is_renewed_after_a_twelfth_of_its_time(
     ],
 )
 def test_a_certificate_with_other_names_belongs_to_no_node(names: tuple[str, ...]) -> None:
-    with pytest.raises(WrongIdentity, match="does not belong to a node"):
+    with pytest.raises(WrongIdentity, match="not a node certificate"):
         parse_subject(name.encode("latin-1") for name in names)
 
 

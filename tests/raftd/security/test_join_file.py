@@ -132,12 +132,12 @@ def test_damaged_files_are_refused(file: Path) -> None:
     text = file.read_text()
     lines = text.splitlines(keepends=True)
     for count in range(3, len(lines)):
-        assert "damaged" in config_error(file, "".join(lines[:count])).message
+        assert "corrupt" in config_error(file, "".join(lines[:count])).message
     for wrong in ("m9", "../m1"):
-        assert "damaged" in config_error(file, text.replace('name = "m1"', f'name = "{wrong}"')).message
+        assert "corrupt" in config_error(file, text.replace('name = "m1"', f'name = "{wrong}"')).message
     assert "allows" in config_error(file, text.replace("allow = ", "allows = ")).message
     file.write_bytes(b"\xff" + text.encode())
-    with pytest.raises(ConfigError, match="damaged"):
+    with pytest.raises(ConfigError, match="corrupt"):
         read(file)
 
 
@@ -156,7 +156,7 @@ def test_files_of_other_formats_are_refused(file: Path, number: int) -> None:
 
 
 def test_a_name_of_a_cluster_is_a_part_of_a_path(file: Path) -> None:
-    assert "damaged" in config_error(file, file.read_text().replace('"farm"', '"../../etc"')).message
+    assert "corrupt" in config_error(file, file.read_text().replace('"farm"', '"../../etc"')).message
 
 
 def write_invitation(path: Path, role: str, *addresses: str) -> Path:
@@ -183,6 +183,6 @@ def test_a_worker_is_named_after_its_machine(tmp_path: Path, monkeypatch: pytest
 
 
 def test_a_person_cannot_start_a_node(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="is for a person, not for a node: its role is viewer") as caught:
+    with pytest.raises(ConfigError, match="is for a user, not for a node: its role is viewer") as caught:
         settings(write_invitation(tmp_path, "viewer", "m1:7411"))
     assert "raftctl --join-file" in caught.value.hint

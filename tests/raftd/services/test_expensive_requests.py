@@ -47,17 +47,20 @@ def with_values(*values: str, **fields: Any) -> pb.Submission:
 @pytest.mark.parametrize(
     ("submission", "reason"),
     [
-        (with_values("x" * 1000, name="{p0}" * 100), "with its values"),
-        (with_values("\U0001f600" * 1000, args=["{p0}" * 20]), "with its values"),
-        (pb.Submission(kind="noop", args=["{}" * 30_000], array=pb.Array(last_index=999)), "with its values"),
+        (with_values("x" * 1000, name="{p0}" * 100), "expanded arguments"),
+        (with_values("\U0001f600" * 1000, args=["{p0}" * 20]), "expanded arguments"),
+        (
+            pb.Submission(kind="noop", args=["{}" * 30_000], array=pb.Array(last_index=999)),
+            "expanded arguments",
+        ),
         (pb.Submission(kind="noop", name="x" * 2_000), "1024 bytes"),
         (pb.Submission(kind="noop", require={"a": "x" * 2_000}), "1024 bytes"),
         (
             pb.Submission(kind="noop", array=pb.Array(parameters=[pb.Parameter(zipped=True)])),
             "0 combinations",
         ),
-        (with_values("x" * 1000, inputs=["t1:" + "{p0}" * 1000]), "with its values"),
-        (with_values("x" * 100_000), "with its values"),
+        (with_values("x" * 1000, inputs=["t1:" + "{p0}" * 1000]), "expanded arguments"),
+        (with_values("x" * 100_000), "expanded arguments"),
         (with_values(*[""] * 100), "parameters"),
         (
             pb.Submission(kind="noop", array=pb.Array(parameters=[pb.Parameter(name="p" * 1000)])),
@@ -99,7 +102,7 @@ def test_retries_create_no_more_tasks_than_submissions(
     monkeypatch.setattr(validation, "MAX_TASKS", 5)
     item = pb.RetryItem(job_id="j1")
     assert call(cluster, "Retry", pb.RetryRequest(items=[item])).replies[0].accepted.task_count == 3
-    with pytest.raises(grpc.aio.AioRpcError, match="6 tasks in one call"):
+    with pytest.raises(grpc.aio.AioRpcError, match="6 tasks in one request"):
         call(cluster, "Retry", pb.RetryRequest(items=[item, item]))
 
 
@@ -127,7 +130,7 @@ def test_requests_that_read_many_records_do_not_share_an_entry(
 
 
 def test_a_purge_that_the_rule_refuses_has_a_typed_error(cluster: ThreadedCluster) -> None:
-    with pytest.raises(grpc.aio.AioRpcError, match="cannot be purged"):
+    with pytest.raises(grpc.aio.AioRpcError, match="cannot purge"):
         call(cluster, "Purge", pb.PurgeRequest(older_than_ms=1, states=[pb.TASK_STATE_RUNNING]))
 
 

@@ -83,7 +83,7 @@ async def test_an_executor_that_does_not_read_gets_the_error_when_it_reads(tmp_p
         for _ in range(40):
             session.push(AttachDown(start=(assignment,)))
         assert (await stream.read()).HasField("welcome")
-        session.close(NoLeader("this node does not lead any more"))
+        session.close(NoLeader("this node is no longer the leader"))
         await eventually(lambda: sessions.session("w9") is None, 10, "the end of the session")
         code, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")

@@ -35,7 +35,7 @@ def alive(pids: set[int]) -> set[int]:
 @pytest.mark.ci
 @pytest.mark.parametrize("meanwhile", ["nothing", "function", "program"])
 async def test_threads_and_children_stay_until_their_program_ends(
-    tmp_path: Path, program: subprocess.Popen[bytes], on_retract: str
+    tmp_path: Path, program: subprocess.Popen[bytes], meanwhile: str
 ) -> None:
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         name, found = f"name.{program.pid}", Surroundings(env=dict(os.environb))
@@ -45,15 +45,15 @@ async def test_threads_and_children_stay_until_their_program_ends(
         await result(one, call(3, os.getpid), "another")
         assert await result(one, call(4, threading.active_count), name) == 2
         assert alive(pids) == pids
-        if on_retract != "nothing":
-            is_function = on_retract == "function"
+        if meanwhile != "nothing":
+            is_function = meanwhile == "function"
             one.leader.start(
                 call(5, time.sleep, 1000) if is_function else assignment(5, "shell", "sleep", "1000")
             )
             await wait_until_started(one, 5)
         program.kill()
         await eventually(lambda: not alive(pids), WAIT_S, "the interpreter and the daemon to end")
-        assert bool(one.executor.slots.tokens()) == (on_retract != "nothing")
+        assert bool(one.executor.slots.tokens()) == (meanwhile != "nothing")
 
 
 @pytest.mark.parametrize("how", ["stopped", "retried"])

@@ -57,7 +57,7 @@ async def test_programs_and_functions_run_in_a_project_whose_packages_are_instal
         (project / "requirements.txt").write_text("a bad package")
         end = await rig.run(await with_project(rig, project, assignment(3, "shell", "true")))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason == "the packages of the project cannot be installed: exit status 1: a bad package"
+        assert end.reason == "cannot install the project's packages: exit status 1: a bad package"
 
 
 async def test_functions_of_a_project_share_an_interpreter(tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ async def test_without_uv_the_error_says_how_to_get_it(tmp_path: Path) -> None:
     (tmp_path / "project").mkdir()
     async with Rig(tmp_path / "node", task_env={"PATH": "/nowhere", "HOME": "/nowhere"}) as rig:
         end = await rig.run(await with_project(rig, tmp_path / "project", assignment(1, "shell", "true")))
-        assert end.reason == "this node needs uv to install the packages of a project: pip install uv"
+        assert end.reason == "installing a project requires uv on this node: pip install uv"
 
 
 def test_only_the_latest_environments_are_kept_and_those_that_tasks_use(tmp_path: Path) -> None:

@@ -65,7 +65,7 @@ async def test_call_without_its_input_is_not_started(tmp_path: Path) -> None:
         one.store.pending_errors = [PeerUnreachable("n2 is down")] * 100
         end = await one.run(replace(assignment(2, "python", VERSION), files={STDIN: ref.digest}))
         assert end.outcome is AttemptOutcome.NOT_STARTED, "so the task is queued again and keeps its retries"
-        assert end.reason == f"the input cannot be fetched: blob {ref.digest}: n2 is down"
+        assert end.reason == f"cannot fetch the input: blob {ref.digest}: n2 is down"
         one.store.pending_errors = [BlobNotFound("there is no such blob")]
         error, _ = decode_error(
             await one.run(replace(assignment(3, "python", VERSION), files={STDIN: ref.digest}))
@@ -160,7 +160,7 @@ async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path)
         one.leader.stop(token(1))
         assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
         assert one.output(1, "stderr") == b"up\n"
-    with pytest.raises(RuntimeError, match="no attempt"):
+    with pytest.raises(RuntimeError, match="no task is running"):
         current_context()
 
 
@@ -177,5 +177,5 @@ async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
         end = await one.run(call(1, grow))
         assert end.reason.endswith("bytes of memory (task_memory_bytes)")
         end = await one.run(call(2, burn))
-        assert end.reason == "over this node's limit of 500 ms of CPU time (task_cpu_ms)"
+        assert end.reason == "exceeded this node's limit of 500 ms of CPU time (task_cpu_ms)"
         assert (await one.run(call(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED

@@ -37,17 +37,17 @@ def rig(directory: Path, limits: ResourceLimits = NO_LIMITS, **more: Any) -> Rig
         (
             ResourceLimits(cpu_ms=300),
             ("cpu", "0"),
-            "over this node's limit of 300 ms of CPU time (task_cpu_ms)",
+            "exceeded this node's limit of 300 ms of CPU time (task_cpu_ms)",
         ),
         (
             ResourceLimits(memory_bytes=100 * MIB),
             ("held", str(110 * MIB)),
-            "over this node's limit of 104857600 bytes of memory (task_memory_bytes)",
+            "exceeded this node's limit of 104857600 bytes of memory (task_memory_bytes)",
         ),
         (
             ResourceLimits(file_bytes=10_000),
             ("file", "20000"),
-            "over this node's limit of 10000 bytes in one file (task_file_bytes)",
+            "exceeded this node's limit of 10000 bytes per file (task_file_bytes)",
         ),
     ],
 )
@@ -67,8 +67,8 @@ async def test_task_that_ignores_the_cpu_limit_is_killed_by_the_kernel(tmp_path:
         end = await one.run(assignment(1, "test-greedy", "deaf", "0"))
         assert end.outcome is AttemptOutcome.CRASHED
         assert end.reason == (
-            f"its process ended: killed by signal {int(signal.SIGXCPU)} (SIGXCPU): "
-            "over this node's limit of 200 ms of CPU time (task_cpu_ms)"
+            f"task process died: killed by signal {int(signal.SIGXCPU)} (SIGXCPU): "
+            "exceeded this node's limit of 200 ms of CPU time (task_cpu_ms)"
         )
         assert (await one.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
@@ -114,16 +114,16 @@ open("large", "wb", buffering=0).write(b"x" * 10_000); open("large", "ab", buffe
 @pytest.mark.parametrize(
     ("limits", "code", "words"),
     [
-        (ResourceLimits(cpu_ms=400), BURN, "over this node's limit of 400 ms of CPU time (task_cpu_ms)"),
+        (ResourceLimits(cpu_ms=400), BURN, "exceeded this node's limit of 400 ms of CPU time (task_cpu_ms)"),
         (
             ResourceLimits(memory_bytes=100 * MIB),
             GROW,
-            "over this node's limit of 104857600 bytes of memory (task_memory_bytes)",
+            "exceeded this node's limit of 104857600 bytes of memory (task_memory_bytes)",
         ),
         (
             ResourceLimits(processes=4),
             FAMILY,
-            "over this node's limit of 4 processes at once (task_processes)",
+            "exceeded this node's limit of 4 concurrent processes (task_processes)",
         ),
     ],
 )
@@ -144,7 +144,7 @@ async def test_program_over_the_file_limit_is_killed(tmp_path: Path) -> None:
         end = await one.run(shell(1, WRITE))
         assert end.outcome is AttemptOutcome.FAILED
         assert end.reason.startswith(f"killed by signal {int(signal.SIGXFSZ)} (SIGXFSZ)")
-        assert end.reason.endswith("over this node's limit of 10000 bytes in one file (task_file_bytes)")
+        assert end.reason.endswith("exceeded this node's limit of 10000 bytes per file (task_file_bytes)")
 
 
 @pytest.mark.parametrize("kind", ["test-greedy", "test-greedy-isolated"])
@@ -152,7 +152,7 @@ async def test_endless_output_fails(tmp_path: Path, kind: str) -> None:
     async with rig(tmp_path, output_limit_bytes=2_000, task_output_bytes=100_000) as one:
         end = await one.run(assignment(1, kind, "output", "1000000000000"))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason == "over this node's limit of 100000 bytes of output (task_output_bytes)"
+        assert end.reason == "exceeded this node's limit of 100000 bytes of output (task_output_bytes)"
         assert one.output(1) == b"x" * 2_000
         assert (await one.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
@@ -177,7 +177,7 @@ async def test_stop_decides_the_outcome_also_over_a_limit(tmp_path: Path) -> Non
 def test_limit_is_named_for_the_exit_status_of_a_shell() -> None:
     limits = ResourceLimits(file_bytes=5)
     status = (128 + signal.SIGXFSZ) << 8
-    assert describe_status(status, limits).endswith("bytes in one file (task_file_bytes)")
+    assert describe_status(status, limits).endswith("bytes per file (task_file_bytes)")
     assert describe_status(status) == f"exit status {128 + signal.SIGXFSZ}"
     assert describe_status(signal.SIGKILL, limits) == "killed by signal 9 (SIGKILL)"
 

@@ -109,7 +109,7 @@ async def test_only_memory_that_is_really_used_counts(tmp_path: Path, make: Any)
         end = await node.run(node.next(make(GROWS), mib=56))
         assert end.outcome is AttemptOutcome.FAILED
         assert re.fullmatch(
-            r"used (more than )?\d+M, asked for 56M, and may need more; try --mem \d+M", end.reason
+            r"used (more than )?\d+M, requested 56M, and may need more; try --mem \d+M", end.reason
         )
         assert end.measured.usage is not None
         assert end.measured.usage.peak_memory_bytes > 56 * MIB

@@ -51,7 +51,7 @@ async def test_programs_get_variables_in_addition_to_those_of_the_node(tmp_path:
             assert (end.result.decode() == f"{shared}\n") is (expected is not None)
 
         for number, inode, reason in (
-            (5, 0, "this node cannot use the directory /nowhere of the submitter"),
+            (5, 0, "this node cannot use the working directory /nowhere"),
             (7, 1, "the directory /nowhere was deleted or replaced before the task started"),
         ):
             found = Surroundings(cwd="/nowhere", cwd_inode=inode, cwd_required=True, with_node_env=True)
@@ -128,15 +128,13 @@ async def test_a_node_gives_back_tasks_that_it_cannot_read(tmp_path: Path) -> No
         task = assignment(1, "shell", "true", env={SURROUNDINGS_VARIABLE: key})
         end = await rig.run(replace(task, files={SURROUNDINGS: rig.store.add(blob)}))
         assert end.outcome is AttemptOutcome.NOT_STARTED
-        assert end.reason.startswith(
-            f"{own} read the environment that a client of version 12.3.4 has sent: Expected `object`"
-        )
+        assert end.reason.startswith(f"{own} read the environment sent by version 12.3.4: Expected `object`")
 
         task = with_runtime_env(rig, assignment(2, "shell", "true"), Surroundings())
         end = await rig.run(replace(task, env={SURROUNDINGS_VARIABLE: "a key in a later format"}))
         assert (end.outcome, end.reason) == (
             AttemptOutcome.NOT_STARTED,
-            f"{own} decrypt the environment of the submitter",
+            f"{own} decrypt the runtime environment",
         )
 
         payload = b"craftd.tasks.pickles\nadded_later\n."
@@ -153,9 +151,7 @@ async def test_kinds_that_accept_no_variables_refuse_those_of_the_submitter(tmp_
         refused = "InvalidArguments: render-tile accepts no environment variables, got RAFTD_SURROUNDINGS"
         assert (await rig.run(task)).reason == refused
         end = await rig.run(replace(task, task_id=3, token=assignment(3).token, env={}))
-        assert end.reason == (
-            "ValueError: the environment of the submitter cannot be decrypted: the task does not have its key"
-        )
+        assert end.reason == ("ValueError: cannot decrypt the runtime environment: the task has no key")
 
 
 async def test_programs_do_not_start_without_the_environment_of_their_submitter(tmp_path: Path) -> None:
@@ -169,7 +165,7 @@ async def test_programs_do_not_start_without_the_environment_of_their_submitter(
         assert SURROUNDINGS_VARIABLE.encode() not in end.result, "it contains a key"
         end = await rig.run(assignment(2, "shell", "true", env={SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}))
         assert end.outcome is AttemptOutcome.FAILED
-        assert "the environment of the submitter is not in the backup" in end.reason
+        assert "the runtime environment is not in the restored backup" in end.reason
 
 
 def test_credentials_that_the_submitter_has_chosen_replace_those_of_the_attempt() -> None:
@@ -204,4 +200,4 @@ async def test_a_node_that_allows_no_programs_and_functions_runs_no_code_of_user
             assert not mark.exists()
             assert (end.outcome, rig.output(number, "stderr")) == (AttemptOutcome.SUCCEEDED, b"")
         end = await rig.run(replace(assignment(3, "noop"), files={PROJECT: rig.store.add(b"")}))
-        assert "cannot install a project" in end.reason
+        assert "installing a project requires" in end.reason

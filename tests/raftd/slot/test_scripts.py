@@ -12,9 +12,9 @@ from tests.raftd.executor.fakes import Rig, assignment
 MARK = b"\xef\xbb\xbf"
 
 REPAIRED = {
-    "windows": (b"#!/bin/sh\r\ntrue\r\n", 0o700, "has the line ends of Windows"),
-    "windows-env": (b"#!/usr/bin/env sh\r\ntrue\r\n", 0o700, "has the line ends of Windows"),
-    "windows-option": (b"#!/bin/sh -e\r\ntrue\r\n", 0o700, "has the line ends of Windows"),
+    "windows": (b"#!/bin/sh\r\ntrue\r\n", 0o700, "has Windows line endings"),
+    "windows-env": (b"#!/usr/bin/env sh\r\ntrue\r\n", 0o700, "has Windows line endings"),
+    "windows-option": (b"#!/bin/sh -e\r\ntrue\r\n", 0o700, "has Windows line endings"),
     "mark": (MARK + b"#!/bin/sh\n", 0o700, "begins with a byte order mark"),
     "both": (MARK + b"#!/bin/sh\r\ntrue\r\n", 0o700, "begins with a byte order mark"),
     "not executable": (b"#!/bin/sh\n", 0o600, "is not executable"),
@@ -45,33 +45,33 @@ async def test_the_command_in_the_reason_repairs_a_script(tmp_path: Path, name: 
         (
             "job",
             b"echo hi\n",
-            "'{}' does not begin with #! and an interpreter; to run it: raftctl run sh {}",
+            "'{}' has no shebang (#!) line; to run it: raftctl run sh {}",
         ),
         (
             "job.py",
             b"#!\nprint()\n",
-            "'{}' does not begin with #! and an interpreter; to run it: raftctl run python {}",
+            "'{}' has no shebang (#!) line; to run it: raftctl run python {}",
         ),
         (
             "job",
             b"#!/no/such/python9 -u\n",
             (
-                "'{}' needs the interpreter '/no/such/python9', which this node does not have; "
-                "install it, or name another one in the first line"
+                "'{}' requires the interpreter '/no/such/python9', which is missing on this node; "
+                "install it, or change the shebang line"
             ),
         ),
         (
             "job",
             b"#!/no/such/sh\n",
-            "'{}' needs the interpreter '/no/such/sh', which this node does not have; begin it with #!/usr/bin/env sh",
+            "'{}' requires the interpreter '/no/such/sh', which is missing on this node; use #!/usr/bin/env sh",
         ),
         (
             "job",
             "#!/bin/sh\n".encode("utf-16"),
-            "'{}' is a text in UTF-16; to change that: iconv -f UTF-16 -t UTF-8 {} > new, and use that file",
+            "'{}' is encoded in UTF-16; to convert it: iconv -f UTF-16 -t UTF-8 {} > new",
         ),
         ("job", b"#!/bin/sh\nexit 3\n", "exit status 3"),
-        ("job", b"\x7fELF\0", "'{}' cannot be executed on this node: Exec format error"),
+        ("job", b"\x7fELF\0", "cannot execute '{}' on this node: Exec format error"),
     ],
 )
 async def test_the_reason_says_what_is_wrong_with_a_script(
@@ -93,14 +93,14 @@ def test_the_name_of_a_file_is_not_enough_to_run_it(tmp_path: Path) -> None:
     (tmp_path / "job").write_text("#!/bin/sh\n")
     (tmp_path / "job").chmod(0o700)
     assert describe_exec_error(FileNotFoundError(), ["job"], str(tmp_path), "/bin") == (
-        "no program 'job' on this node; for the file in this directory: ./job"
+        "program 'job' not found on this node; for the file in this directory: ./job"
     )
 
 
 def test_env_may_look_for_an_interpreter_that_does_not_exist(tmp_path: Path) -> None:
     (tmp_path / "job").write_text("#!/usr/bin/env -S python9 -u\n")
     (tmp_path / "job").chmod(0o700)
-    assert "needs the interpreter 'python9'" in diagnose_script(["./job"], str(tmp_path), "/bin")
+    assert "requires the interpreter 'python9'" in diagnose_script(["./job"], str(tmp_path), "/bin")
 
 
 def test_a_shell_needs_only_the_right_line_ends(tmp_path: Path) -> None:

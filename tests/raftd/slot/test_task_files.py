@@ -37,7 +37,7 @@ async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
 
         end = await rig.run(sh(2, "ls; touch b", {}, "*.png"))
         assert (end.outcome, end.output_files) == (AttemptOutcome.FAILED, ())
-        assert end.reason == "no output file matches '*.png'; the directory of the task contains b"
+        assert end.reason == "no output file matches '*.png'; the task directory contains b"
 
         end = await rig.run(sh(3, "touch b.png; exit 3", {}, "*.png"))
         assert (end.outcome, end.reason, end.output_files) == (AttemptOutcome.FAILED, "exit status 3", ())

@@ -148,7 +148,7 @@ def test_an_older_snapshot_cannot_replace_a_newer_one() -> None:
     store.append(HardState(2, 0, 1), entry(2, 2), entry(3, 2))
     late = write_snapshot(store.directory, 2, 2)
     store.take(3, 2)
-    with pytest.raises(ValueError, match="there is one up to 3"):
+    with pytest.raises(ValueError, match="older than snapshot 3"):
         store.directory.snapshots.publish(late)
     late.abort()
     late.abort()
@@ -221,7 +221,7 @@ def test_a_log_that_ends_before_its_own_snapshot_is_damage() -> None:
     writer = write_snapshot(store.directory, 9, 2)
     store.directory.snapshots.publish(writer)
     disk.power_off()
-    with pytest.raises(CorruptStore, match="the last entry of the log is 2"):
+    with pytest.raises(CorruptStore, match="which ends at 2"):
         open_store(disk)
 
 
@@ -282,7 +282,7 @@ def test_a_snapshot_without_room_does_not_affect_the_log() -> None:
     store = Store(new_disk())
     store.disk.free_bytes = 500
     writer = store.directory.snapshots.begin(1, 1, VOTERS, received=False)
-    with pytest.raises(StorageFull, match="no room for the snapshot of entry 1 in /data/snapshots"):
+    with pytest.raises(StorageFull, match="no space for the snapshot of entry 1 in /data/snapshots"):
         writer.write(BODY)
     writer.abort()
     store.disk.fail_on = lambda what, _: errno.EIO if what == "write" else 0

@@ -181,7 +181,7 @@ def test_a_full_disk_is_not_fatal_until_a_received_snapshot_is_renamed() -> None
     store = Store(disk)
     writer = write_snapshot(store.directory, 20, 4, received=True)
     disk.fail_at = {disk.step_count: errno.ENOSPC}
-    with pytest.raises(StorageFull, match="no room for the snapshot of entry 20"):
+    with pytest.raises(StorageFull, match="no space for the snapshot of entry 20"):
         writer.publish()
     assert store.directory.snapshots.newest is None
     assert writer.publish().index == 20
@@ -245,7 +245,7 @@ def test_a_snapshot_of_another_cluster_or_with_another_name_is_damage() -> None:
     other = SnapshotStore(disk, "/data/snapshots", CLUSTER).path_for(Snapshot(7, 1, VOTERS))
     disk.kill_process()
     disk.put(other, whole)
-    with pytest.raises(CorruptStore, match="has the name of another one") as raised:
+    with pytest.raises(CorruptStore, match="wrong file name") as raised:
         open_store(disk)
     assert raised.value.file == other
 
@@ -259,7 +259,7 @@ def test_a_start_without_room_to_install_a_snapshot_can_be_repeated() -> None:
     disk.free_bytes = 1000
     with pytest.raises(StorageFailed, match="No space left") as raised:
         open_store(disk)
-    assert "start the node again" in raised.value.hint
+    assert "restart the node" in raised.value.hint
     disk.free_bytes = None
     assert open_store(disk).recovered.base_index == 9
 

@@ -141,7 +141,7 @@ def test_a_disk_without_file_locks_is_refused(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(fcntl, "flock", refuse)
     with pytest.raises(NoFileLocks) as raised:
         init(tmp_path / "n1")
-    assert raised.value.message == f"{tmp_path / 'n1'} is on a disk without file locks (No locks available)"
+    assert raised.value.message == f"{tmp_path / 'n1'} does not support file locks (No locks available)"
     assert "--data-dir" in raised.value.hint
 
 
@@ -314,9 +314,7 @@ def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
     fields.update(format=99, version="12.3.4")
     fields["checksum"] = f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
     path.write_text(json.dumps(fields))
-    with pytest.raises(
-        UnknownFormat, match=r"identity.json has format 99 of raftd 12\.3\.4; this is raftd 0"
-    ):
+    with pytest.raises(UnknownFormat, match=r"identity.json has format 99 of raftd 12\.3\.4; raftd 0"):
         open_directory(tmp_path / "n1")
 
 
@@ -414,9 +412,9 @@ def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
         copy.next_incarnation()
     for end in (disk.kill_process, disk.power_off):
         end()
-        with pytest.raises(CorruptStore, match="so that the node does not start again") as refused:
+        with pytest.raises(CorruptStore, match="to ban a rejected store") as refused:
             open_directory("/n1", disk)
-        assert "with a new, empty data directory" in refused.value.hint
+        assert "with an empty data directory" in refused.value.hint
 
 
 def test_writing_an_incarnation_does_not_undo_a_concurrent_condemnation() -> None:

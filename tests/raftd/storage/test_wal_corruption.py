@@ -118,7 +118,7 @@ def test_a_torn_record_in_a_segment_that_is_not_the_last_is_damage() -> None:
     disk.overwrite(second, bytes(length - 2 * SECTOR_BYTES), 2 * SECTOR_BYTES)
     found = corruption_error(disk)
     assert (found.file, found.offset) == (second, SECTOR_BYTES)
-    assert "unfinished" in found.detail
+    assert "incomplete record" in found.detail
 
 
 def test_any_missing_segment_is_damage() -> None:
@@ -153,21 +153,21 @@ def test_swapped_segments_are_damage() -> None:
     one_raw, two_raw = disk.read(one), disk.read(two)
     disk.put(one, two_raw)
     disk.put(two, one_raw)
-    assert "another segment's name" in corruption_error(disk).detail
+    assert "wrong file name" in corruption_error(disk).detail
 
 
 def test_a_duplicated_segment_is_damage() -> None:
     disk, _ = finished_log()
     one = segments(disk)[1]
     disk.put(one.replace("-0", "-1", 1), disk.read(one))
-    assert "duplicated" in corruption_error(disk).detail
+    assert "duplicate" in corruption_error(disk).detail
 
 
 def test_a_copy_of_a_segment_at_the_end_is_damage() -> None:
     disk, _ = finished_log()
     paths = segments(disk)
     disk.put(f"/log/{len(paths) + 1:016x}-{12:016x}.wal", disk.read(paths[-1]))
-    assert "another segment's name" in corruption_error(disk).detail
+    assert "wrong file name" in corruption_error(disk).detail
 
 
 def test_the_error_for_another_stores_segment_names_both_stores() -> None:
@@ -233,7 +233,7 @@ def test_the_error_names_the_place_and_the_next_step() -> None:
     assert (found.file, found.offset) == (path, SECTOR_BYTES)
     assert path in found.message
     assert str(SECTOR_BYTES) in found.message
-    assert "do not start a node on this directory" in found.hint
+    assert "do not reuse this directory" in found.hint
 
 
 def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDisk:
@@ -250,9 +250,9 @@ def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDi
     ("steps", "found"),
     [
         ([(HardState(2, 7, 1), ()), (HardState(2, 8, 1), ())], "second vote"),
-        ([(HardState(3, 7, 1), ()), (HardState(2, 7, 1), ())], "lower term or commit"),
+        ([(HardState(3, 7, 1), ()), (HardState(2, 7, 1), ())], "term or commit decreased"),
         ([(HardState(2, 7, 5), ())], "commit is 5"),
-        ([(None, (entry(2, 4),))], "later term"),
+        ([(None, (entry(2, 4),))], "term exceeds"),
         ([(HardState(2, 0, 2), (entry(2, 1),)), (None, (entry(2, 2),))], "replaces a committed one"),
     ],
 )

@@ -94,7 +94,7 @@ def test_the_error_for_an_unreadable_members_file_names_the_next_step(tmp_path: 
     init_worker(str(tmp_path / "w1"), W1, b"key")
     (tmp_path / "w1" / NODES_FILE).write_text(text)
     opened = WorkerDirectory.open(str(tmp_path / "w1"))
-    with pytest.raises(StorageError, match="cannot be read") as refused:
+    with pytest.raises(StorageError, match="cannot read") as refused:
         opened.nodes()
     assert "join file" in refused.value.hint
     opened.close()

@@ -55,21 +55,21 @@ def test_valid_arguments_are_accepted(kind: str, args: tuple[str, ...]) -> None:
         ("noop", ("x",), "takes no arguments"),
         ("sleep", (), "takes one argument"),
         ("sleep", ("1", "2"), "takes one argument"),
-        ("sleep", ("soon",), "from 0 to 604800"),
-        ("sleep", ("-1",), "from 0 to 604800"),
-        ("sleep", ("nan",), "from 0 to 604800"),
-        ("sleep", ("inf",), "from 0 to 604800"),
-        ("sleep", ("1e9",), "from 0 to 604800"),
-        ("sleep", ("9" * 5000,), "from 0 to 604800"),
-        ("shell", (), "needs a program"),
-        ("shell", ("", "x"), "needs a program"),
+        ("sleep", ("soon",), "expected 0 to 604800"),
+        ("sleep", ("-1",), "expected 0 to 604800"),
+        ("sleep", ("nan",), "expected 0 to 604800"),
+        ("sleep", ("inf",), "expected 0 to 604800"),
+        ("sleep", ("1e9",), "expected 0 to 604800"),
+        ("sleep", ("9" * 5000,), "expected 0 to 604800"),
+        ("shell", (), "requires a program"),
+        ("shell", ("", "x"), "requires a program"),
         ("shell", ("a\0b",), "NUL"),
         ("shell", ("x" * 5000,), "4096"),
-        ("python", (), "needs the Python version"),
-        ("python", ("latest",), "needs the Python version"),
-        ("python", (VERSION, "x"), "needs the Python version"),
+        ("python", (), "requires the Python version"),
+        ("python", ("latest",), "requires the Python version"),
+        ("python", (VERSION, "x"), "requires the Python version"),
         ("render-tile", ("64",), "outside the frame"),
-        ("render-tile", (), "needs the number"),
+        ("render-tile", (), "requires a tile number"),
     ],
 )
 def test_invalid_arguments_are_refused_with_a_clear_message(
@@ -92,7 +92,7 @@ def test_a_kind_is_offered_only_if_its_package_is_installed() -> None:
     found = registry.Registry({**REGISTRY.kinds, "film": kind})
     assert found.offered() == REGISTRY.offered()
     error = found.not_offered("film", found.offered())
-    assert "they need the package no_such_package, which is not installed" in error.message
+    assert "requires the package no_such_package, which is not installed" in error.message
     assert error.hint.startswith("pip install no_such_package, then raftctl cluster restart;")
 
 
@@ -120,9 +120,7 @@ def test_shell_is_offered_only_if_it_is_allowed() -> None:
 @pytest.mark.parametrize("kind", ["noop", "render", ""])
 def test_only_an_existing_opt_in_kind_can_be_allowed(kind: str) -> None:
     REGISTRY.check_allowed(["shell", "python"])
-    with pytest.raises(
-        ConfigError, match=f"--allow {kind}: this is not one of the kinds that need --allow"
-    ) as refused:
+    with pytest.raises(ConfigError, match=f"--allow {kind}: not an opt-in task kind") as refused:
         REGISTRY.check_allowed(["shell", kind])
     assert refused.value.hint == "--allow python --allow shell"
 
@@ -186,7 +184,7 @@ def test_an_error_in_a_check_refuses_the_submission() -> None:
     def odd(ctx: TaskContext, args: registry.Args) -> None:
         """Do nothing."""
 
-    with pytest.raises(InvalidArguments, match="odd: its check failed: ZeroDivisionError: oops"):
+    with pytest.raises(InvalidArguments, match="odd: argument check failed: ZeroDivisionError: oops"):
         registry.Registry({"odd": odd}).check("odd", ())
 
 
@@ -200,8 +198,8 @@ def test_an_invalid_kind_name_is_refused(name: str) -> None:
     ("kind", "message", "hint"),
     [
         ("shell", "no node was started with --allow shell", "raftctl cluster restart --allow shell; "),
-        ("slep", "no node has ever offered", "did you mean sleep? the kinds are: noop, "),
-        ("juggle", "no node has ever offered", "the kinds are: noop, "),
+        ("slep", "no node has ever offered", "did you mean sleep? available kinds: noop, "),
+        ("juggle", "no node has ever offered", "available kinds: noop, "),
     ],
 )
 def test_the_error_for_a_kind_that_no_node_offers_names_the_next_step(

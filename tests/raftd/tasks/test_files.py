@@ -118,7 +118,7 @@ def test_unpacking_replaces_files_and_does_not_follow_links(tmp_path: Path) -> N
 def test_an_archive_cannot_write_outside_of_its_directory(tmp_path: Path) -> None:
     source = fill(tmp_path / "source", "a")
     pack({"../a": source / "a"}, tmp_path / "archive")
-    with pytest.raises(OSError, match="not allowed"):
+    with pytest.raises(OSError, match="forbidden entry"):
         unpack(tmp_path / "archive", tmp_path / "target")
     (tmp_path / "text").write_text("x" * 2_000)
     with pytest.raises(OSError, match="not a valid archive"):
@@ -146,7 +146,7 @@ def test_unpacking_refuses_a_link_that_packing_would_follow(tmp_path: Path, link
             tar.addfile(link)
         tar.addfile(tarfile.TarInfo("f"))
         tar.addfile(tarfile.TarInfo("d/f"))
-    with pytest.raises(OSError, match="not allowed"):
+    with pytest.raises(OSError, match="forbidden entry"):
         unpack(tmp_path / "archive", fill(tmp_path / "target", "mine"))
     assert not (tmp_path / "target" / [*links][-1]).is_symlink()
 
@@ -269,7 +269,7 @@ def test_only_files_that_the_task_has_written_or_changed_are_returned(tmp_path: 
     assert outputs("results/*.csv") == outputs("results") == outputs("results/**") == written
     assert outputs("*") == ["model", "new/", *written]
     for unchanged in ("old", "old/*", "unchanged", "empty"):
-        with pytest.raises(TaskFailed, match="has not written or changed") as raised:
+        with pytest.raises(TaskFailed, match="did not create or modify") as raised:
             outputs(unchanged)
         assert repr(unchanged) in str(raised.value)
 
@@ -289,9 +289,7 @@ def test_outputs_are_found_by_name_and_pattern(tmp_path: Path) -> None:
 
 
 def test_a_pattern_without_a_match_names_what_is_there(tmp_path: Path) -> None:
-    with pytest.raises(
-        TaskFailed, match=r"no output file matches '\*.png'; the directory of the task is empty"
-    ):
+    with pytest.raises(TaskFailed, match=r"no output file matches '\*.png'; the task directory is empty"):
         find_outputs(["*.png"], tmp_path)
     fill(tmp_path, *"abcdefg")
     with pytest.raises(TaskFailed, match="contains a, b, c, d, e and 2 more"):

@@ -188,7 +188,7 @@ def test_a_module_that_ends_the_process_fails_the_call(
     (tmp_path / "licensed.py").write_text("import sys; sys.exit('no licence')")
     (tmp_path / "outer.py").write_text("import licensed")
     monkeypatch.syspath_prepend(tmp_path)
-    expected = r"licensed has called sys.exit\('no licence'\) when it was imported"
+    expected = r"licensed called sys.exit\('no licence'\) on import"
     with pytest.raises(ImportError, match=expected) as raised:
         load(b"couter\nfunction\n.")
     assert isinstance(raised.value.__cause__, SystemExit)

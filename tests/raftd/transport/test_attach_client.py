@@ -95,7 +95,7 @@ async def test_cancelling_a_reader_raises_cancelled_error(tmp_path: Path) -> Non
 
 async def test_the_leaders_refusal_keeps_its_type(tmp_path: Path) -> None:
     executor, leader, service = hosts(tmp_path)
-    service.error = IncarnationLost("incarnation 4 of n1 counts as lost")
+    service.error = IncarnationLost("incarnation 4 of n1 was declared lost")
     async with serving(executor, leader):
         stream = await attach(executor, leader)
         await stream.send(beat(1))
@@ -119,7 +119,7 @@ async def test_a_failed_write_does_not_hide_the_leaders_reason(tmp_path: Path) -
             await stream.send(beat(1))
 
     executor, leader, service = hosts(tmp_path)
-    service.error = IncarnationLost("incarnation 4 of n1 counts as lost")
+    service.error = IncarnationLost("incarnation 4 of n1 was declared lost")
     async with serving(executor, leader):
         for _ in range(30):
             stream = await attach(executor, leader)
@@ -135,6 +135,6 @@ async def test_an_isolated_node_cannot_attach(tmp_path: Path) -> None:
     leader.faults.change([("n1", "n2")], [], heal=False)
     async with serving(executor, leader):
         stream = await attach(executor, leader)
-        with pytest.raises(PeerUnreachable, match="cut"):
+        with pytest.raises(PeerUnreachable, match="partitioned"):
             await stream.receive()
         await stream.close()

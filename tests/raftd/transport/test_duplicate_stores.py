@@ -97,7 +97,7 @@ async def test_the_original_is_refused_after_its_copy_was_heard(tmp_path: Path) 
         await eventually(refused, 20, "the refusal")
         (error,) = {type(error): error for error in first.rejections}.values()
         assert isinstance(error, OldCopy)
-        assert "at n1:1 is an old copy" in error.message
+        assert "at n1:1 is a stale copy" in error.message
         assert "stop every raftd that uses this data directory" in error.hint
         assert 3 not in receiver.terms
         await copy.network.close()

@@ -166,7 +166,7 @@ async def test_the_other_direction_is_not_cut(tmp_path: Path) -> None:
     ("wrong", "reason"),
     [
         ({"cluster": 0xBAD}, "n2 to cluster 0000000000000bad"),
-        ({"members": {"n8": 1}}, "which is the store of n8"),
+        ({"members": {"n8": 1}}, "which belongs to n8"),
         ({"removed": (1,)}, "was removed from cluster"),
     ],
     ids=["cluster", "name", "removed"],

@@ -369,14 +369,14 @@ ALL_CHUNKS = [
 @pytest.mark.parametrize(
     ("chunks", "reason"),
     [
-        ([make_chunk(0, WHOLE[:1000])], "the stream ends after 1000 of"),
-        ([], "the stream ends after 0 of"),
-        ([make_chunk(1, WHOLE[:1000])], "has offset 1, but 0 must come next"),
-        ([make_chunk(0, WHOLE[:1000]), make_chunk(0, WHOLE[:1000])], "but 1000 must come next"),
+        ([make_chunk(0, WHOLE[:1000])], "truncated after 1000 of"),
+        ([], "truncated after 0 of"),
+        ([make_chunk(1, WHOLE[:1000])], "has offset 1, expected 0"),
+        ([make_chunk(0, WHOLE[:1000]), make_chunk(0, WHOLE[:1000])], "expected 1000"),
         ([make_chunk(0, WHOLE[:1000], 1)], "bad checksum"),
-        ([*ALL_CHUNKS, make_chunk(len(WHOLE), b"x")], "is longer than"),
-        ([make_chunk(0, WHOLE[: CHUNK_BYTES + 1])], f"a chunk of {CHUNK_BYTES + 1} bytes"),
-        ([make_chunk(0, b"")], "a chunk of 0 bytes"),
+        ([*ALL_CHUNKS, make_chunk(len(WHOLE), b"x")], "exceeds the announced"),
+        ([make_chunk(0, WHOLE[: CHUNK_BYTES + 1])], f"has {CHUNK_BYTES + 1} bytes"),
+        ([make_chunk(0, b"")], "has 0 bytes"),
     ],
 )
 async def test_an_incomplete_snapshot_is_refused(
@@ -390,11 +390,11 @@ async def test_an_incomplete_snapshot_is_refused(
 
 async def test_a_stream_begins_with_its_announcement(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as ends:
-        assert "must have the announcement" in await transfer_error(ends, None, [])
+        assert "has no announcement" in await transfer_error(ends, None, [])
         both = pb.Snapshot(configuration=pb.Configuration(voters=[1, 2], learners=[2]))
         assert "both voter and learner" in await transfer_error(ends, pb.InstallSnapshot(snapshot=both), [])
         foreign = replace(ANNOUNCEMENT, sender=9)
-        assert "in the name of store 0000000000000009" in await transfer_error(
+        assert "as store 0000000000000009" in await transfer_error(
             ends, codec.INSTALL_SNAPSHOT.to_message(foreign), []
         )
         assert not ends.receiver.intakes

@@ -113,7 +113,7 @@ MUTANTS = (
         (
             Edit(
                 SEGMENT,
-                '        return Corruption(offset, "a complete record with a wrong checksum")',
+                '        return Corruption(offset, "checksum mismatch in a complete record")',
                 "        return TornWrite(last_end)",
             ),
         ),
@@ -324,7 +324,7 @@ MUTANTS = (
         (
             Edit(
                 SNAPSHOTS,
-                '            raise CorruptStore(self._path, start, "a block with a wrong checksum")\n',
+                '            raise CorruptStore(self._path, start, "block checksum mismatch")\n',
                 "            pass\n",
             ),
         ),

@@ -277,12 +277,12 @@ class Network:
             raise Unavailable("this process has ended")
         if self.is_partitioned(sender.store_id, store_id):
             await sleep(RESET_DELAY_S)
-            raise Unavailable("the network between them is cut")
+            raise Unavailable("network partitioned")
         # A lost response fails the RPC after ``RESET_DELAY_S``, like a broken TCP connection.
         result = await self.call(store_id, handler, PEER_TIMEOUT_S, breaks_after_s=RESET_DELAY_S)
         if self.is_partitioned(store_id, sender.store_id):
             await sleep(RESET_DELAY_S)
-            raise Unavailable("the network between them is cut")
+            raise Unavailable("network partitioned")
         return result
 
     def should_drop_response(self) -> bool:

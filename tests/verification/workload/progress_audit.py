@@ -23,7 +23,7 @@ from tests.verification.workload.ledger import END, Ledger
 Edges: TypeAlias = Mapping[str, Sequence[str]]
 """Task id -> ids of its dependencies."""
 
-_DEPENDENCY_WAIT = re.compile(r"(t\d+) \((\w+)\) to (?:succeed|end)")
+_DEPENDENCY_WAIT = re.compile(r"(t\d+) \((\w+)\) to (?:succeed|finish)")
 _MAX_NAMED = 10
 """An explanation names at most this many dependencies and counts the rest."""
 
@@ -172,7 +172,7 @@ def _check_explanations(
             yield f"{sample.task_id} also waits for {sorted(unmet - reported)}: {sample}"
         if any(state not in ("pending", "running") for _, state in sample.waits_for):
             yield f"{sample.task_id} waits for ended tasks: {sample}"
-        if unmet and not sample.summary.startswith(f"{sample.task_id} waits for t"):
+        if unmet and not sample.summary.startswith(f"{sample.task_id} is waiting for t"):
             yield f"{sample.task_id} waits for others, but the summary does not say so: {sample}"
 
 

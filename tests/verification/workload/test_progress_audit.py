@@ -50,7 +50,7 @@ def counts(index: int, succeeded: int, running: int = 0) -> ProgressSample:
 
 def explanation(number: int, index: int, state: TaskState, *waits: tuple[str, str]) -> ExplanationSample:
     """Return an explanation sample."""
-    summary = f"t{number} waits for {waits[0][0] if waits else 'a slot'}"
+    summary = f"t{number} is waiting for {waits[0][0] if waits else 'a slot'}"
     return ExplanationSample(f"t{number}", index, state, summary, waits, len(waits))
 
 

@@ -94,12 +94,14 @@ class RaftLauncher(Launcher):
 def _validate_options(options: dict[str, Any]) -> dict[str, Any]:
     """Validate the options that are set and convert them to `Submission`'s field types."""
     if unknown := options.keys() - OPTIONS.keys():
-        raise CompactHydraException(f"hydra.launcher has no option {min(unknown)}\ntry: {', '.join(OPTIONS)}")
+        raise CompactHydraException(
+            f"unknown hydra.launcher option {min(unknown)}\ntry: {', '.join(OPTIONS)}"
+        )
     values = {name: value for name, value in options.items() if value is not None}
     try:
         submission = msgspec.convert({"kind": "python", **values}, Submission)
     except msgspec.ValidationError as error:
-        raise CompactHydraException(f"an option of hydra.launcher is invalid: {error}") from None
+        raise CompactHydraException(f"invalid hydra.launcher option: {error}") from None
     return {name: getattr(submission, name) for name in values}
 
 

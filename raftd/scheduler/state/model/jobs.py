@@ -77,7 +77,7 @@ class ArraySpec(Record):
         """
         ordered = sorted(set(indexes))
         if not ordered:
-            raise ValueError("an array needs at least one index")
+            raise ValueError("a job array requires at least one index")
         run = next((i for i, index in enumerate(ordered) if index != ordered[0] + i), len(ordered))
         return cls(ordered[0], ordered[run - 1], max_failures, tuple(ordered[run:]), max_running)
 
@@ -102,17 +102,17 @@ class ArraySpec(Record):
         """
         named = values if isinstance(values, Mapping) else {"": values}
         if any(isinstance(column, str) for column in (zipped, *named.values())):
-            raise TypeError("each needs lists, and would split a text into letters; try: [text]")
+            raise TypeError("each expects lists, not a string; try: [text]")
         columns = [name for name in named if name in zipped]
         parameters = tuple(
             Parameter(name, tuple([to_utf8(str(value)) for value in named[name]]), name in columns[1:])
             for name in dict.fromkeys([*columns, *named])
         )
         if not parameters or not all(parameter.values for parameter in parameters):
-            raise ValueError("an array needs at least one value for each name")
+            raise ValueError("a job array requires at least one value for each name")
         count = cls(0, 0, parameters=parameters).combination_count
         if not count or len(columns) < len(set(zipped)):
-            raise ValueError("each name in zipped needs values, and all need the same number")
+            raise ValueError("all zipped parameters must have the same number of values")
         return cls(0, count - 1, max_failures, max_running=max_running, parameters=parameters)
 
     def only(self, indexes: Iterable[int]) -> Self:

@@ -80,7 +80,7 @@ async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
 ) -> None:
     path = tmp_path / "thesis.tex"
     path.write_bytes(before)
-    with pytest.raises(errors.Rejected, match="exists already"):
+    with pytest.raises(errors.Rejected, match="already exists"):
         await take_backup(cluster, path)
     assert path.read_bytes() == before
     await take_backup(cluster, path, force=True)

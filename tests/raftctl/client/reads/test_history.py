@@ -42,7 +42,7 @@ async def test_the_history_is_read_from_a_follower(used_cluster: ThreadedCluster
             "t1025", 1, "n2", 1, single.started_at_ms, None, running, None, None, "noop"
         )
         assert found.next_index == used_cluster.index + 1
-    assert used_cluster.nodes["n1"].calls["ListAttempts"] == 0, "n1 leads"
+    assert used_cluster.nodes["n1"].calls["ListAttempts"] == 0, "n1 is the leader"
 
 
 async def test_another_node_sends_the_history_if_one_does_not_answer(used_cluster: ThreadedCluster) -> None:

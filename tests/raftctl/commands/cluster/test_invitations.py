@@ -41,7 +41,7 @@ def test_the_commands_that_show_the_cluster_work(
         assert ran.code == 0, (command, ran.err)
     assert "role" not in shell("doctor").err
     refused = shell("node", "cordon", "n1")
-    assert f"needs the role operator, but the caller has the role {role}" in refused.err
+    assert f"requires the role operator, not {role}" in refused.err
 
 
 def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: ThreadedCluster) -> None:
@@ -49,7 +49,7 @@ def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: Threa
     cluster.write("t1", b"hello")
     with Client(cluster.invite("anna", "viewer")) as client:
         assert [chunk.data for chunk in client.logs("t1")] == [b"hello"]
-        with pytest.raises(errors.Refused, match="needs the role submitter"):
+        with pytest.raises(errors.Refused, match="requires the role submitter"):
             list(client.logs("t1", consume=True))
 
 
@@ -72,7 +72,7 @@ def test_a_command_that_follows_ends_with_its_invitation(
         pool.submit(uninvite)
         ran = shell(*command.split())
     assert ran.code
-    assert "the invitation anna has ended or was withdrawn" in ran.err
+    assert "invitation anna expired or was revoked" in ran.err
 
 
 def test_futures_fail_when_the_invitation_expires(
@@ -104,7 +104,7 @@ def test_the_events_say_who_has_changed_the_cluster(cluster: ThreadedCluster, sh
         "invited ben as viewer; by anna",
         "uninvited ben; by anna",
         "settings max_queue=7; by anna",
-        "backup begun on n2; by anna",
+        "backup started on n2; by anna",
     ]
 
 
@@ -116,7 +116,7 @@ def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(
     token = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
     ran = shell("cluster", "uninvite", "anna")
     with Client(replace(anna, token=token)) as attempt:
-        with pytest.raises(errors.Unauthenticated, match="invitation of its owner anna was withdrawn"):
+        with pytest.raises(errors.Unauthenticated, match="invitation of its owner anna was revoked"):
             attempt.whoami()
         assert "task list --owner anna" in ran.err
         cluster.invite("anna", "viewer")

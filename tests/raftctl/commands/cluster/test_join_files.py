@@ -205,7 +205,7 @@ def test_an_invitation_contains_the_certificates_and_no_key(
     [
         (("--role", "root"), "invalid --role"),
         (("--role", "viewer", "--allow", "python"), "--allow requires --role worker"),
-        (("--role", "viewer", "--expires", "soon"), "'soon' is not a duration"),
+        (("--role", "viewer", "--expires", "soon"), "invalid duration 'soon'"),
         ((), "--role"),
     ],
 )

@@ -123,7 +123,7 @@ def test_a_key_that_the_log_does_not_name_is_refused(cluster: ThreadedCluster, r
 
     async def plant() -> None:
         caller = impostor(CertificateSubject(99, CLUSTER_ID))
-        with pytest.raises(RpcFailed, match="the log does not name"):
+        with pytest.raises(RpcFailed, match="not in the log"):
             await caller.unary(remote(cluster), UPDATE_KEYS, request.SerializeToString(), 20)
         await caller.close()
 
@@ -151,11 +151,11 @@ def test_old_and_new_connections_of_the_old_key_and_the_old_token_are_dead(
             await watch.read()
             await asyncio.to_thread(renew, raftctl)
 
-            with pytest.raises(grpc.aio.AioRpcError, match="older than the present signing key"):
+            with pytest.raises(grpc.aio.AioRpcError, match="predates a key rotation"):
                 await raft.read()
-            with pytest.raises(grpc.aio.AioRpcError, match="older than the present signing key"):
+            with pytest.raises(grpc.aio.AioRpcError, match="predates a key rotation"):
                 await Stream(ConsensusStub(as_node).Stream(metadata=caller.metadata(n1))).read()
-            with pytest.raises(grpc.aio.AioRpcError, match="older than the present signing key"):
+            with pytest.raises(grpc.aio.AioRpcError, match="predates a key rotation"):
                 await _read_all(watch)
             with pytest.raises(grpc.aio.AioRpcError, match="a wrong token"):
                 await SchedulerStub(as_client).Status(scheduler_pb2.StatusRequest(), metadata=token)
@@ -189,9 +189,9 @@ def test_connections_to_the_removed_machine_are_not_used_any_more(
 
         sender.probe()
         await ended.wait()
-        with pytest.raises(PeerUnreachable, match="older than the present signing key"):
+        with pytest.raises(PeerUnreachable, match="predates a key rotation"):
             await attach.send(cast("AttachUp", None))
-        with pytest.raises(PeerUnreachable, match="signing key of the cluster was replaced"):
+        with pytest.raises(PeerUnreachable, match="signing key was rotated"):
             await n1.peer_client.unary(to_evil, NODE_INFO, b"", 20)
         await asyncio.gather(sender.close(), attach.close())
 
@@ -232,7 +232,7 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
     )
     other = cluster.invite("other", "worker").token
     request = admin_pb2.JoinRequest(public_key=public, token=other).SerializeToString()
-    with pytest.raises(RpcFailed, match="needs the token of its invitation"):
+    with pytest.raises(RpcFailed, match="requires its invitation token"):
         cluster.run(caller.unary(remote(cluster), JOIN, request, 20, caller=claimed.to_header()))
     cluster.run(caller.close())
 
@@ -390,7 +390,7 @@ def test_running_programs_and_workers_read_their_files_again(
         of_member.status()
         renew(raftctl)
         of_member.admin.set_settings({"max_queue": 7})
-        with pytest.raises(errors.Unavailable, match="signing key of the cluster was replaced"):
+        with pytest.raises(errors.Unavailable, match="signing key was rotated"):
             of_anna.admin.settings(timeout_s=0.3)
         cluster.run(worker.start(lambda error: pytest.fail(str(error)), lambda _: True))
         assert raftctl("n1", "cluster", "update-file", "anna.join", "w1.join").code == ExitCode.OK

@@ -70,7 +70,7 @@ def expire(cluster: ThreadedCluster) -> None:
 def test_a_worker_gets_no_certificate_for_another_store(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1").serving.local
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
-    assert "only the certificate of its own store" in call_as_worker(cluster, worker, create_key())
+    assert "only its own certificate" in call_as_worker(cluster, worker, create_key())
 
 
 def test_an_expired_invitation_keeps_only_its_registered_workers(
@@ -83,7 +83,7 @@ def test_an_expired_invitation_keeps_only_its_registered_workers(
     )
     assert call_as_worker(cluster, spare) == ""
     expire(cluster)
-    assert "its invitation has ended" in call_as_worker(cluster, spare)
+    assert "its invitation expired" in call_as_worker(cluster, spare)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
         unregistered_worker(cluster, token, create_key())
     unregistered_worker(cluster, token, private_key(worker.tls.identity))
@@ -98,7 +98,7 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     cluster.submit()
     cluster.start("t1", on="w1")
     assert "exit after their running tasks: w1 (1 running)" in shell("cluster", "uninvite", "for-w1").out
-    assert "was withdrawn" in shell("node", "uncordon", "w1").err
+    assert "was revoked" in shell("node", "uncordon", "w1").err
     assert shell("node", "uncordon", "--all").code == 0
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
     cluster.write("t1", b"last words")
@@ -108,7 +108,7 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     cluster.invite("for-w1", "worker")
     cluster.propose(NodeLost("w1", 1))
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
-    assert "was withdrawn" in call_as_worker(cluster, worker)
+    assert "was revoked" in call_as_worker(cluster, worker)
     assert shell("task", "logs", "t1").out.strip() == "last words"
 
 
@@ -158,7 +158,7 @@ def test_a_certificate_without_an_invitation_is_refused(cluster: ThreadedCluster
         get_signer(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC)
     )
     worker = LocalNode(CLUSTER_ID, store_id, "w1", TlsConfig(TRUSTED, own))
-    assert "names no invitation" in call_as_worker(cluster, worker, key)
+    assert "has no invitation" in call_as_worker(cluster, worker, key)
 
 
 def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster: ThreadedCluster) -> None:
@@ -177,7 +177,7 @@ def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster:
             messages = iter([pb.AttachUp(hello=hello)])
             await SchedulerStub(channel).Attach(messages, metadata=caller.metadata(leader)).read()
 
-    with pytest.raises(grpc.aio.AioRpcError, match="commands use this word"):
+    with pytest.raises(grpc.aio.AioRpcError, match="name is reserved"):
         cluster.run(attach())
 
 

@@ -81,7 +81,7 @@ def test_a_file_that_gets_only_the_id_is_explained(
 
 
 def test_a_directory_is_an_option_and_not_a_program() -> None:
-    with pytest.raises(Exception, match="cd is a command of a shell") as refused:
+    with pytest.raises(Exception, match="cd is a shell builtin") as refused:
         KINDS["shell"].check(["cd", "/tmp"])
     assert getattr(refused.value, "hint", "") == "raftctl run --cwd /tmp PROGRAM"
 

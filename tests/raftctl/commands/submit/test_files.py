@@ -115,7 +115,7 @@ def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: Threaded
             ("--in", "b.csv", "--cwd", "/tmp", "shell", "--", "true"),
             "a task with input or output files runs in a private directory, not in /tmp",
         ),
-        (("--out", "../x", "noop"), "'../x' cannot name output files"),
+        (("--out", "../x", "noop"), "invalid output pattern '../x'"),
     ],
 )
 def test_mistakes_are_explained_before_anything_is_submitted(
@@ -135,7 +135,7 @@ def test_what_is_not_a_file_cannot_be_sent(shell: Shell, cluster: ThreadedCluste
     for words in (("submit", "--in", "data/pipe", "noop"), ("blob", "put", "data/pipe")):
         ran = shell(*words)
         assert ran.err.startswith(
-            "error: data/pipe is a named pipe, and only files and directories can be sent"
+            "error: data/pipe is a named pipe; only files and directories can be uploaded"
         )
     assert shell("submit", "--in", "/dev/zero", "noop").err.startswith("error: /dev/zero is a device")
     assert not cluster.tasks
@@ -148,7 +148,7 @@ def test_what_is_not_a_file_cannot_be_sent(shell: Shell, cluster: ThreadedCluste
         0,
         [
             "note: data/deep/socket was skipped: it is a socket",
-            "note: data/link was skipped: it is a link to nothing",
+            "note: data/link was skipped: it is a broken symlink",
             "note: data/pipe was skipped: it is a named pipe",
         ],
     )

@@ -108,7 +108,7 @@ def test_the_advice_after_too_much_memory_raises_the_limit(
     assert advice == "retry j1 --failed --mem 1G\n"
     assert shell(*advice.split()).code == 0
     assert cluster.tasks["t4"].needs == pb.Needs(memory_mib=1024, limits={"db": 3})
-    assert "with a unit" in shell("retry", "t1", "--mem", "8").err
+    assert "and a unit" in shell("retry", "t1", "--mem", "8").err
     shell("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
     assert "--replace" in shell("retry", "yearly", "--mem", "1G").err
 

@@ -72,7 +72,7 @@ def test_a_schedule_is_tried_and_replaced_by_its_name(shell: Shell, cluster: Thr
     shell(*words[:4])
     assert shell("retry", "backup", "-q").out == "t3\n"
     assert shell(*words, "--replace", "-q").out == "t4\n"
-    assert "t3 has not ended" in shell("retry", "backup").err
+    assert "t3 has not finished" in shell("retry", "backup").err
     cluster.end("t2")
     cluster.end("t3", pb.TASK_STATE_FAILED)
     assert shell("wait", "backup").code == 5
@@ -86,7 +86,7 @@ def test_a_replacement_can_change_a_limit_that_no_other_task_has(
     words = ("submit", "noop", "-q", "--name", "backup", "--cron", RARE, "--replace", "--limit")
     shell(*words, "db=1")
     shell("retry", "backup")
-    assert "cannot be 2: t2 " in shell(*words, "db=2").err
+    assert "=2 conflicts with t2 " in shell(*words, "db=2").err
     cluster.end("t2")
     assert shell(*words, "db=2").out == "t3\n"
     assert "has db=2" in shell("submit", "noop", "--limit", "db=1").err

@@ -129,7 +129,7 @@ async def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
         ('{"kind": "noop", "args": "1"}', "key args: expected array, got str"),
         ('{"kind": "noop", "retries": true}', "key retries: expected int, got bool"),
         ('{"kind": "noop", "env": []}', "key env: expected object, got array"),
-        ('{"kind": "noop", "delay": "soon"}', "submission 1: 'soon' is not a duration"),
+        ('{"kind": "noop", "delay": "soon"}', "submission 1: invalid duration 'soon'"),
         ('{"kind": "noop", "after": ["t1:maybe"]}', "ok, any or failed"),
         ('{"kind": "noop", "array": "9-0"}', "invalid --array"),
         ('{"tasks": []}', "key tasks: expected array of length >= 1"),

@@ -95,7 +95,7 @@ def test_purge_refuses_a_job_whose_reused_task_has_not_ended(shell: Shell, clust
 def test_explain(shell: Shell, failed: list[str]) -> None:
     shell("node", "cordon", "n1")
     waiting, *others = shell("task", "explain", "j1").out.splitlines()
-    assert waiting.startswith(f"{6 - len(failed)} x waits for a node that can run it")
+    assert waiting.startswith(f"{6 - len(failed)} x is waiting for a node that can run it")
     assert "cordoned" in waiting
     assert others == ["2 x e.g. has failed: no file t1.png (1, 4)"] * bool(failed)
 
@@ -104,7 +104,7 @@ def test_explain_gives_a_pause_once(shell: Shell, cluster: ThreadedCluster) -> N
     cluster.hold()
     shell("submit", "noop", "--array", "1-3", "--max-running", "1")
     shell("pause", "j1")
-    assert shell("task", "explain", "j1").out.startswith("3 x waits for `raftctl resume j1`")
+    assert shell("task", "explain", "j1").out.startswith("3 x is waiting for `raftctl resume j1`")
 
 
 def test_commands_that_read(shell: Shell, failed: list[str], succeeded: list[str]) -> None:

@@ -73,7 +73,7 @@ async def follow(client: Any) -> Task:
 async def test_output_is_requested_again_if_the_program_ended_after_a_request_that_was_too_early(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
-    too_early = errors.LogsGone("attempt 1 of t1 has not begun yet")
+    too_early = errors.LogsGone("attempt 1 of t1 has not started")
     assert (
         await follow(ScriptedClient((too_early, finished_task()), (b"done", finished_task())))
         == finished_task()

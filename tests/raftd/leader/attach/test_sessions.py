@@ -365,7 +365,7 @@ async def test_a_stream_ends_although_the_executor_reads_nothing() -> None:
 
         serving = asyncio.create_task(leader.sessions.serve(incoming(), deaf))
         await eventually(lambda: leader.sessions.session("n1"), 10, "the session")
-        leader.sessions.close_all(NoLeader("this node does not lead any more"))
+        leader.sessions.close_all(NoLeader("this node is no longer the leader"))
         with pytest.raises(NoLeader):
             await asyncio.wait_for(serving, 30)
 
@@ -510,7 +510,7 @@ async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
         await new.detach()
         error = await hello_error(leader, replace(old.hello, incarnation=3))
         assert isinstance(error, VersionTooOld)
-        assert error.message.startswith("n3 has raftd 0.0.7")
+        assert error.message.startswith("n3 runs raftd 0.0.7")
         assert error.message.endswith(f"the cluster uses format {FORMAT} of raftd {__version__}")
         for executor in executors[:2]:
             await executor.detach()

@@ -119,6 +119,6 @@ async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attemp
         attempt, token
     )
     world.end(task_id)
-    with pytest.raises(Unauthenticated, match="has ended"):
+    with pytest.raises(Unauthenticated, match="has expired"):
         await callers.authenticate_attempt(attempt, token)
     assert reads == 1

@@ -104,7 +104,7 @@ async def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tm
     async with serving(
         make_host(tmp_path, local=n1(node(CertificateSubject(1, CLUSTER), new)), listen=listen)
     ):
-        with pytest.raises(PeerUnreachable, match="n1 refuses the certificate of this node"):
+        with pytest.raises(PeerUnreachable, match="n1 rejected this node's certificate"):
             await caller.unary(remote, NODE_INFO, b"", 10)
         own.renew(node(CertificateSubject(2, CLUSTER), new).identity)
         await caller.unary(remote, NODE_INFO, b"", 10)
@@ -150,7 +150,7 @@ OLD = datetime(2020, 1, 1, tzinfo=UTC)
 @pytest.mark.parametrize(
     ("server", "client", "reason"),
     [
-        (node(CertificateSubject(1, CLUSTER), now=OLD), CLIENT, "has a certificate that has expired"),
+        (node(CertificateSubject(1, CLUSTER), now=OLD), CLIENT, "has an expired certificate"),
         (node(CertificateSubject(1, CLUSTER), create_signer(7)), CLIENT, "belongs to another cluster"),
         (node(CertificateSubject(1)), CLIENT, "is a worker"),
     ],

@@ -64,7 +64,7 @@ def test_a_program_avoids_a_node_without_its_module_for_a_minute() -> None:
     assert not place_new_tasks(view, Observations(), [submission("new", CALL)], world.now_ms)
     second, other = call(world), call(world, replace(CALL, program="b"))
     verdict = explain(world.state, world.task(second), world.now_ms, memo=world.last_plan).nodes[0]
-    assert "lacked a module" in verdict.reasons[0]
+    assert "module was missing" in verdict.reasons[0]
     world.place()
     assert world.executing() == {("n1", 0): other, ("n2", 0): first.id}
     world.end(other)

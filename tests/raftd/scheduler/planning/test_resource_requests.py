@@ -161,7 +161,7 @@ def test_nothing_is_kept_for_a_task_that_needs_what_a_waiting_task_has(
     world = cluster()
     parent_id, large_id, child_id = submit_and_place(world, parent, large, child)
     assert running(world) == [parent_id]
-    assert f"kept for t{large_id}" in explain_task(world, child_id).summary
+    assert f"reserved for t{large_id}" in explain_task(world, child_id).summary
     world.wait(parent_id)
     world.place()
     assert running(world) == [parent_id, child_id]
@@ -174,11 +174,11 @@ def test_an_explanation_names_what_is_missing_and_who_has_it() -> None:
     *_, task_id = submit_and_place(world, needs(mem=6), needs(gpus=0.5, db=1), needs(4, 2, db=1))
     assert reasons(explain_task(world, task_id)) == {
         "n1": (
-            "its memory is used by t1: 2G free, 4G needed",
-            "its GPUs are used by t2: 1.5 free, 2 needed",
+            "memory is used by t1: 2G free, 4G requested",
+            "GPUs are used by t2: 1.5 free, 2 requested",
             "the limit db=1 is used by t2",
         ),
-        "n2": ("it offers no memory", "it has no GPUs"),
+        "n2": ("offers no memory", "has no GPUs"),
     }
 
 

@@ -27,9 +27,9 @@ def test_a_task_whose_node_is_unreachable_is_explained() -> None:
     world.occupy(task_id)
     world.do(NodeLost("n1", 1, (world.attempt(task_id).token,)))
     told = explain(world.state, world.task(task_id), world.now_ms, lease_left_ms=8_001)
-    wait = "n1 to come back; if it does not within 9 s, the task starts elsewhere"
+    wait = "n1 to reconnect; if it does not within 9 s, the task is requeued"
     assert told.waits == (wait,)
-    assert told.summary == f"t1 runs on n1, slot 0, attempt 1; waits for {wait}"
+    assert told.summary == f"t1 is running on n1, slot 0, attempt 1; waiting for {wait}"
 
 
 def test_a_running_or_ended_task_is_explained() -> None:
@@ -37,10 +37,10 @@ def test_a_running_or_ended_task_is_explained() -> None:
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
     assert explain_task(world, task_id) == Explanation(
-        world.task(task_id), "t1 runs on n1, slots 0, 1, attempt 1"
+        world.task(task_id), "t1 is running on n1, slots 0, 1, attempt 1"
     )
     world.stop(task_id, StopReason.DRAINED)
-    assert explain_task(world, task_id).summary.endswith("asked to stop: its node is drained")
+    assert explain_task(world, task_id).summary.endswith("is stopping: its node is drained")
     world.end(task_id)
     assert explain_task(world, task_id).summary == "t1 has succeeded"
     failed = world.submit()
@@ -59,10 +59,10 @@ def test_dependencies_are_listed_with_their_states() -> None:
     explanation = explain_task(world, waiting)
     assert explanation.waits == (
         "t1 (running) to succeed",
-        "t2 (pending) to end",
-        "the end of its delay, in 2.5 s",
+        "t2 (pending) to finish",
+        "its delay to expire in 2.5 s",
     )
-    assert explanation.summary == "t3 waits for t1 (running) to succeed, and 2 more"
+    assert explanation.summary == "t3 is waiting for t1 (running) to succeed, and 2 more"
 
 
 def test_a_dependency_on_a_job_shows_how_many_tasks_are_left() -> None:
@@ -70,7 +70,7 @@ def test_a_dependency_on_a_job_shows_how_many_tasks_are_left() -> None:
     job = world.submit_array(3)
     waiting = after(world, Dependency(job.job_id or 0, job=True))
     world.run(job.first_task_id)
-    assert explain_task(world, waiting).waits == ("all tasks of j1 to succeed (2 have not ended)",)
+    assert explain_task(world, waiting).waits == ("all tasks of j1 to succeed (2 unfinished)",)
 
 
 def test_the_time_and_reason_of_a_retry_are_explained() -> None:
@@ -97,26 +97,27 @@ def test_all_missing_requirements_of_a_node_are_listed() -> None:
     explanation = explain_task(world, task_id, "n5")
     assert reasons(explanation) == {
         "n1": (
-            "it does not offer tasks of kind noop",
+            "does not offer tasks of kind noop",
             "label gpu=a100 is missing",
-            "it has 1 slot, 2 are needed",
+            "has 1 slot, 2 requested",
         ),
         "n2": ("label gpu is h100, not a100",),
-        "n3": ("it is cordoned",),
-        "n4": ("it is lost", "it is draining"),
-        "n5": ("it has no working connection to the leader",),
-        "n7": ("1 of its 2 slots is free, 2 are needed",),
+        "n3": ("node is cordoned",),
+        "n4": ("node is lost", "node is draining"),
+        "n5": ("not connected to the leader",),
+        "n7": ("1 of 2 slots free, 2 requested",),
     }
     assert [verdict.node for verdict in explanation.nodes if verdict.fits] == ["n7"]
     assert not [verdict for verdict in explanation.nodes if verdict.available]
-    assert explanation.summary == "t2 waits for 2 slots of one node to become free"
+    assert explanation.summary == "t2 is waiting for 2 slots on one node to become free"
 
 
 def test_a_task_that_no_node_can_run_is_explained() -> None:
     world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit(require=(("gpu", ""),))
     assert (
-        explain_task(world, task_id).summary == "t1 waits for a node that can run it; none of the 2 nodes can"
+        explain_task(world, task_id).summary
+        == "t1 is waiting for a node that can run it; none of the 2 nodes can"
     )
 
 
@@ -134,9 +135,9 @@ def test_the_number_of_tasks_before_it_for_the_same_nodes_is_shown() -> None:
     assert explanation.ahead == 2
     assert (
         explanation.summary
-        == f"t{task_id} waits for a slot to become free; 2 tasks are before it in the queue"
+        == f"t{task_id} is waiting for a slot to become free; 2 tasks are before it in the queue"
     )
-    assert reasons(explanation)["n1"] == ("all its slots are busy",)
+    assert reasons(explanation)["n1"] == ("all slots are busy",)
 
 
 def test_a_task_that_could_run_now_is_about_to_be_placed() -> None:
@@ -153,9 +154,9 @@ def test_slots_that_are_held_back_for_another_task_are_explained() -> None:
     big = world.submit(slots=2)
     small = world.submit()
     assert reasons(explain_task(world, small)) == {
-        "n1": (f"its free slots are kept for t{big}, which needs 2 slots",)
+        "n1": (f"free slots are reserved for t{big}, which needs 2 slots",)
     }
-    assert reasons(explain_task(world, big)) == {"n1": ("1 of its 2 slots is free, 2 are needed",)}
+    assert reasons(explain_task(world, big)) == {"n1": ("1 of 2 slots free, 2 requested",)}
     urgent = world.submit(priority=9)
     assert explain_task(world, urgent).nodes[0].available
 
@@ -166,7 +167,7 @@ def test_a_reserved_task_lists_the_tasks_before_it() -> None:
     world.occupy(first)
     world.reserve(second)
     world.reserve(third)
-    assert explain_task(world, third).waits == ("its turn on slot 0 of n1, after t1, t2",)
+    assert explain_task(world, third).waits == ("slot 0 of n1, after t1, t2",)
 
 
 def test_an_explanation_changes_nothing() -> None:

@@ -122,11 +122,11 @@ def test_a_task_that_waits_for_its_partner_does_not_use_up_a_turn(world: Pipelin
     [
         (ArraySpec.each({"sample": list("ab")}), each(1), "j1 has 3 tasks, this one 2"),
         (ArraySpec.each({"sample": list("acb")}), each(1), "{sample} is 'c' here and 'b' in t2"),
-        (ArraySpec(1, 3), each(1), "no task with the index 3"),
-        (ArraySpec(0, 4), each(1), "the limit is 4"),
-        (None, each(1), "two arrays"),
-        (SAMPLES, Dependency(1, False, Condition.EACH), "two arrays"),
-        (SAMPLES, each(7), "no job j7"),
+        (ArraySpec(1, 3), each(1), "no task with index 3"),
+        (ArraySpec(0, 4), each(1), "limit with --after-each: 4"),
+        (None, each(1), "two job arrays"),
+        (SAMPLES, Dependency(1, False, Condition.EACH), "two job arrays"),
+        (SAMPLES, each(7), "job j7 not found"),
     ],
 )
 def test_arrays_that_do_not_match_are_refused(array: ArraySpec | None, after: Dependency, words: str) -> None:
@@ -201,7 +201,7 @@ def test_a_task_comes_back_when_all_of_its_failed_dependencies_were_retried(worl
     world.stages(1)
     both = world.add(Dependency(1), Dependency(2), Dependency(3))
     world.fail(1, 2)
-    assert "t4 cannot run again: it depends on t2" in world.retry(1).note
+    assert "cannot retry t4: it depends on t2" in world.retry(1).note
     assert "t2, which failed" in world.rejection_message(resubmission("early", both))
     assert world.retry(2) == Accepted(6, 1, revived_count=1)
     assert world.task(7).after == (Dependency(5), Dependency(6), Dependency(3))
@@ -259,7 +259,7 @@ def test_the_failed_tasks_of_a_later_stage_do_not_start_without_their_partners(w
     world.succeed(1)
     world.fail(2, 4)
     new = world.retry_failed(2)
-    assert (new.count, new.note.partition(":")[0]) == (1, "left out t5")
+    assert (new.count, new.note.partition(":")[0]) == (1, "skipped t5")
 
 
 def test_tasks_that_come_back_keep_the_limit_of_their_array(world: Pipeline) -> None:
@@ -374,7 +374,7 @@ def test_the_deleted_tasks_of_a_retried_job_have_succeeded_but_have_no_files(wor
 def test_only_own_tasks_with_records_can_be_reused(world: Pipeline) -> None:
     world.add(array=SAMPLES, owner="ada")
     for owner, reused in (("bob", {"a": 1}), ("ada", {"a": 9}), ("ada", {"a": 1, "b": 1})):
-        assert "cannot be reused" in world.rejection_message(
+        assert "cannot reuse" in world.rejection_message(
             world.command(array=resumed_array("abc", **reused), owner=owner)
         )
 

@@ -115,7 +115,7 @@ def test_the_explanation_says_why_a_task_waits_for_its_turn() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     *_, last = submit_limited(world, 3, 2).task_ids
     found = explain(world.state, world.task(last), world.now_ms)
-    assert found.summary == f"t{last} waits for its turn: j1 runs at most 2 tasks at once"
+    assert found.summary == f"t{last} is waiting for its turn: j1 runs at most 2 tasks concurrently"
 
 
 def test_new_tasks_are_placed_up_to_the_limit() -> None:

@@ -120,7 +120,7 @@ def test_a_graph_with_a_cycle_is_refused_with_its_positions(tasks: tuple[GraphTa
     assert world.expect_rejection(graph("d", *tasks)) == "invalid_request"
     assert (
         rejection_message(world, graph("d", *tasks))
-        == f"the graph has a cycle, in which each task depends on the next: {named}"
+        == f"dependency cycle (each task depends on the next): {named}"
     )
 
 
@@ -142,7 +142,7 @@ def test_only_the_beginning_of_a_long_cycle_is_listed() -> None:
         ((after(), after(spec=TaskSpec("unheard-of"))), "unknown_kind", "task 1"),
         ((after(), after(spec=TaskSpec("noop", slots=0))), "invalid_request", "task 1"),
         ((after(spec=TaskSpec("noop", payload=bytes(11))),), "payload_too_large", "task 0"),
-        ((after(), after(0, 0, 0, 0)), "invalid_request", "task 1 .* has 4 dependencies, the limit is 3"),
+        ((after(), after(0, 0, 0, 0)), "invalid_request", "task 1 .* has 4 dependencies .limit: 3"),
         ((after(), after(others=(Dependency(77),))), "task_not_found", "task 1"),
         # The new tasks and their job will get the id 1 and higher ids, but ``others`` may only name existing ones.
         ((after(), after(others=(Dependency(1),))), "task_not_found", "task 1"),
@@ -174,9 +174,7 @@ def test_files_of_earlier_tasks_count_as_dependencies_of_a_graph(monkeypatch: py
     world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=2))
     first = [world.submit() for _ in range(3)]
     two, three = (TaskSpec("noop", inputs=tuple(f"t{one}" for one in first[:count])) for count in (2, 3))
-    assert "the task has 3 dependencies, the limit is 2" in rejection_message(
-        world, graph("a", after(spec=three))
-    )
+    assert "the task has 3 dependencies (limit: 2)" in rejection_message(world, graph("a", after(spec=three)))
     monkeypatch.setattr(dependencies, "MAX_EDGES", 3)
     assert "4 dependencies in total" in rejection_message(world, graph("b", after(spec=two), after(spec=two)))
     world.accept(graph("c", after(spec=two)))

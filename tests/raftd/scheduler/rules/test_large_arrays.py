@@ -87,11 +87,11 @@ def test_a_retry_does_not_leave_out_tasks_whose_records_were_deleted(max_array: 
     assert [task.id for task in world.state.tasks.values()] == [3, 4, 5, 6]
     reply = world.do(job_resubmission("failed", 1, failed_only=True))
     assert isinstance(reply, Rejection)
-    assert reply.message == "the records of 2 tasks that j1 would run again were deleted"
+    assert reply.message == "cannot retry j1: 2 of its tasks were evicted"
     if max_array == 10:
         assert world.expect_rejection(job_resubmission("all", 1)) == "rejected"
         return
-    assert reply.hint == "run all of its tasks again: raftctl retry j1"
+    assert reply.hint == "retry the whole job: raftctl retry j1"
     again = world.accept(job_resubmission("all", 1))
     assert task_args(world.task(again.first_task_id)) == ("a",)
     assert again.count == 6

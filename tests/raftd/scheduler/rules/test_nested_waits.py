@@ -20,7 +20,9 @@ def test_another_task_runs_in_the_place_of_a_waiting_one() -> None:
     world.wait(outer)
     assert world.free() == {"n1": 1}
     explanation = explain(world.state, world.task(outer), world.now_ms)
-    assert explanation.summary == f"t{outer} runs on n1, slot 0, attempt 1, and waits for other tasks"
+    assert (
+        explanation.summary == f"t{outer} is running on n1, slot 0, attempt 1, and is waiting for other tasks"
+    )
     world.place()
     assert world.executing() == {("n1", 0): outer, ("n1", 1): inner}
     assert world.free() == {}

@@ -306,7 +306,7 @@ def test_a_task_with_inputs_can_be_retried() -> None:
     world.do(Purge((first,)))
     reply = world.do(resubmission("too-late", second))
     assert isinstance(reply, Rejection)
-    assert reply.message == f"there are no files of t{first}: it does not exist, or its record was deleted"
+    assert reply.message == f"cannot use the files of t{first}: not found or evicted"
 
 
 def test_a_retried_task_waits_for_an_earlier_task_that_still_runs() -> None:
@@ -343,9 +343,7 @@ def test_a_graph_is_refused_if_one_of_its_files_will_never_exist() -> None:
     later = GraphTask(TaskSpec("shell", inputs=("#0:a",)))
     reply = world.do(graph("g", GraphTask(TaskSpec("shell")), later))
     assert isinstance(reply, Rejection)
-    assert (
-        reply.message == "task 1 of the graph: its input '#0:a' will not exist, because task 0 has no outputs"
-    )
+    assert reply.message == "task 1 of the graph: invalid input '#0:a': task 0 has no outputs"
     world.accept(graph("g", GraphTask(TaskSpec("shell", outputs=("a",))), later))
 
 

@@ -61,7 +61,7 @@ async def test_a_member_with_an_old_log_sends_a_new_token_to_the_leader_without_
 async def test_wrong_invitations_are_refused(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
-        with pytest.raises(grpc.aio.AioRpcError, match="'root' is not a role"):
+        with pytest.raises(grpc.aio.AioRpcError, match="unknown role 'root'"):
             await invite(leader, role="root")
         with pytest.raises(grpc.aio.AioRpcError, match="is not a valid name"):
             await invite(leader, name="a/b")
@@ -82,7 +82,7 @@ async def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_i
             leader.member.state.removed_stores |= {derive_store_id(public)}
             for key, reason in (
                 (public, "was removed from the cluster"),
-                (b"x", "this is not a public key"),
+                (b"x", "invalid public key"),
             ):
                 with pytest.raises(grpc.aio.AioRpcError, match=reason):
                     await join(pb.JoinRequest(public_key=key))

@@ -121,7 +121,7 @@ async def test_the_end_of_the_log_is_described(tmp_path: Path) -> None:
         admin = (await served.leader()).admin
         log = await admin.ReadLog(pb.ReadLogRequest(entry_count=10))
         rows = [(entry.index, entry.term, entry.content) for entry in log.entries]
-        assert rows[:2] == [(1, 1, "first members"), (2, 2, "no-op")]
+        assert rows[:2] == [(1, 1, "initial members"), (2, 2, "no-op")]
         assert (log.node, log.last_index) == ("n1", rows[-1][0])
         assert log.commit_index >= 2
         terms = await admin.ReadLog(pb.ReadLogRequest(entry_count=1, only_terms=True))
@@ -134,7 +134,7 @@ def test_the_content_of_an_entry_is_described_in_a_few_words() -> None:
     many = (*few, *[Cancel(task_id=1)] * 9)
     for kind, data, words in (
         (EntryType.CONF_CHANGE, encode_conf_change([joins]), "add voter n4"),
-        (EntryType.CONF_CHANGE, b"", "end of the change of members"),
+        (EntryType.CONF_CHANGE, b"", "leave joint configuration"),
         (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), few)), "cancel t17 t18, forget node w1"),
         (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), many)), "cancel (11), forget node w1"),
     ):

@@ -66,8 +66,8 @@ async def test_an_executor_learns_why_the_leader_has_ended_its_stream(tmp_path: 
         async with attached(leader, tmp_path) as stream:
             session = leader.member.sessions.session("w9")
             assert session is not None
-            session.close(NoLeader("this node no longer leads"))
-            with pytest.raises(NoLeader, match="no longer leads"):
+            session.close(NoLeader("this node is no longer the leader"))
+            with pytest.raises(NoLeader, match="no longer the leader"):
                 await asyncio.wait_for(renewal(stream), 30)
             with pytest.raises(Unavailable):
                 await stream.send(AttachUp(heartbeat=Heartbeat(1)))
@@ -78,5 +78,5 @@ async def test_a_message_that_a_cut_would_drop_ends_the_stream(tmp_path: Path, c
     async with served_cluster(tmp_path, 1) as served, attached(await served.leader(), tmp_path) as stream:
         (await served.leader()).faults.change([cut], [], heal=False)
         await stream.send(AttachUp(heartbeat=Heartbeat(1)))
-        with pytest.raises(Unavailable, match="is cut"):
+        with pytest.raises(Unavailable, match="partitioned"):
             await asyncio.wait_for(renewal(stream), 30)

@@ -22,7 +22,7 @@ async def test_any_node_explains_a_task_with_the_information_of_the_leader(tmp_p
         for one in (leader, follower):
             told = await one.stub.Explain(asked, timeout=30)
             assert told.task.task_id == reply.accepted.task_id
-            assert told.summary == "t1 waits for a node that can run it; none of the 1 nodes can"
+            assert told.summary == "t1 is waiting for a node that can run it; none of the 1 nodes can"
             (verdict,) = told.nodes
             assert (verdict.node, verdict.fits, verdict.available) == (leader.member.name, False, False)
             assert list(verdict.reasons) == ["label gpu=a100 is missing"]
@@ -34,7 +34,7 @@ async def test_any_node_explains_a_task_with_the_information_of_the_leader(tmp_p
         session = leader.member.sessions.session
         await eventually(lambda: session(leader.member.name) is None, 20, "the end of the stream")
         told = await follower.stub.Explain(asked, timeout=30)
-        assert "it has no working connection to the leader" in told.nodes[0].reasons
+        assert "not connected to the leader" in told.nodes[0].reasons
         asked.options.CopyFrom(STALE)
         await eventually(lambda: follower.member.state.tasks.get(1), 10, "the task")
         told = await follower.stub.Explain(asked, timeout=30)

@@ -341,7 +341,7 @@ async def test_an_overloaded_leader_refuses_further_requests(
         await eventually(client.answers, 20, "the answer")
         refusal = client.answers()[0].replies[0].refusal
         assert (refusal.code, refusal.retryable) == ("overloaded", True)
-        assert "second" in getattr(refusal, "try")
+        assert "retry" in getattr(refusal, "try")
         client.call.cancel()
 
 

@@ -117,7 +117,7 @@ def test_links_and_devices_are_refused(tmp_path: Path, kind: int) -> None:
         entry.create_system = 3
         entry.external_attr = (kind | 0o777) << 16
         archive.writestr(entry, "/etc/passwd")
-    with pytest.raises(InvalidRequest, match="neither file nor directory: 'link'"):
+    with pytest.raises(InvalidRequest, match="special file: 'link'"):
         unpack_bundle(tmp_path, buffer.getvalue())
 
 
@@ -135,7 +135,7 @@ def test_zip_bombs_are_refused_by_their_unpacked_size(
 
 def test_too_many_files_are_refused(tmp_path: Path) -> None:
     files = {"scene.xml": EMPTY} | {f"f{number}": b"" for number in range(bundle.MAX_FILES)}
-    with pytest.raises(InvalidRequest, match="has 4097 files, the limit is 4096"):
+    with pytest.raises(InvalidRequest, match=r"has 4097 files \(limit: 4096"):
         unpack_bundle(tmp_path, make_zip(files))
 
 
@@ -145,11 +145,11 @@ def test_too_many_files_are_refused(tmp_path: Path) -> None:
         ({"other.xml": EMPTY}, "no scene.xml at its root"),
         ({"Scene.XML": EMPTY}, "no scene.xml at its root"),
         ({"deep/scene.xml": EMPTY}, "no scene.xml at its root"),
-        ({"scene.xml": EMPTY, "a.txt": b"1", "A.txt": b"2"}, "two entries with one path: 'A.txt'"),
-        ({"scene.xml": EMPTY, "a.txt": b"1", "./a.txt": b"2"}, "two entries with one path"),
+        ({"scene.xml": EMPTY, "a.txt": b"1", "A.txt": b"2"}, "duplicate path: 'A.txt'"),
+        ({"scene.xml": EMPTY, "a.txt": b"1", "./a.txt": b"2"}, "duplicate path"),
         (
             {"scene.xml": EMPTY, "a.txt": b"1", "a.txt/b.txt": b"2"},
-            "a file and a directory with one path: 'a.txt/b.txt'",
+            "'a.txt/b.txt' is both a file and a directory",
         ),
     ],
 )
@@ -242,9 +242,9 @@ def test_a_scene_without_an_integrator_gets_a_path_tracer(tmp_path: Path) -> Non
         ('<shape type="ply"><string name="filename" value="$mesh"/></shape>', "has no <default>: '$mesh'"),
         (
             f'<shape type="ply"><string name="filename" value="{"x" * 300}"/></shape>',
-            "not a path in a bundle",
+            "invalid path",
         ),
-        ('<shape type="ply"><string name="filename"/></shape>', "not a path in a bundle"),
+        ('<shape type="ply"><string name="filename"/></shape>', "invalid path"),
         (
             '<shape type="ply"><string name="filename" value="gone.ply"/></shape>',
             "a file that is not in the bundle: 'gone.ply'",
@@ -298,7 +298,7 @@ def test_files_that_are_not_scene_data_are_refused(tmp_path: Path, name: str) ->
 
 def test_a_program_with_the_name_of_an_image_is_refused(tmp_path: Path) -> None:
     library = Path(sys.executable).read_bytes()[:4096]
-    with pytest.raises(InvalidRequest, match=r"a program instead of data: 'sky\.png'"):
+    with pytest.raises(InvalidRequest, match=r"an executable: 'sky\.png'"):
         unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, "sky.png": library}))
 
 
@@ -357,7 +357,7 @@ def test_the_size_of_replaced_parameters_is_limited(tmp_path: Path) -> None:
 
 def test_the_name_of_a_material_cannot_be_a_path(tmp_path: Path) -> None:
     body = '<bsdf type="conductor"><string name="material" value="../../../etc/x"/></bsdf>'
-    with pytest.raises(InvalidRequest, match="the name of a material must not be a path"):
+    with pytest.raises(InvalidRequest, match="material name must not be a path"):
         prepared(tmp_path, f'<scene version="3.0.0"><sensor type="perspective"/>{body}</scene>')
 
 

@@ -268,14 +268,14 @@ def test_the_error_for_an_invalid_scene_contains_mitsubas_message(
 
 def test_the_reference_program_reports_errors(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert reference_main(["--out", str(tmp_path / "x"), "--samples", "none"]) == 2
-    assert "samples 'none' is not a whole number" in capfd.readouterr().err
+    assert "invalid samples 'none': expected an integer" in capfd.readouterr().err
     assert reference_main(["--samples", "1"]) == 2
-    assert "--out FILE is missing" in capfd.readouterr().err
+    assert "--out FILE is required" in capfd.readouterr().err
     assert reference_main(["--out"]) == 2
-    assert "--out needs a file" in capfd.readouterr().err
+    assert "--out requires a file" in capfd.readouterr().err
     assert reference_main(["--out", str(tmp_path / "no" / "x"), "--samples", "1"]) == 1
     assert reference_main(["--out", str(tmp_path / "x"), "--scene", "blob:" + "0" * 64]) == 2
-    assert "needs its bundle" in capfd.readouterr().err
+    assert "requires its bundle" in capfd.readouterr().err
 
 
 def test_a_task_checks_its_arguments_again(context_for: Callable[[str], FakeContext]) -> None:
