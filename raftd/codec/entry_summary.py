@@ -17,7 +17,7 @@ MAX_SUBJECTS = 3
 
 
 def summarize_entry(entry: Entry) -> str:
-    """Summarize a log entry, as in ``submit, occupy new task on n2``. New tasks have no id until applied."""
+    """Summarize a log entry, as in ``submit, occupy new task@n2``. New tasks have no id until applied."""
     if entry.type is EntryType.CONFIGURATION:
         return "initial members"
     if entry.type is EntryType.CONF_CHANGE:
@@ -33,7 +33,7 @@ def summarize_entry(entry: Entry) -> str:
             name = ""  # a blob's name grants read access, and every role may read the log
         subject = f"t{task_id}" if task_id else name
         if isinstance(command, Occupy | OccupyNew):
-            subject = f"{subject or 'task'} on {command.node}"
+            subject = f"{subject or 'task'}@{command.node}"
         subjects[_split_camel_case(type(command).__name__)] += [subject] * submission_count(command)
     return ", ".join(_format_command(verb, names) for verb, names in subjects.items())
 

@@ -293,7 +293,7 @@ export class TimelineRenderer {
       context.fillText(name, this.left < 100 ? 12 : 16, y)
       context.font = FONT
       context.fillStyle = absence ? colours.failed : colours.muted
-      const text = absence ? absence.cause : name === leader ? 'leads' : isReady ? '' : node.eligibility
+      const text = absence ? absence.cause : name === leader ? 'leader' : isReady ? '' : node.eligibility
       if (this.left > 100) context.fillText(text, 56, y)
     }
   }

@@ -136,7 +136,7 @@ def test_old_tables_name_no_leader_and_no_time_left() -> None:
     assert " left" not in "".join(render_lines(replace(view(stale=True), problem=NoLeader("none"))))
     lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, problem="no node answers")
     assert [line.plain.split()[2] for line in lines[2:7]] == ["unreachable"] * 4 + ["lost"]
-    assert not any(" left" in line or re.search("restarts? in ", line) for line in lines)
+    assert not any(" left" in line or re.search("restarts? in ", line.plain) for line in lines)
 
 
 def test_times_advance_only_while_the_cluster_answers() -> None:

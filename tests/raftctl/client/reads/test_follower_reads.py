@@ -16,6 +16,6 @@ async def test_a_single_node_that_is_down_is_an_error(cluster: ThreadedCluster) 
         reads = client.from_follower()
         assert (await reads.status()).leader == "n1"
         cluster.stop("n1")
-        with pytest.raises(errors.NodeUnreachable, match="not responding"):
+        with pytest.raises(errors.NodeUnreachable, match="unreachable"):
             async with asyncio.timeout(30):
                 await reads.status()

@@ -143,7 +143,7 @@ def test_the_content_of_an_entry_is_described_in_a_few_words() -> None:
 
 def test_occupy_summary_names_the_node() -> None:
     data = encode_batch(Batch(Header(1, 1), (Occupy(17, "n1", 1, 0), OccupyNew(0, 0, "n2", 1, 0))))
-    assert summarize_entry(Entry(7, 20, EntryType.NORMAL, data)) == "occupy t17 on n1, occupy new task on n2"
+    assert summarize_entry(Entry(7, 20, EntryType.NORMAL, data)) == "occupy t17@n1, occupy new task@n2"
 
 
 async def test_members_are_changed_through_any_node(tmp_path: Path) -> None:
