@@ -142,7 +142,7 @@ def _inspect_scene(
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
         notes.append(f"using raftctl's defaults instead of Mitsuba's for: {', '.join(unset)}")
     for note in notes and [*notes, hint]:
-        output.notify(options, f"note: {note}")
+        output.suggest(options, f"note: {note}")
     return FrameOptions(*size, frame.tiles, frame.seed), hint
 
 
