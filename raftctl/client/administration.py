@@ -13,7 +13,7 @@ from raftctl.client.reads.raft_watch import RaftWatcher
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.sender import Sender
-from raftd.backup.archive import Checked
+from raftd.backup.archive import BackupReport
 from raftd.pb import admin_pb2 as admin
 from raftd.scheduler.state.resources import check_labels
 
@@ -236,7 +236,7 @@ class Administration:
         without_results: bool = False,
         force: bool = False,
         timeout_s: float = IDLE_TIMEOUT_S,
-    ) -> Checked:
+    ) -> BackupReport:
         """Take an online backup of everything the cluster has accepted, and return a summary of its contents.
 
         The file is created atomically. It is readable only by its owner, because the environments of unfinished tasks

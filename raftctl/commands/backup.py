@@ -16,7 +16,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.backups import IDLE_TIMEOUT_S
 from raftctl.errors import UsageError
 from raftctl.views.data import dump_fields
-from raftd.backup.archive import Checked
+from raftd.backup.archive import BackupReport
 
 app = CommandGroup()
 
@@ -80,7 +80,7 @@ async def backup(
     output.emit(options, payload, [str(file)], lambda: _format_report(file, report))
 
 
-def _format_report(file: Path, report: Checked) -> str:
+def _format_report(file: Path, report: BackupReport) -> str:
     header = report.about
     created_at = datetime.fromtimestamp(header.made_at_ms / 1000, UTC).astimezone()
     finished = header.succeeded + header.failed + header.cancelled

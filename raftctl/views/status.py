@@ -49,15 +49,15 @@ class Details(Record):
 
     Attributes:
         user: the current user's owner name.
-        waiting: explanations for jobs with no running tasks, by job id. Standalone tasks use the empty key.
+        explanations: explanations for jobs with no running tasks, by job id. Standalone tasks use the empty key.
         needs: the running tasks' resource requests, by task id.
     """
 
     user: str = ""
-    waiting: Mapping[str, tuple[Explanation, ...]] = field(default_factory=dict)
+    explanations: Mapping[str, tuple[Explanation, ...]] = field(default_factory=dict)
     needs: Mapping[str, Needs] = field(default_factory=dict)
 
-    def is_foreign(self, work: Task | JobRow | ExecutingRow) -> bool:
+    def has_other_owner(self, work: Task | JobRow | ExecutingRow) -> bool:
         """Return whether a task or job belongs to another user."""
         return work.owner not in (self.user or current_user(), "")
 
@@ -96,8 +96,8 @@ class Section(Record):
         return table
 
 
-def render_summary(view: ClusterView, cluster: str, columns: int | None = None) -> Text:
-    """Render the cluster name, leader, term, quorum, queue and, if it fits within `columns`, the commit index."""
+def render_summary(view: ClusterView, cluster: str, width: int | None = None) -> Text:
+    """Render the cluster name, leader, term, quorum, queue and, if it fits within `width`, the commit index."""
     status = view.status
     line = Text(cluster or status.cluster_id, style="bold")
     gap = ("  ", "dim")
@@ -113,9 +113,9 @@ def render_summary(view: ClusterView, cluster: str, columns: int | None = None) 
     paused = f" ({status.paused} paused)" if status.paused else ""
     line.append(f"{status.pending} pending{paused} {status.running} running")
     full_line = line.copy().append(*gap).append("commit ", style="dim").append(str(status.commit_index))
-    if columns is None or full_line.cell_len <= columns:
+    if width is None or full_line.cell_len <= width:
         return full_line
-    line.truncate(columns, overflow="ellipsis")
+    line.truncate(width, overflow="ellipsis")
     return line
 
 
@@ -163,8 +163,8 @@ def render_nodes(
             if downtime_ms and node.name in downtime_ms:
                 state += f" {format_elapsed(downtime_ms[node.name])}"
             if task_ids[node.name]:
-                left_ms = None if view.problem else node.lease_left_ms  # rescheduling requires a leader
-                notes.insert(0, _format_requeue(left_ms, task_ids[node.name], age_ms))
+                remaining_ms = None if view.problem else node.lease_left_ms  # rescheduling requires a leader
+                notes.insert(0, _format_requeue(remaining_ms, task_ids[node.name], age_ms))
             return Text(state, colour), Text("-", "dim"), Text(", ".join(notes), "red")
         if (node.last_seen_ms or 0) >= LAST_SEEN_WARNING_MS:
             notes.append(f"last seen {format_elapsed((node.last_seen_ms or 0) + age_ms)} ago")
@@ -236,8 +236,8 @@ def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) ->
             return "paused"
         if task.waiting_for:
             return "" if task.waiting_for[0].id == task.job_id else f"after {task.waiting_for[0].id}"
-        if (left_ms := (task.not_before_ms or 0) - now) > 0:
-            return f"{'retry in' if task.attempts else 'delayed for'} {format_rough_duration(left_ms / 1000)}"
+        if (remaining_ms := (task.not_before_ms or 0) - now) > 0:
+            return f"{'retry in' if task.attempts else 'delayed for'} {format_rough_duration(remaining_ms / 1000)}"
         if explanation.nodes and not any(node.fits for node in explanation.nodes):
             names = [verdict.node for verdict in explanation.nodes if len(verdict.reasons) == 1]
             states = (ineligible[name] for name in names if name in ineligible)
@@ -246,23 +246,23 @@ def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) ->
         shortages = [wait.removesuffix(suffix) for wait in explanation.waits if wait.endswith(suffix)]
         return f"needs {shortages[0]}" if shortages else ""
 
-    return "; ".join(dict.fromkeys(filter(None, map(summarize, details.waiting.get(job_id, ())))))
+    return "; ".join(dict.fromkeys(filter(None, map(summarize, details.explanations.get(job_id, ())))))
 
 
 def _is_shared(status: Status, details: Details) -> bool:
     """Return whether other users have active work."""
     work: list[Task | JobRow | ExecutingRow] = [*status.executing, *status.jobs, *status.next_pending]
-    return any(map(details.is_foreign, work))
+    return any(map(details.has_other_owner, work))
 
 
 def _get_columns(tasks: Sequence[Task], details: Details) -> dict[str, str | bool]:
     """Return the trailing columns of a task table. OWNER is hidden if the user owns all the tasks."""
-    return {"OWNER": any(map(details.is_foreign, tasks)), "TASK": ""}
+    return {"OWNER": any(map(details.has_other_owner, tasks)), "TASK": ""}
 
 
-def format_eta(left_ms: int) -> str:
+def format_eta(remaining_ms: int) -> str:
     """Format an estimate such as ``about 4 min``, coarsely enough that it rarely changes."""
-    seconds = left_ms / 1000
+    seconds = remaining_ms / 1000
     if seconds < 10:
         return "a few seconds"
     return f"about {format_rough_duration(min(round(seconds, -1), 50) if seconds < 60 else seconds)}"
@@ -409,18 +409,18 @@ def render_warnings(view: ClusterView) -> list[Text]:
 
 
 def render_status(
-    view: ClusterView, cluster: str, now: int, details: Details | None = None, *, columns: int | None = None
+    view: ClusterView, cluster: str, now: int, details: Details | None = None, *, width: int | None = None
 ) -> Group:
-    """Render the full status at `now` (Unix milliseconds). `columns` is the terminal width, or None for unlimited."""
+    """Render the full status at `now` (Unix milliseconds). `width` is the terminal width, or None for unlimited."""
     details, (health, impact) = details or Details(), build_headline(view)
     headline = Text.assemble(health, " " * bool(health), (impact, "bold"))
-    parts: list[RenderableType] = [headline, render_summary(view, cluster, columns)]
+    parts: list[RenderableType] = [headline, render_summary(view, cluster, width)]
     parts += filter(None, (render_staleness(view), *render_warnings(view)))
     for part in (
         render_nodes(view, list_nodes(view)),
         render_executing(view, details),
         render_free_nodes(view),
-        render_jobs(view, details, now, bar_width=16 if (columns or 0) > 100 else 8),
+        render_jobs(view, details, now, bar_width=16 if (width or 0) > 100 else 8),
         render_standalone(view, details, now),
         render_failed(view, now),
         render_pending(view, details, now),

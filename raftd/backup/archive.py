@@ -90,7 +90,7 @@ class _VersionInfo(msgspec.Struct):
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class BackupReport:
     """The summary of a backup whose checksum has been verified.
 
     Attributes:
@@ -241,7 +241,7 @@ def decode_manifest(path: Path, member: ArchiveMember) -> About:
         raise corrupt_error(path, f"cannot read {ABOUT}: {error}") from None
 
 
-def check_backup(path: Path) -> Checked:
+def check_backup(path: Path) -> BackupReport:
     """Verify a backup's checksum and return its summary. Raises like ``read_backup``."""
     members = read_backup(path)
     manifest = decode_manifest(path, next(members))
@@ -255,7 +255,7 @@ def check_backup(path: Path) -> Checked:
         elif member.section == ONE_MACHINE:
             one_machine = True
     size_bytes = path.stat().st_size
-    return Checked(manifest, size_bytes, blob_count, missing_count, one_machine, read_checksum(path))
+    return BackupReport(manifest, size_bytes, blob_count, missing_count, one_machine, read_checksum(path))
 
 
 def check_replaceable(path: Path, cluster_id: str, hint: str) -> None:
@@ -288,7 +288,7 @@ def create_backup(path: Path) -> Iterator[BinaryIO]:
         yield file
 
 
-def finish_backup(file: BinaryIO) -> Checked:
+def finish_backup(file: BinaryIO) -> BackupReport:
     """Flush and verify a newly written backup. Raises like ``read_backup``."""
     file.flush()
     return check_backup(Path(file.name))

@@ -16,7 +16,7 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-from raftd.backup.archive import Checked, check_replaceable, create_backup, finish_backup
+from raftd.backup.archive import BackupReport, check_replaceable, create_backup, finish_backup
 from raftd.backup.create import BackupCreator
 from raftd.backup.log_merge import MergedLog, merge_logs
 from raftd.backup.salvage_log import START
@@ -79,7 +79,7 @@ class Recovery:
     tasks_without_files: tuple[str, ...]
     missing_names: tuple[str, ...]
     counts: queries.TaskCounts
-    backup: Checked | None
+    backup: BackupReport | None
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of ``raftd recover -o json``."""
@@ -393,7 +393,7 @@ class _OfflineBlobs:
         return None
 
 
-async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -> Checked | None:
+async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -> BackupReport | None:
     """Write the backup and return its summary. A dry run still reads everything, to detect missing blobs."""
     creator = BackupCreator(lambda: state, _noop_barrier, blobs.open_group, one_machine=False)
     async with aclosing(creator.create(allow_missing=True)) as chunks:

@@ -63,7 +63,7 @@ def restore_backup(
     _write_snapshot(fs, data_dir, state, term)
 
 
-def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.Checked:
+def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.BackupReport:
     """Validate a backup by restoring it in memory, and return its summary.
 
     Anyone can produce a valid checksum, so ``archive.check_backup`` alone does not prove that a backup is usable.

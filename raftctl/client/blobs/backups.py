@@ -16,19 +16,19 @@ from raftd.errors import StorageError
 from raftd.pb import admin_pb2 as admin
 
 if TYPE_CHECKING:
-    from raftd.backup.archive import Checked
+    from raftd.backup.archive import BackupReport
 
 IDLE_TIMEOUT_S = 60.0
 """The maximum gap between frames. A node sends empty keepalive frames every few seconds while it prepares data."""
 
 
 async def write_backup(
-    router: Router, path: Path, request: admin.BackupRequest, idle_s: float, *, force: bool
-) -> Checked:
+    router: Router, path: Path, request: admin.BackupRequest, idle_timeout_s: float, *, force: bool
+) -> BackupReport:
     """Download a backup. The file appears atomically, once it is complete, verified and durable.
 
     Args:
-        idle_s: fail over to another node after this many seconds without a frame.
+        idle_timeout_s: fail over to another node after this many seconds without a frame.
         force: overwrite `path` even if it is not a backup of this cluster.
 
     Raises:
@@ -48,7 +48,7 @@ async def write_backup(
     if not force:
         check_replaceable(path, members[0].cluster_id, "another path, or --force (Python: force=True)")
     with attach_filename(path), create_backup(path) as file:
-        await _receive(router, file, request, idle_s)
+        await _receive(router, file, request, idle_timeout_s)
         backup = await asyncio.to_thread(finish_backup, file)
         if backup.about.version == "0.4.0":
             await asyncio.to_thread(_check_task_records, Path(file.name))
@@ -66,13 +66,17 @@ def _check_task_records(path: Path) -> None:
         )
 
 
-async def _receive(router: Router, file: BinaryIO, request: admin.BackupRequest, idle_s: float) -> None:
+async def _receive(
+    router: Router, file: BinaryIO, request: admin.BackupRequest, idle_timeout_s: float
+) -> None:
     failover = Failover(router, rounds=1, prefer="follower")  # keep the load off the leader
     while True:
         file.seek(0)
         file.truncate()
         try:
-            frames = router.download(await failover.next(), lambda s: s.backups.Backup, request, idle_s)
+            frames = router.download(
+                await failover.next(), lambda s: s.backups.Backup, request, idle_timeout_s
+            )
             async with aclosing(frames):
                 async for frame in frames:
                     file.write(frame.data)

@@ -29,7 +29,7 @@ IDLE_WAKEUP_S = 60.0
 BACKOFF_RANGE_S = (0.5, 1.0)
 """The initial and maximum delay between failover rounds, long enough for a node to restart."""
 
-ROUNDS = 4
+FAILOVER_ROUNDS = 4
 """How many times each node is tried."""
 
 CONSUME_ROUNDS = 60
@@ -94,7 +94,7 @@ async def read_output(
         Unavailable: no node can serve it.
     """
     cursor, failures = OutputCursor(), 0
-    rounds = CONSUME_ROUNDS if request.consume else ROUNDS
+    rounds = CONSUME_ROUNDS if request.consume else FAILOVER_ROUNDS
     failover = Failover(router, rounds=rounds, backoff=ExponentialBackoff(*BACKOFF_RANGE_S))
     while True:
         try:

@@ -150,7 +150,7 @@ async def invite(
     with attach_filename(file):
         join_file.write(file, content, replace=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
-    term = (
+    validity = (
         f"for {format_duration(duration_ms)}"
         if duration_ms
         else qualify(f"until raftctl cluster uninvite {name}")
@@ -159,7 +159,7 @@ async def invite(
         options,
         {"name": name, "role": role, "expires_in_ms": duration_ms or None, "file": str(file)},
         [str(file)],
-        lambda: f"{file}  for {owner}, valid {term}",
+        lambda: f"{file}  for {owner}, valid {validity}",
     )
     if not options.for_scripts:
         notify(options, f"try: {content.command(str(file))}")

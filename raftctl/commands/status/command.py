@@ -57,7 +57,7 @@ async def status(
         views.data.dump_status(view, name),
         [row.name for row in view.status.nodes],
         lambda: views.status.render_status(
-            view, name, now_ms(view.status.read), details, columns=output.stdout_width()
+            view, name, now_ms(view.status.read), details, width=output.stdout_width()
         ),
         brief=lambda: views.status.render_summary(view, name),
     )

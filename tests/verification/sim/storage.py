@@ -233,7 +233,7 @@ class SteppedStorage(StorageThread):
         self._process = process
         self._latency_s = latency_s
         self._in_flight: Callable[[], object] | None = None
-        self._idle_generation = 0
+        self._idle_period = 0
         self._failed = False
 
     def start(self) -> None:
@@ -289,7 +289,7 @@ class SteppedStorage(StorageThread):
         self._failed = True
 
     def _start_write(self) -> None:
-        self._idle_generation += 1
+        self._idle_period += 1
         try:
             write = self._next_write()
         except StorageError as error:
@@ -344,16 +344,16 @@ class SteppedStorage(StorageThread):
     # Idle-time work.
 
     def _enter_idle(self) -> None:
-        self._idle_generation += 1
+        self._idle_period += 1
         if self._disk_full:
-            self._process.call_later(FULL_RETRY_S, self._poll_free_space, self._idle_generation)
+            self._process.call_later(FULL_RETRY_S, self._poll_free_space, self._idle_period)
             return
-        self._process.call_later(_PREPARE_S, self._prepare, self._idle_generation)
+        self._process.call_later(_PREPARE_S, self._prepare, self._idle_period)
         if self._log.needs_flush:
-            self._process.call_later(IDLE_FLUSH_S, self._flush_buffered, self._idle_generation)
+            self._process.call_later(IDLE_FLUSH_S, self._flush_buffered, self._idle_period)
 
-    def _prepare(self, generation: int) -> None:
-        if generation != self._idle_generation or self._failed or self._in_flight is not None:
+    def _prepare(self, period: int) -> None:
+        if period != self._idle_period or self._failed or self._in_flight is not None:
             return
         try:
             has_more = self._log.preallocate_step()
@@ -365,13 +365,13 @@ class SteppedStorage(StorageThread):
             self._fail(error)
             return
         if has_more:
-            self._process.call_later(_PREPARE_S, self._prepare, generation)
+            self._process.call_later(_PREPARE_S, self._prepare, period)
 
-    def _poll_free_space(self, generation: int) -> None:
-        if generation == self._idle_generation and self._in_flight is None and not self._failed:
+    def _poll_free_space(self, period: int) -> None:
+        if period == self._idle_period and self._in_flight is None and not self._failed:
             self._run_guarded(self._probe_space)
             self._enter_idle()
 
-    def _flush_buffered(self, generation: int) -> None:
-        if generation == self._idle_generation and self._in_flight is None:
+    def _flush_buffered(self, period: int) -> None:
+        if period == self._idle_period and self._in_flight is None:
             self._run_guarded(self._flush)
