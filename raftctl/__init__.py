@@ -19,10 +19,10 @@ __all__ = [
     "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict", "NotFound", "NotInBackup", "NotLeader",
     "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused", "PayloadTooLarge", "PeerProgress",
     "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate", "RaftdError", "ReadInfo", "Refused",
-    "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable", "ReusedTask", "Schedule", "Setting",
-    "ShuttingDown", "SnapshotTaken", "Status", "StorageError", "Submission", "Task", "TaskCancelled", "TaskFailed",
-    "TaskNotFound", "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting", "TransferFailed",
-    "Unauthenticated", "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage",
+    "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable", "ReusedTask", "Schedule", "Selector",
+    "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError", "Submission", "Task", "TaskCancelled",
+    "TaskFailed", "TaskNotFound", "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting",
+    "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage",
     "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI",
     "WrongIdentity", "__version__",
 ]  # fmt: skip
@@ -52,8 +52,8 @@ if TYPE_CHECKING:
     from raftctl.client.models import (
         Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition, Demand,
         Dependency, ExecutingRow, Explanation, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask, Job, JobRow,
-        LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, ReusedTask, Schedule, Status,
-        Submission, Task, TaskResult, TaskState, Usage, Value, WaitingClass, WatchBatch, WhoAmI,
+        LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, ReusedTask, Schedule, Selector,
+        Status, Submission, Task, TaskResult, TaskState, Usage, Value, WaitingClass, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (
         Cut, Invitation, KeyRenewal, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress, RaftEvent,

@@ -70,6 +70,8 @@ def _coerce(value: Any, expected: Any) -> Any:
         return tuple([_coerce(item, args[0]) for item in ((value,) if is_scalar else value)])
     if origin is Mapping and isinstance(value, Mapping):
         return {_coerce(key, args[0]): _coerce(item, args[1]) for key, item in value.items()}
+    if origin is Callable and inspect.iscoroutinefunction(value):
+        raise TypeError("an async callback would never be awaited; try: a function that creates a task")
     if isinstance(value, origin):
         return value
     if origin in _COERCIONS and isinstance(value, _COERCIONS[origin][0]):
@@ -103,8 +105,7 @@ def coerce_argument(function: str, name: str, value: object, expected: Any) -> A
         return _coerce(value, expected)
     except _TypeMismatch as mismatch:
         [actual] = mismatch.args
-    ids = [attr for attr in ("task_id", "job_id") if getattr(actual, attr, None)]
-    hint = f"its {' or '.join(ids)}" if ids and "str" in _format_type(expected) else _EXAMPLES.get(name)
+    hint = _EXAMPLES.get(name)
     raise TypeError(
         f"{function}: {name} must be {_format_type(expected)}, {'not' if actual is value else 'but it contains'} "
         f"{_format_type(type(actual))}{f'; try: {hint}' if hint else ''}"
@@ -144,6 +145,7 @@ def validate_call(method: Method) -> Method:
     async def async_wrapper(self: object, /, *args: Any, **kwargs: Any) -> Any:
         return await wrapper(self, *args, **kwargs)
 
+    vars(async_wrapper)["eager"] = wrapper  # coerces when called, not when awaited
     return cast(
         Method, functools.wraps(method)(async_wrapper if inspect.iscoroutinefunction(method) else wrapper)
     )

@@ -17,7 +17,7 @@ from typing import Any, Never, Self, TypeVar
 from msgspec.structs import replace
 
 from raftctl.base.arguments import validate_call, validate_methods
-from raftctl.base.identifiers import is_job, is_task_id
+from raftctl.base.identifiers import is_id, is_job, is_task_id
 from raftctl.client import errors, wire
 from raftctl.client import models as m
 from raftctl.client.administration import Administration
@@ -34,7 +34,7 @@ from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.pagination import paginate
 from raftctl.client.reads.task_output import join_stdout, read_output
-from raftctl.client.reads.watch import Watcher, WatchFilter
+from raftctl.client.reads.watch import Watcher, WatchFilter, wait_timeout
 from raftctl.client.routing.channels import UnaryRpc
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
@@ -113,6 +113,8 @@ class AsyncClient(Caller, FileTransfers):
         """
         if extra_args:  # mistaken for `RaftExecutor.submit(fn, *args)`
             raise wire.submission_type_error(submission, *extra_args)
+        if getattr(submission, "after", None):
+            submission = await self._resolve_after(submission)
         [accepted] = await self._submit_many([submission], None)
         if isinstance(accepted, Exception):
             raise accepted
@@ -134,8 +136,19 @@ class AsyncClient(Caller, FileTransfers):
 
         Raises:
             Unavailable: see `submit`.
+            UnknownName: a name in `Submission.after` matches nothing. No task is submitted.
         """
-        return await self._submit_many(submissions, timeout_s)
+        resolved = [await self._resolve_after(item) if item.after else item for item in submissions]
+        return await self._submit_many(resolved, timeout_s)
+
+    async def _resolve_after(self, submission: m.Submission) -> m.Submission:
+        if all(is_id(dependency.id) for dependency in submission.after):
+            return submission
+        after = []
+        for dependency in submission.after:
+            for resolution in await selectors.resolve(self, [dependency.id]):
+                after += resolution.dependencies(dependency.condition)
+        return replace(submission, after=after)
 
     async def _submit_many(
         self, submissions: Sequence[m.Submission], timeout_s: float | None
@@ -173,8 +186,8 @@ class AsyncClient(Caller, FileTransfers):
 
     async def submit_graph(self, graph: m.Graph, *, timeout_s: float | None = None) -> m.Accepted:
         """Atomically submit a task graph (DAG) as one job, and return the assigned ids. Raises like `submit`."""
-        if not graph.request_id:
-            graph = replace(graph, request_id=new_request_id())
+        tasks = [replace(task, submission=await self._resolve_after(task.submission)) for task in graph.tasks]
+        graph = replace(graph, tasks=tasks, request_id=graph.request_id or new_request_id())
         request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph))
         submissions = [task.submission for task in graph.tasks]
         messages = dict(enumerate(task.submission for task in request.graph.tasks))
@@ -195,7 +208,7 @@ class AsyncClient(Caller, FileTransfers):
         return self._connection.record_last(accepted)
 
     async def retry(
-        self, ident: str, *, failed_only: bool = False, mem: str = "", request_id: str = ""
+        self, ident: m.Selector, *, failed_only: bool = False, mem: str = "", request_id: str = ""
     ) -> m.Accepted:
         """Rerun a finished task as a new task, or a finished job array as a new job.
 
@@ -228,7 +241,11 @@ class AsyncClient(Caller, FileTransfers):
         return self._connection.record_last(wire.unwrap_reply(response.replies[0]))
 
     async def purge(
-        self, *ids: str, older_than_ms: int | None = None, states: Iterable[m.TaskState | str] = ()
+        self,
+        *ids: m.Selector,
+        older_than_ms: int | None = None,
+        states: Iterable[m.TaskState | str] = (),
+        missing_ok: bool = False,
     ) -> m.Purged:
         """Delete the records of finished tasks and jobs. Return the number deleted and any rejections.
 
@@ -236,16 +253,19 @@ class AsyncClient(Caller, FileTransfers):
             *ids: the tasks and jobs to delete. Omit them to select by age.
             older_than_ms: delete records that finished more than this many milliseconds ago.
             states: restrict `older_than_ms` to tasks in these states.
+            missing_ok: see `cancel`.
         """
-        task_ids = [ident for ident in ids if not is_job(ident)]
+        targets = [ident for item in await selectors.resolve(self, ids, own=True) for ident in item.ids]
+        task_ids = [ident for ident in targets if not is_job(ident)]
         parts = [task_ids[i : i + PURGE_BATCH_SIZE] for i in range(0, len(task_ids), PURGE_BATCH_SIZE)]
-        parts += [[ident] for ident in ids if is_job(ident)]
+        parts += [[ident] for ident in targets if is_job(ident)]
         wire_states = [wire.encode_state(state) for state in states]
         results = [
             await self._purge(pb.PurgeRequest(ids=part, older_than_ms=older_than_ms, states=wire_states))
             for part in parts or [[]]
         ]
         rejections = tuple(error for batch in results for error in batch.refused)
+        selectors.raise_if_missing((error for _, error in rejections), missing_ok)
         return m.Purged(sum(batch.count for batch in results), rejections)
 
     async def _purge(self, request: pb.PurgeRequest) -> m.Purged:
@@ -264,15 +284,17 @@ class AsyncClient(Caller, FileTransfers):
             if not request.ids:  # keep the cutoff fixed, or the loop might never terminate
                 request.older_than_ms = age_ms + round((time.monotonic() - started_s) * 1000)
 
-    async def cancel(self, *work: str | Future[Any]) -> list[m.Affected]:
+    async def cancel(self, *work: m.Selector, missing_ok: bool = False) -> list[m.Affected]:
         """Cancel tasks, jobs and calls. Return the number of cancelled tasks for each.
 
         Pending tasks are cancelled immediately. Running tasks receive SIGTERM, then SIGKILL if they do not exit.
 
         Args:
             *work: tasks (``t17``), jobs (``j3``), names, or futures from `call`.
+            missing_ok: report unknown ids in the result instead of raising.
 
         Raises:
+            TaskNotFound, JobNotFound: an id is unknown. Raised after acting on all the other ids.
             UnknownName: none of your submissions has that name.
             Rejected: a program keeps submitting under that name.
         """
@@ -281,16 +303,19 @@ class AsyncClient(Caller, FileTransfers):
             response = await self._sender.call(lambda s: s.scheduler.Cancel, pb.CancelRequest(ids=ids))
             return map(wire.decode_affected, response.replies)
 
-        targets = [item if isinstance(item, str) else item.task_id for item in work]
         unsent = {
             id(item): [m.Affected("", m.TaskState.CANCELLED, int(item.cancel()), None)]
             for item in work
-            if not isinstance(item, str) and item.task_id is None
+            if isinstance(item, Future) and item.task_id is None
         }
-        replies = iter(await selectors.cancel(self, [item for item in targets if item is not None], send))
-        return [reply for item in work for reply in unsent.get(id(item)) or next(replies)]
+        replies = iter(await selectors.cancel(self, [item for item in work if id(item) not in unsent], send))
+        affected = [reply for item in work for reply in unsent.get(id(item)) or next(replies)]
+        selectors.raise_if_missing((reply.error for reply in affected), missing_ok)
+        return affected
 
-    async def set_priority(self, *ids: str, priority: int) -> list[m.Affected]:
+    async def set_priority(
+        self, *ids: m.Selector, priority: int, missing_ok: bool = False
+    ) -> list[m.Affected]:
         """Change the priority of unfinished tasks and jobs. Return the number of affected tasks for each.
 
         Running tasks are not preempted; the new priority applies if they are requeued.
@@ -298,6 +323,7 @@ class AsyncClient(Caller, FileTransfers):
         Args:
             *ids: tasks (``t17``), jobs (``j3``) and names.
             priority: higher priorities start first.
+            missing_ok: see `cancel`.
 
         Raises:
             InvalidRequest: the priority does not fit in 32 bits.
@@ -306,34 +332,42 @@ class AsyncClient(Caller, FileTransfers):
             request = pb.SetPriorityRequest(priority=priority)
         except ValueError as error:
             raise errors.InvalidRequest(f"invalid priority {priority}: {error}") from None
-        return await self._update(lambda s: s.scheduler.SetPriority, request, ids)
+        return await self._update(lambda s: s.scheduler.SetPriority, request, ids, missing_ok)
 
-    async def pause(self, *ids: str) -> list[m.Affected]:
+    async def pause(self, *ids: m.Selector, missing_ok: bool = False) -> list[m.Affected]:
         """Pause tasks, jobs and schedules. Return the number of unfinished tasks for each.
 
         After a brief delay, no new tasks start. Running tasks continue, and schedules skip their runs.
         """
-        return await self._update(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=True), ids)
+        request = pb.SetPausedRequest(paused=True)
+        return await self._update(lambda s: s.scheduler.SetPaused, request, ids, missing_ok)
 
-    async def resume(self, *ids: str) -> list[m.Affected]:
+    async def resume(self, *ids: m.Selector, missing_ok: bool = False) -> list[m.Affected]:
         """Resume paused tasks, jobs and schedules. Return the number of unfinished tasks for each."""
-        return await self._update(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=False), ids)
+        request = pb.SetPausedRequest(paused=False)
+        return await self._update(lambda s: s.scheduler.SetPaused, request, ids, missing_ok)
 
     async def _update(
-        self, rpc: UnaryRpc[UpdateRequest, Any], request: UpdateRequest, targets: Iterable[str]
+        self,
+        rpc: UnaryRpc[UpdateRequest, Any],
+        request: UpdateRequest,
+        ids: Iterable[m.Selector],
+        missing_ok: bool,
     ) -> list[m.Affected]:
-        async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
-            request.ids[:] = ids
+        async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
+            request.ids[:] = batch
             response = await self._sender.call_once(rpc, request, hint="raftctl task list")
             return map(wire.decode_affected, response.replies)
 
-        return await selectors.apply_to(self, targets, send)
+        affected = await selectors.apply_to(self, ids, send)
+        selectors.raise_if_missing((reply.error for reply in affected), missing_ok)
+        return affected
 
-    async def signal(self, task_id: str, name: str) -> None:
+    async def signal(self, task_id: m.Selector, name: str) -> None:
         """Send a signal to a running `shell` task and its child processes.
 
         Args:
-            task_id: a task id such as ``t17``.
+            task_id: the task, as a `Selector`.
             name: ``INT``, ``TERM``, ``HUP``, ``QUIT``, ``USR1`` or ``USR2``.
 
         Raises:
@@ -341,6 +375,7 @@ class AsyncClient(Caller, FileTransfers):
             InvalidRequest: the task does not run a program, or the signal is unknown.
             TaskNotFound: the task does not exist.
         """
+        task_id = await selectors.resolve_task(self, task_id, own=True, runs=True)
         request = pb.SignalRequest(task_id=task_id, signal=name)
         await self._sender.call_once(
             lambda s: s.scheduler.Signal, request, hint=f"raftctl task info {task_id}"
@@ -363,17 +398,23 @@ class AsyncClient(Caller, FileTransfers):
         response = await self._sender.call(lambda s: s.scheduler.WhoAmI, pb.WhoAmIRequest())
         return m.WhoAmI(response.role, response.owner)
 
-    async def task(self, task_id: str, *, stale: bool = False) -> m.Task:
+    async def task(self, task_id: m.Selector, *, stale: bool = False) -> m.Task:
         """Return a task with its attempts.
 
         Args:
-            task_id: a task id such as ``t17``.
+            task_id: the task, as a `Selector`.
             stale: allow a stale read, which any node can serve without the leader.
 
         Raises:
             TaskNotFound: the task does not exist or was evicted.
         """
+        task_id = await selectors.resolve_task(self, task_id, stale=stale)
         return (await self._read_task(task_id, stale=stale))[0]
+
+    async def _task_record(self, task: m.Selector) -> m.Task:
+        if isinstance(task, m.Task):
+            return task
+        return await self.task(await selectors.resolve_task(self, task, runs=True))
 
     async def _read_task(self, task_id: str, *, stale: bool = False) -> tuple[m.Task, int]:
         request = pb.GetRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
@@ -387,6 +428,8 @@ class AsyncClient(Caller, FileTransfers):
             request = pb.ListRequest(job_id=job_id, as_submitted=True)
             pages = [page async for page in paginate(self._sender, lambda s: s.scheduler.List, request)]
             tasks = [task for page in pages for task in wire.decode_tasks(page)]
+            if not tasks:
+                await self._read_job(job_id)  # raises if the job is unknown
             return tasks, min(page.read.applied_index for page in pages)
         semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
 
@@ -397,29 +440,32 @@ class AsyncClient(Caller, FileTransfers):
         results = await asyncio.gather(*(read_task(task_id) for task_id in task_ids))
         return [task for task, _ in results], min((index for _, index in results), default=0)
 
-    async def job(self, job_id: str, *, stale: bool = False) -> m.Job:
+    async def job(self, job_id: m.Selector, *, stale: bool = False) -> m.Job:
         """Return a job.
 
         Args:
-            job_id: a job id such as ``j3``.
+            job_id: the job, as a `Selector`.
             stale: see `task`.
 
         Raises:
             JobNotFound: the job does not exist or was evicted.
         """
+        job_id = await selectors.resolve_job(self, job_id, stale=stale)
         return (await self._read_job(job_id, stale=stale))[0]
 
-    async def reused_tasks(self, job_id: str, *, stale: bool = False) -> dict[str, int | None]:
+    async def reused_tasks(self, job_id: m.Selector, *, stale: bool = False) -> dict[str, int | None]:
         """Map the earlier tasks that a resumed or retried job reuses to their array indexes in that job."""
+        job_id = await selectors.resolve_job(self, job_id, stale=stale)
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_reused=True)
         response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
         return {task.task_id: task.index if task.HasField("index") else None for task in response.reused}
 
-    async def current_task_ids(self, job_id: str, *, stale: bool = False) -> tuple[str, ...]:
+    async def current_task_ids(self, job_id: m.Selector, *, stale: bool = False) -> tuple[str, ...]:
         """Return a job's task ids in index order, including reused tasks and substituting the newest retries.
 
         Evicted tasks are included, but may be out of order.
         """
+        job_id = await selectors.resolve_job(self, job_id, stale=stale)
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_task_ids=True)
         response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
         task_ids = tuple(f"t{number}" for number in response.task_ids)
@@ -456,12 +502,13 @@ class AsyncClient(Caller, FileTransfers):
                 for message in page.jobs:
                     yield wire.decode_job(message, page.read)
 
-    async def explain(self, task_id: str, *, stale: bool = False) -> m.Explanation:
+    async def explain(self, task_id: m.Selector, *, stale: bool = False) -> m.Explanation:
         """Explain a task's scheduling: where it runs, or what it is waiting for and which nodes are eligible.
 
         Raises:
             TaskNotFound: the task does not exist or was evicted.
         """
+        task_id = await selectors.resolve_task(self, task_id, stale=stale)
         request = pb.ExplainRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
         return wire.EXPLANATION.from_message(await self._sender.call(lambda s: s.scheduler.Explain, request))
 
@@ -491,13 +538,13 @@ class AsyncClient(Caller, FileTransfers):
         self,
         *,
         states: Iterable[m.TaskState | str] = (),
-        job_id: str = "",
+        job_id: m.Selector = "",
         name: str = "",
         name_pattern: str = "",
         search: str = "",
         max_age_ms: int | None = None,
         owner: str = "",
-        task_ids: Sequence[str] | None = None,
+        task_ids: m.Selector | Iterable[m.Selector] | None = None,
         without_runs: bool = False,
         limit: int | None = None,
         newest_first: bool = False,
@@ -521,20 +568,27 @@ class AsyncClient(Caller, FileTransfers):
             stale: see `task`.
             source: read from this follower (see `from_follower`). Implies `stale`.
         """
-        if task_ids is not None and not task_ids:
+        stale = stale or source is not None
+        ids: list[str] = []
+        for item in await selectors.resolve(
+            self, () if task_ids is None else selectors.as_list(task_ids), stale=stale
+        ):
+            for ident in item.ids:
+                ids += await self.current_task_ids(ident, stale=stale) if is_job(ident) else [ident]
+        if task_ids is not None and not ids:
             return  # an empty filter would match all tasks
         request = pb.ListRequest(
             without_runs=without_runs,
-            task_ids=task_ids,
+            task_ids=ids,
             states=[wire.encode_state(state) for state in states],
-            job_id=job_id,
+            job_id=await selectors.resolve_job(self, job_id, stale=stale) if job_id else "",
             name=name,
             name_pattern=name_pattern,
             search=search,
             max_age_ms=max_age_ms,
             owner=owner,
             newest_first=newest_first,
-            options=pb.ReadOptions(stale=stale or source is not None),
+            options=pb.ReadOptions(stale=stale),
         )
         pages = paginate(source or self._sender, lambda s: s.scheduler.List, request, limit)
         async with aclosing(pages):
@@ -586,8 +640,8 @@ class AsyncClient(Caller, FileTransfers):
         """Return a reader that fetches state and changes from a follower, to offload the leader."""
         return FollowerReads(self._router)
 
-    def watch(
-        self, *, from_index: int = 0, to_index: int = 0, job_id: str = "", task_id: str = ""
+    async def watch(
+        self, *, from_index: int = 0, to_index: int = 0, job_id: m.Selector = "", task_id: m.Selector = ""
     ) -> AsyncGenerator[m.WatchBatch, None]:
         """Yield batches of changes in log order, failing over to another node if necessary.
 
@@ -597,13 +651,19 @@ class AsyncClient(Caller, FileTransfers):
             job_id: only changes to this job's tasks.
             task_id: only changes to this task.
         """
-        return self._watcher.watch(from_index, WatchFilter(job_id, [task_id] if task_id else (), to_index))
+        job_id = await selectors.resolve_job(self, job_id) if job_id else ""
+        task_ids = [await selectors.resolve_task(self, task_id)] if task_id else []
+        async with aclosing(
+            self._watcher.watch(from_index, WatchFilter(job_id, task_ids, to_index))
+        ) as batches:
+            async for batch in batches:
+                yield batch
 
     async def wait(
         self,
-        task_ids: str | Iterable[str],
+        task_ids: m.Selector | Iterable[m.Selector],
         *,
-        job_id: str = "",
+        job_id: m.Selector = "",
         timeout_s: float | None = None,
         on_ended: Callable[[m.Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
@@ -626,32 +686,25 @@ class AsyncClient(Caller, FileTransfers):
             WaitTimedOut: the timeout expired. The tasks continue.
             TaskNotFound, JobNotFound, UnknownName: a task, job or name does not exist.
         """
-        targets = [task_ids] if isinstance(task_ids, str) else list(task_ids)
+        targets: list[str] = []
 
-        async def wait_tasks(raw_ids: Iterable[str]) -> list[m.Task]:
-            ids = [wire.canonical_id(task_id, "t") for task_id in raw_ids]
-            read = partial(self._read_tasks, job_id)
-            finished = await self._watcher.wait_tasks(ids, job_id, read, on_ended, on_interruption)
+        async def wait_tasks(ids: Sequence[str], job: str = "") -> list[m.Task]:
+            read = partial(self._read_tasks, job)
+            finished = await self._watcher.wait_tasks(ids, job, read, on_ended, on_interruption)
             return [finished[task_id] for task_id in ids if task_id in finished]
 
-        try:
-            async with asyncio.timeout(timeout_s):
-                if all(map(is_task_id, targets)):
-                    return await wait_tasks(targets)
-                if job_id:
-                    raise errors.InvalidRequest("job_id can only be used with task ids", "omit job_id")
-                wait_set = selectors.WaitSet(self, await selectors.resolve(self, targets, runs=True))
-                results: dict[str, list[m.Task]] = {}
-                while ids := await wait_set.next():
-                    results |= {task.task_id: [task] for task in await wait_tasks(filter(is_task_id, ids))}
-                    results |= {
-                        ident: await self._wait_job_tasks(ident, on_ended) for ident in ids if is_job(ident)
-                    }
-        except TimeoutError:
-            subject = targets[0] if len(targets) == 1 else f"{len(targets)} tasks"
-            raise errors.WaitTimedOut(
-                f"{subject} did not finish within {timeout_s:g} s", f"raftctl wait {targets[0]}"
-            ) from None
+        async with wait_timeout(timeout_s, targets):
+            resolutions = await selectors.resolve(self, selectors.as_list(task_ids), runs=True)
+            targets += [ident for item in resolutions for ident in item.ids]
+            if not any(map(is_job, targets)) and not any(item.name for item in resolutions):
+                return await wait_tasks(targets, await selectors.resolve_job(self, job_id) if job_id else "")
+            if job_id:
+                raise errors.InvalidRequest("job_id cannot be used with jobs or names", "omit job_id")
+            wait_set = selectors.WaitSet(self, resolutions)
+            results: dict[str, list[m.Task]] = {}
+            while ids := await wait_set.next():
+                results |= {task.task_id: [task] for task in await wait_tasks([*filter(is_task_id, ids)])}
+                results |= {job: await self._wait_job_tasks(job, on_ended) for job in filter(is_job, ids)}
         return list({task.task_id: task for ident in wait_set.counted for task in results[ident]}.values())
 
     async def _wait_job_tasks(self, job_id: str, on_ended: Callable[[m.Task], None] | None) -> list[m.Task]:
@@ -671,27 +724,22 @@ class AsyncClient(Caller, FileTransfers):
                 on_ended(task)
         return [results[task_id] for task_id in ids]
 
-    async def wait_job(self, job_id: str, *, timeout_s: float | None = None) -> m.Job:
+    async def wait_job(self, job_id: m.Selector, *, timeout_s: float | None = None) -> m.Job:
         """Wait for all of a job's tasks to finish, including retries and reused tasks, and return the job.
 
         Args:
-            job_id: a job id such as ``j3``.
+            job_id: the job, as a `Selector`.
             timeout_s: seconds to wait. None waits forever.
 
         Raises:
             WaitTimedOut: the timeout expired. The job continues.
             JobNotFound: the job does not exist.
         """
-        job_id = wire.canonical_id(job_id, "j")
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await self._watcher.wait_job(job_id, partial(self._read_job, job_id))
-        except TimeoutError:
-            raise errors.WaitTimedOut(
-                f"{job_id} did not finish within {timeout_s:g} s", f"raftctl wait {job_id}"
-            ) from None
+        job_id = await selectors.resolve_job(self, job_id)
+        async with wait_timeout(timeout_s, [job_id]):
+            return await self._watcher.wait_job(job_id, partial(self._read_job, job_id))
 
-    async def result(self, task: m.Task | str, *, timeout_s: float | None = None) -> bytes:
+    async def result(self, task: m.Selector, *, timeout_s: float | None = None) -> bytes:
         """Wait for a task to finish and return its result as bytes.
 
         Args:
@@ -706,12 +754,8 @@ class AsyncClient(Caller, FileTransfers):
             NotInBackup: the cluster was restored from a backup without this result.
             LogsGone: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
         """
-        if isinstance(task, str) and is_job(task := await selectors.resolve_one(self, task, runs=True)):
-            raise errors.InvalidRequest(
-                f"{task} is a job; only tasks have results",
-                f"[client.result(task) for task in client.wait({task!r})]",
-            )
-        record = await self.task(task) if isinstance(task, str) else task
+        async with wait_timeout(timeout_s if m.is_unacknowledged(task) else None, ()):
+            record = await self._task_record(task)
         wire.reject_hidden(record)
         if not record.state.terminal:
             [record] = await self.wait([record.task_id], timeout_s=timeout_s)
@@ -730,9 +774,9 @@ class AsyncClient(Caller, FileTransfers):
                 return await self.blob_get(blob.digest, size_bytes=blob.size_bytes)
         return record.result.inline or b""
 
-    def logs(
+    async def logs(
         self,
-        task_id: str,
+        task_id: m.Selector,
         *,
         attempt: int = 0,
         follow: bool = False,
@@ -742,25 +786,29 @@ class AsyncClient(Caller, FileTransfers):
         """Yield chunks of a task's stdout and stderr.
 
         Args:
-            task_id: a task id such as ``t17``.
+            task_id: the task, as a `Selector`.
             attempt: the attempt number, or 0 for the latest.
             follow: keep streaming until the attempt finishes.
             consume: read the full output of a task submitted with `complete_output`. There can be only one consumer.
                 The node deletes consumed output, so process each chunk before requesting the next.
             on_interruption: after repeated failures, called with the reason before each retry. Raise from it to abort.
         """
+        task_id = await selectors.resolve_task(self, task_id, runs=True)
         request = pb.LogsRequest(task_id=task_id, attempt=attempt, follow=follow, consume=consume)
-        return read_output(self._router, request, on_interruption)
+        async with aclosing(read_output(self._router, request, on_interruption)) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
-    async def release_output(self, task_id: str, attempt: int) -> None:
+    async def release_output(self, task_id: m.Selector, attempt: int) -> None:
         """Notify an attempt's node that this client has stopped consuming its output.
 
         Call this if you abandon ``logs(consume=True)``, or backpressure can stall the task for up to 10 minutes.
 
         Args:
-            task_id: a task id such as ``t17``.
+            task_id: the task, as a `Selector`.
             attempt: the attempt number, starting at 1.
         """
+        task_id = await selectors.resolve_task(self, task_id, own=True, runs=True)
         request = pb.ConfirmOutputRequest(task_id=task_id, attempt=attempt, release=True)
         await self._sender.call(lambda s: s.scheduler.ConfirmOutput, request)
 

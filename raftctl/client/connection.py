@@ -12,16 +12,20 @@ A function call passes through these threads and queues (in brackets)::
     Future.result() <---+--- Completer (unpickles built-in types)          |
            ^            |        |                                         |
            |            +---[work queue]-----------------------------------+
-           |            |        v    callback thread ("raftctl-futures")  |
-           +------------+--- unpickles other types, runs done callbacks    |
+           |            |        v    result thread ("raftctl-futures")    |
+           +------------+--- unpickles other types                         |
 
 Named maps bypass the core: they submit a job array and watch it. The other `Client` methods run a coroutine on the
 event loop and block until it returns. An `AsyncClient` uses its caller's event loop instead of starting a thread.
 A `RaftExecutor` closes its client on a temporary thread, and may send keepalives on another.
+Done callbacks have their own thread ("raftctl-callbacks"), so that they can wait for other results.
 """
 
 from __future__ import annotations
 
+import threading
+import warnings
+from contextlib import suppress
 from typing import Any, Protocol
 
 from raftctl.client.blobs.keepalive import BlobKeepalive
@@ -39,6 +43,10 @@ from raftctl.client.routing.sender import Sender
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb import scheduler_pb2 as pb
+
+IDLE_POLL_S = 0.1
+
+_inherited: list[Connection] = []  # never freed: gRPC can hang if a forked child destroys a channel
 
 
 class Connection:
@@ -64,7 +72,7 @@ class Connection:
 
     def attach(self, thread: LoopThread) -> None:
         """Use a blocking client's event loop."""
-        self.thread, self.driver.loop = thread, thread.loop
+        self.thread, self.driver.loop, self.driver.thread_id = thread, thread.loop, thread.ident
 
     def create_submitter(self, **options: Any) -> CallSubmitter:
         """Return a submitter for function calls. See `Caller.with_options` for the options."""
@@ -93,6 +101,25 @@ class Connection:
         finally:
             await self.keepalive.close()
         await self.router.close()
+
+    def close_thread(self) -> None:
+        """Close a blocking client's components and stop its threads."""
+        self.thread.close(self.close, self.driver.join)
+
+    def abandon(self) -> None:
+        """Close a garbage-collected client once its futures are done. Runs on any thread, so it must not block."""
+        if self.fork_guard.is_owner:
+            self.driver.call_soon(self._close_when_idle)
+            warnings.warn(f"unclosed <Client {self.driver}>", ResourceWarning, stacklevel=3)
+        else:
+            _inherited.append(self)
+
+    def _close_when_idle(self) -> None:
+        if self.driver.pending_count or self.maps.runners:
+            self.thread.loop.call_later(IDLE_POLL_S, self._close_when_idle)
+        else:
+            with suppress(RuntimeError):  # the interpreter is exiting
+                threading.Thread(target=self.close_thread, name="raftctl-closing", daemon=True).start()
 
     def _on_transfer_progress(self) -> None:
         self.driver.on_contact()

@@ -11,7 +11,7 @@
     ├── UnknownName                     also a NotFound                                      exit 3
     ├── TaskFailed                      there is no result                                   exit 5
     │   └── TaskCancelled               also a concurrent.futures.CancelledError
-    ├── WaitTimedOut                    the task continues                                   exit 124
+    ├── WaitTimedOut                    also a TimeoutError; the task continues              exit 124
     ├── ResultUnreadable                a result cannot be unpickled in this process         exit 1
     ├── ClientClosed                    the client was closed first; accepted tasks continue exit 1
     ├── PathRefused                     an output file would escape its destination          exit 1
@@ -68,7 +68,7 @@ class ClientClosed(RaftdError):
     """The client was closed before the call finished. A call with a ``task_id`` continues; others may not run."""
 
 
-class WaitTimedOut(RaftdError):
+class WaitTimedOut(RaftdError, TimeoutError):
     """Waiting for a task, job or call timed out. The work itself is not cancelled."""
 
     exit_code = ExitCode.WAIT_TIMED_OUT

@@ -26,7 +26,7 @@ from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.connection import get_connection
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
-from raftctl.client.models import Backoff, Dependency
+from raftctl.client.models import Backoff, Dependency, Selector
 from raftctl.client.pickling import function_name
 from raftctl.client.program.main_program import ExecutorSetup
 from raftctl.client.sync_client import Client
@@ -62,7 +62,7 @@ class ExecutorOptions(TypedDict, total=False):
     queue_timeout_ms: int
     delay_ms: int
     grace_ms: int
-    after: Sequence[Dependency | str]
+    after: Dependency | Selector | Iterable[Dependency | Selector]
     require: Mapping[str, str]
     slots: int
     cpus: int

@@ -6,6 +6,8 @@ milliseconds, and None means "not yet" or "unknown".
 
 import time
 from collections.abc import Iterable, Mapping
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
 from enum import StrEnum
 from operator import attrgetter
 from os import PathLike
@@ -17,6 +19,7 @@ from msgspec.structs import astuple, force_setattr
 from raftctl.base.arguments import Coerced, coerce_argument, coerce_fields
 from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
+from raftd.errors import TaskNotFound
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from raftd.scheduler.state.model import (
     MAX_REUSED,
@@ -37,6 +40,8 @@ __all__ = [
 ]  # fmt: skip
 
 ArrayRange = ArraySpec
+
+ACCEPT_POLL_S = 0.005  # polling for a task id spares every future a notification
 
 # Type checkers only accept Any as the default of a `Takes` field.
 _EMPTY: Any = ()
@@ -94,10 +99,11 @@ class OutputStream(StrEnum):
 class Dependency(Record):
     """A task (``t17``) or job (``j3``) that must finish before its dependent starts."""
 
-    id: str
+    id: Coerced[str, "Selector"]
     condition: Condition = Condition.OK
 
     def __post_init__(self) -> None:
+        force_setattr(self, "id", selector_text(coerce_argument("Dependency", "id", self.id, Selector)))
         coerce_fields(self)
 
 
@@ -116,7 +122,7 @@ class Submission(Record):
         run_timeout_ms: the time limit per attempt; 0 means unlimited.
         queue_timeout_ms: the maximum wait for a free slot before the first attempt; 0 means unlimited.
         delay_ms: the minimum delay before starting.
-        after: task and job dependencies, such as ``"t1"`` or ``["t1", "j2:any"]``.
+        after: dependencies, as selectors with optional conditions: ``"t1"`` or ``[accepted, "j2:any"]``.
         require: required node labels.
         slots: the number of slots to occupy, all on one node.
         array: run one task per index of an `ArrayRange`, or of a range such as ``range(3)``.
@@ -163,7 +169,7 @@ class Submission(Record):
     run_timeout_ms: int = 0
     queue_timeout_ms: int = 0
     delay_ms: int = 0
-    after: Coerced[tuple[Dependency, ...], Dependency | Iterable[Dependency | str]] = _EMPTY
+    after: Coerced[tuple[Dependency, ...], "Dependency | Selector | Iterable[Dependency | Selector]"] = _EMPTY
     require: Mapping[str, str] = field(default_factory=dict)
     slots: int = 1
     array: Coerced[ArrayRange | None, range] = _NONE
@@ -203,10 +209,8 @@ class Submission(Record):
             raise TypeError(f"Submission: args must be a list, not a string; try: {argv}")
         if isinstance(array, range):
             force_setattr(self, "array", ArrayRange.of(array))
-        after = coerce_argument("Submission", "after", self.after, Iterable[Dependency | str])
-        force_setattr(
-            self, "after", [_parse_dependency(dep) if isinstance(dep, str) else dep for dep in after]
-        )
+        after = coerce_argument("Submission", "after", self.after, Iterable[Dependency | Selector])
+        force_setattr(self, "after", map(_to_dependency, after))
         coerce_fields(self)
         _validated_types.add(tuple(map(type, astuple(self))))
 
@@ -219,8 +223,10 @@ _validated_types: set[tuple[type, ...]] = set()
 """Field type signatures that have already passed conversion."""
 
 
-def _parse_dependency(text: str) -> Dependency:
-    target_id, _, condition = text.partition(":")
+def _to_dependency(value: "Dependency | Selector") -> Dependency:
+    if isinstance(value, Dependency):
+        return value
+    target_id, _, condition = selector_text(value).partition(":")
     return Dependency(target_id, coerce_argument("Submission", "after", condition or "ok", Condition))
 
 
@@ -296,7 +302,7 @@ class Affected(Record):
     Attributes:
         state: the task's resulting state; UNKNOWN for a job.
         count: the number of affected tasks.
-        error: why the operation failed, such as an unknown task id; None on success.
+        error: why the operation failed, such as a task that has finished; None on success.
     """
 
     id: str
@@ -869,3 +875,25 @@ class Demand(Record):
 def now_ms(read: ReadInfo | None = None) -> int:
     """Return the cluster's time from `read` if available, otherwise the local time, in Unix milliseconds."""
     return time.time_ns() // 1_000_000 if read is None or read.date_ms is None else read.date_ms
+
+
+Selector = str | Accepted | Task | Job | Future[Any] | Affected | ExecutingRow | JobRow
+"""Identifies tasks or jobs: an id, a name, ``"last"``, or an object that the client returned."""
+
+
+def is_unacknowledged(selector: Selector) -> bool:
+    """Return whether this is a future that is still waiting for its task id."""
+    return isinstance(selector, Future) and not selector.done() and getattr(selector, "task_id", "") is None
+
+
+def selector_text(selector: Selector) -> str:
+    """Return an object's id, or a string unchanged. For a future, block until the cluster has accepted its call."""
+    if isinstance(selector, str):
+        return selector
+    while isinstance(selector, Future) and is_unacknowledged(selector):
+        with suppress(TimeoutError, CancelledError):
+            selector.exception(ACCEPT_POLL_S)
+    for attribute in ("task_id", "job_id", "id"):
+        if ident := getattr(selector, attribute, ""):
+            return str(ident)
+    raise TaskNotFound(f"{selector!r} has no task: it was never accepted", "future.result() for the reason")

@@ -222,7 +222,15 @@ def dump_value(value: object, by_name: bool) -> list[bytes]:
     from raftd.tasks.pickles import CallPickler, NamePickler  # imported lazily: it loads cloudpickle
 
     writer = _PieceWriter()
-    (NamePickler if by_name else CallPickler)(writer).dump(value)
+    try:
+        (NamePickler if by_name else CallPickler)(writer).dump(value)
+    except RuntimeError as error:
+        if "through inheritance" not in str(error):  # see `multiprocessing.context.assert_spawning`
+            raise
+        raise RuntimeError(
+            f"a multiprocessing {str(error).split()[0]} cannot be sent to the cluster; try: one from "
+            "multiprocessing.Manager() on a single machine, or limits={'name': 1} instead of a lock"
+        ) from None
     return writer.pieces
 
 

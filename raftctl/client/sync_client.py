@@ -9,6 +9,7 @@ import contextlib
 import functools
 import inspect
 import re
+import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
@@ -20,7 +21,7 @@ from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, wait_all
 from raftctl.client.calls.progress import CallProgress, show_progress
 from raftctl.client.connection import get_connection
-from raftctl.client.process.loop_thread import LoopThread
+from raftctl.client.process.loop_thread import LoopThread, guard_callback
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 
@@ -37,14 +38,20 @@ class _SyncWrapper(Generic[A_co]):
     _thread: LoopThread
 
 
+def _guard_callbacks(kwargs: dict[str, Any]) -> Any:
+    return {name: guard_callback(value) for name, value in kwargs.items()}
+
+
 def _blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[_SyncWrapper[A], P], T]:
     """Wrap a coroutine method in a blocking method."""
+    # Consume iterable arguments on the calling thread, because they may block or use the client.
+    start: Callable[..., Coroutine[Any, Any, T]] = getattr(method, "eager", method)
 
     @functools.wraps(method)
     def wait(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._thread.run(method(self._async, *args, **kwargs))
+        return self._thread.run(start(self._async, *args, **_guard_callbacks(kwargs)))
 
     return wait
 
@@ -56,7 +63,7 @@ def _blocking_iter(
 
     @functools.wraps(method)
     def iterate(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        return self._thread.iterate(method(self._async, *args, **kwargs))
+        return self._thread.iterate(method(self._async, *args, **_guard_callbacks(kwargs)), self)
 
     # Correct the return type that `help` shows.
     signature = inspect.signature(method)
@@ -165,6 +172,9 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         self._connection.attach(self._thread)
         super().__init__(self._connection.maps, self._connection.runtime_env)
         self.admin = BlockingAdministration(self._async.admin, self._thread)
+        # Track `admin`, which lives at least as long as the client, and remains usable without it.
+        self._finalizer = weakref.finalize(self.admin, self._connection.abandon)
+        self._finalizer.atexit = False
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
 
     def __enter__(self) -> Self:
@@ -178,7 +188,8 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
 
         Does nothing if the client is already closed, or in a forked child.
         """
-        self._thread.close(self._connection.close, self._connection.driver.join)
+        self._connection.close_thread()
+        self._finalizer.detach()
 
     submit = _blocking(AsyncClient.submit)
     submit_many = _blocking(AsyncClient.submit_many)

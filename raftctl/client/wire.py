@@ -217,12 +217,6 @@ def unwrap_reply(reply: pb.SubmitReply) -> m.Accepted:
     return result
 
 
-def canonical_id(ident: str, prefix: str) -> str:
-    """Normalize an id to the form that nodes return: ``17`` and ``t017`` become ``t17``."""
-    digits = ident.removeprefix(prefix)
-    return f"{prefix}{int(digits)}" if digits.isdecimal() and len(digits) <= 18 else ident
-
-
 def decode_refusal(message: pb.Refusal) -> RaftdError:
     """Decode the rejection of one batch item into an error."""
     return from_code(message.code, message.message, getattr(message, "try"))

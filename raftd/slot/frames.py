@@ -502,7 +502,8 @@ def add_result(report: EndReport, result: Any, mode: str, request: RunRequest, r
     data = bytes(result)
     if len(data) > request.result_limit_bytes:
         report.outcome = "failed"
-        report.reason = f"the result has {len(data)} bytes (limit: {request.result_limit_bytes})"
+        report.reason = f"the result has {len(data)} bytes (fixed limit: {request.result_limit_bytes})"
+        report.reason += "; write it to a file in outputs"
     elif len(data) > request.inline_bytes and mode == "inline":
         report.outcome = "failed"
         report.reason = f"the result has {len(data)} bytes, the limit for this kind is {request.inline_bytes}"

@@ -157,7 +157,7 @@ class Executor(RemoteExecutor):
                 [accepted] = self._client.submit_many([self._in_flight])
                 if not isinstance(accepted, Exception):
                     self._unfinished.add(accepted.task_id)
-            self._client.cancel(*self._unfinished)
+            self._client.cancel(*self._unfinished, missing_ok=True)
         except RaftdError as error:
             self.logger.error(
                 f"Tasks of this workflow may still run: {error.message}\n"

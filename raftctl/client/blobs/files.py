@@ -6,6 +6,7 @@ import asyncio
 import glob
 import os
 import subprocess
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,7 +16,7 @@ from raftctl.base.arguments import validate_methods
 from raftctl.client import errors, wire
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.store import BlobStore
-from raftctl.client.models import ArrayRange, BlobRef, Task
+from raftctl.client.models import ArrayRange, BlobRef, Selector, Task
 from raftctl.errors import attach_filename
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, name_for_index, without_index
@@ -37,8 +38,12 @@ _EXCLUDED_DIRS = {".git", ".venv", "__pycache__"}
 
 
 @validate_methods()
-class FileTransfers(BlobStore):
+class FileTransfers(BlobStore, ABC):
     """The file staging methods of `AsyncClient`."""
+
+    @abstractmethod
+    async def _task_record(self, task: Selector) -> Task:
+        """Return the selected task, fetching it unless it is already a `Task`."""
 
     async def upload_files(
         self, *paths: str | os.PathLike[str], array: ArrayRange | range | None = None
@@ -110,7 +115,7 @@ class FileTransfers(BlobStore):
 
     async def download_files(
         self,
-        task: Task,
+        task: Selector,
         directory: str | os.PathLike[str] | Destination,
         *,
         check: Callable[[str], None] | None = None,
@@ -118,7 +123,7 @@ class FileTransfers(BlobStore):
         """Download a task's output files and return their paths. Existing files are overwritten.
 
         Args:
-            task: a successful task, as returned by `task` or `wait`.
+            task: a successful task, as a `Selector`.
             directory: the target directory, created if necessary. Each file appears atomically. Do not build this path
                 from `Task.values`, which the task's submitter controls.
             check: called with each file name before the file is written. It may raise to abort the download.
@@ -130,7 +135,10 @@ class FileTransfers(BlobStore):
             NotInBackup: the cluster was restored from a backup that omitted the files.
             OSError: a file cannot be written.
         """
+        task = await self._task_record(task)
         wire.reject_hidden(task)
+        if not task.state.terminal:
+            raise errors.Rejected(f"{task.task_id} has not finished", f"client.wait({task.task_id!r})")
         destination = (
             directory if isinstance(directory, Destination) else Destination(task.task_id, Path(directory))
         )

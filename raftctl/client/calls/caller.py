@@ -18,6 +18,8 @@ T = TypeVar("T")
 class Caller:
     """Calls functions on the cluster nodes that allow ``python`` tasks."""
 
+    _parent: Caller  # keeps the client from being garbage collected and closed
+
     def __init__(
         self, maps: MapRegistry, surroundings: RuntimeEnv, template: Submission = DEFAULT_TEMPLATE
     ) -> None:
@@ -77,4 +79,6 @@ class Caller:
             InvalidRequest: a directory does not exist, or an option value is invalid.
         """
         submitter = self._submitter.with_options(**options)
-        return Caller(submitter.maps, submitter.runtime_env, submitter.template)
+        caller = Caller(submitter.maps, submitter.runtime_env, submitter.template)
+        caller._parent = self
+        return caller

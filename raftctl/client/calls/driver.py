@@ -1,7 +1,7 @@
 """The I/O driver for `CallCore`, running on the client's event loop.
 
 The loop unpickles only results of built-in types. Other results can run arbitrary code, so they are unpickled on the
-callback thread. See ``raftctl.client.connection`` for a diagram.
+result thread. See ``raftctl.client.connection`` for a diagram.
 """
 
 from __future__ import annotations
@@ -79,6 +79,7 @@ class CallDriver:
         self.notifier = WaitNotifier(sender.router, self.on_fatal_error)
         self._unreachable_timeout_s = unreachable_timeout_s
         self.loop: asyncio.AbstractEventLoop | None = None
+        self.thread_id = 0  # of the thread that runs `loop`
         self._completer = Completer()
         self._inbox: deque[Call] = deque()  # calls from any thread, not yet passed to the core
         self._wakeup_pending = False  # whether `_process_inbox` is scheduled
@@ -117,18 +118,17 @@ class CallDriver:
     def start(self, call: Call) -> None:
         """Send a call once its future arguments are done. Non-blocking and thread-safe."""
         if self.loop is None:
-            self.loop = asyncio.get_running_loop()
-        if asyncio._get_running_loop() is self.loop:  # noqa: SLF001  # the variant that never raises
-            futures.bind_to_thread(call.future)
+            self.loop, self.thread_id = asyncio.get_running_loop(), threading.get_ident()
+        futures.bind_to_thread(call.future, self.thread_id)
         self._enqueue(call, self.loop)
 
     def adopt(self, map_futures: Iterable[Future[Any]]) -> bool:
         """Bind a named map's futures to the event loop, like `start`. Return whether this is the loop's thread."""
-        self.loop = self.loop or asyncio.get_running_loop()
-        is_on_loop = asyncio._get_running_loop() is self.loop  # noqa: SLF001  # the variant that never raises
-        for future in map_futures if is_on_loop else ():
-            futures.bind_to_thread(future)
-        return is_on_loop
+        if self.loop is None:
+            self.loop, self.thread_id = asyncio.get_running_loop(), threading.get_ident()
+        for future in map_futures:
+            futures.bind_to_thread(future, self.thread_id)
+        return threading.get_ident() == self.thread_id
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Schedule a callback on the event loop, if there is one. Thread-safe."""
@@ -445,7 +445,7 @@ class CallDriver:
         """Complete a future with a pickled result or exception. Call this on the event loop."""
         if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(call_warnings.MARK):
             # Fast path for built-in types. `load_plain` rejects anything that could run user code, which falls through
-            # to the callback thread.
+            # to the result thread.
             with contextlib.suppress(Exception):
                 self._completer.succeed(future, pickling.load_plain(data))
                 return

@@ -12,6 +12,7 @@ import concurrent.futures
 import contextlib
 import logging
 import queue
+import sys
 import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
@@ -22,6 +23,7 @@ from raftctl.client import errors, pickling
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import MISSING_ON
 from raftd.tasks import call_warnings
+from raftd.tasks.surroundings import own_modules
 
 T = TypeVar("T")
 
@@ -139,7 +141,7 @@ class Future(concurrent.futures.Future[T]):
 
     def _check_deadlock(self) -> None:
         if threading.get_ident() == self._loop_thread and not self.done():
-            raise RuntimeError("this would deadlock the event loop; await the future instead")
+            raise RuntimeError("this would deadlock the event loop; await the future or use its callback")
 
 
 def extract_futures(
@@ -231,16 +233,43 @@ def _outcome(future: Future[Any]) -> Any:
 log = logging.getLogger(__name__)
 
 
+class _Worker:
+    """A lazily started thread that runs user code. It is a daemon, so that hung code cannot keep the process alive."""
+
+    def __init__(self, name: str) -> None:
+        self._work_queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._started = threading.Lock()  # never released
+        self.thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def run(self, work: Callable[[], object]) -> None:
+        """Queue a function, in FIFO order. Thread-safe."""
+        if self._started.acquire(blocking=False):
+            self.thread.start()
+        self._work_queue.put(work)
+
+    def close(self) -> None:
+        """Stop the thread once its queue is drained."""
+        self._work_queue.put(None)
+
+    def _run(self) -> None:
+        while (work := self._work_queue.get()) is not None:
+            try:
+                work()
+            except BaseException:  # including SystemExit: other futures still need this thread
+                log.exception("exception in a future callback")
+            del work  # release its result before blocking on the queue
+
+
 class Completer:
     """Completes futures, and keeps user code off the event loop.
 
-    Done callbacks and the unpickling of user classes run on a dedicated callback thread. Only the event loop may call
-    `succeed`, `fail` and `run`.
+    User classes are unpickled on the result thread. Done callbacks run on another, so that they can wait for results.
+    Only the event loop may call `succeed` and `fail`.
     """
 
     def __init__(self) -> None:
-        self._work_queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._thread: threading.Thread | None = None
+        self._results, self._callbacks = _Worker("raftctl-futures"), _Worker("raftctl-callbacks")
+        self.run = self._results.run
         # The id of the thread inside `succeed` or `fail`, or 0. See `run_callback`.
         self._completing_thread = 0
 
@@ -259,41 +288,33 @@ class Completer:
         self._completing_thread = 0
 
     def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
-        """Run a done callback inline, or on the callback thread if `succeed` or `fail` triggered it."""
-        if threading.get_ident() == self._completing_thread:
-            self.run(partial(fn, future))
+        """Run a done callback inline, or on the callback thread if the client completed the future."""
+        if (
+            threading.get_ident() == self._completing_thread
+            or threading.current_thread() is self._results.thread
+        ):
+            self._callbacks.run(partial(fn, future))
         else:
             fn(future)
 
-    def run(self, work: Callable[[], object]) -> None:
-        """Queue a function for the callback thread, in FIFO order."""
-        if self._thread is None:
-            # A daemon thread, so that a hung callback cannot keep the process alive.
-            self._thread = threading.Thread(target=self._run, name="raftctl-futures", daemon=True)
-            self._thread.start()
-        self._work_queue.put(work)
-
     def close(self) -> None:
-        """Stop the callback thread once its queue is drained."""
-        self._work_queue.put(None)
+        """Stop both threads once their queues are drained."""
+        if self._results.thread.ident is None:
+            self._callbacks.close()
+        else:
+            self.run(self._callbacks.close)  # queued results may still trigger callbacks
+        self._results.close()
 
     def join(self, timeout_s: float | None) -> None:
-        """Wait up to `timeout_s` seconds for the callback thread to exit."""
-        if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join(timeout_s)
-
-    def _run(self) -> None:
-        while (work := self._work_queue.get()) is not None:
-            try:
-                work()
-            except BaseException:  # including SystemExit: other futures still need this thread
-                log.exception("exception in a future callback")
-            del work  # release its result before blocking on the queue
+        """Wait up to `timeout_s` seconds for each thread to exit."""
+        for thread in (self._results.thread, self._callbacks.thread):
+            if thread.is_alive() and thread is not threading.current_thread():
+                thread.join(timeout_s)
 
 
-def bind_to_thread(future: Future[Any]) -> None:
-    """Record that this thread's event loop completes the future, so that `result` raises instead of deadlocking."""
-    future._loop_thread = threading.get_ident()
+def bind_to_thread(future: Future[Any], thread_id: int) -> None:
+    """Record which thread's event loop completes the future, so that `result` raises instead of deadlocking."""
+    future._loop_thread = thread_id
 
 
 def mark_running(future: Future[Any]) -> None:
@@ -347,5 +368,10 @@ def _decode_error(task: pb.TaskEnd, data: bytes) -> BaseException:
             error.args = (f"{error}{marker}{nodes}",)
             if isinstance(error, ImportError):
                 error.msg = error.args[0]
+        if isinstance(error, ModuleNotFoundError) and error.name in own_modules(sys.modules):
+            error.add_note(
+                f"{error.name} is a local module, and those are not sent with project= or send_modules=False\n"
+                "try: move it into the project directory, and make sure that git does not ignore it"
+            )
         return error
     return errors.TaskFailed(f"{task.task_id} failed{suffix}", hint)

@@ -14,11 +14,13 @@ from typing import Any, TypeVar
 
 from msgspec.structs import fields, replace
 
+from raftctl.base.identifiers import is_id
 from raftctl.client import pickling, wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.named_map import MapRegistry, NamedMap
+from raftctl.client.errors import InvalidRequest
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
@@ -117,6 +119,9 @@ class CallSubmitter:
             raise TypeError(f"unknown call option {name!r}; try: {', '.join(sorted(valid_names))}")
         parsed = Submission("python", **{name: options[name] for name in valid_names & options.keys()})
         wire.encode_submission(parsed)  # validate once instead of failing every call
+        for name in (dep.id for dep in parsed.after if not is_id(dep.id)):  # a lookup would block
+            hint = f"after=client.task({name!r}), or client.job({name!r})"
+            raise InvalidRequest(f"invalid dependency {name!r} for a call: expected an id or object", hint)
         options = {name: getattr(parsed, name, value) for name, value in options.items()}
         env_names = {"cwd", "inherit_env", "env", "send_modules", "setup"}
         env_options: dict[str, Any] = {name: options.pop(name) for name in env_names & options.keys()}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import inspect
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
@@ -19,6 +20,22 @@ async def _noop() -> None:
     """Do nothing."""
 
 
+class _CallbackError(Exception):
+    """Carries a callback's exception past asyncio, which replaces some types and stops the loop on SystemExit."""
+
+
+def guard_callback(value: Any) -> Any:
+    """Wrap a callback so that `LoopThread.run` raises its exceptions unchanged. Return other values as they are."""
+
+    def guarded(*args: object) -> object:
+        try:
+            return value(*args)
+        except BaseException as error:
+            raise _CallbackError(error) from None
+
+    return guarded if callable(value) and not inspect.iscoroutinefunction(value) else value
+
+
 class LoopThread:
     """Runs coroutines on a dedicated event loop thread. Thread-safe."""
 
@@ -29,6 +46,7 @@ class LoopThread:
         self._close_lock = threading.RLock()  # keeps coroutines from starting during `close`
         self._thread = threading.Thread(target=self._run_loop, name="raftctl-client", daemon=True)
         self._thread.start()
+        self.ident = self._thread.ident or 0
 
     def close(
         self,
@@ -41,6 +59,7 @@ class LoopThread:
         """
         if not self._fork_guard.is_owner:
             return
+        self._check_caller()
         with self._close_lock:
             if self._closing:
                 return
@@ -52,6 +71,14 @@ class LoopThread:
             self.loop.call_soon_threadsafe(self.loop.stop)
             self._thread.join()
 
+    def _check_caller(self) -> None:
+        self._fork_guard.check()
+        if threading.current_thread() is self._thread:
+            raise RuntimeError(
+                "this callback runs on the client's event loop, so using the client would deadlock; "
+                "try: use it after the method returns, or use a second Client"
+            )
+
     def _run_loop(self) -> None:
         # The runner cancels the tasks that some gRPC calls leave behind.
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
@@ -60,8 +87,8 @@ class LoopThread:
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop, and wait for its result."""
         try:
-            self._fork_guard.check()
-        except errors.RaftdError:
+            self._check_caller()
+        except Exception:
             coroutine.close()
             raise
         with self._close_lock:
@@ -74,6 +101,8 @@ class LoopThread:
     def _wait(self, future: concurrent.futures.Future[T]) -> T:
         try:
             return future.result()
+        except _CallbackError as carrier:
+            [error] = carrier.args
         except concurrent.futures.CancelledError:
             if self._closing:  # cancelled by loop shutdown
                 raise errors.ClientClosed("the client was closed before the cluster responded") from None
@@ -81,9 +110,10 @@ class LoopThread:
         except BaseException:
             future.cancel()  # after Ctrl-C, the request must not continue
             raise
+        raise error  # outside the handler, which would become its context
 
-    def iterate(self, items: AsyncGenerator[T, None]) -> Iterator[T]:
-        """Iterate over an async generator that runs on the loop."""
+    def iterate(self, items: AsyncGenerator[T, None], _owner: object = None) -> Iterator[T]:
+        """Iterate over an async generator that runs on the loop. The iterator keeps `_owner` alive."""
         step: asyncio.Task[Any] | None = None
 
         async def next_item() -> tuple[T] | None:

@@ -9,6 +9,7 @@
 ``t1,j2,map``    A list of the above, unless the whole string is an existing name.
 """
 
+import asyncio
 import os
 import re
 import warnings
@@ -20,7 +21,20 @@ from raftctl.base.durations import format_age
 from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_job, parse_id
 from raftctl.base.record import Record
 from raftctl.client.errors import InvalidRequest, NotFound, Rejected, TaskNotFound, Unavailable, UnknownName
-from raftctl.client.models import Affected, Job, Task, TaskState, WhoAmI, now_ms
+from raftctl.client.models import (
+    ACCEPT_POLL_S,
+    Affected,
+    Condition,
+    Dependency,
+    Job,
+    Selector,
+    Task,
+    TaskState,
+    WhoAmI,
+    is_unacknowledged,
+    now_ms,
+    selector_text,
+)
 from raftctl.discovery import last
 
 BATCH_SIZE = 10_000
@@ -31,6 +45,9 @@ MAX_JOBS = 500
 
 AGE_WARNING_MS = 3_600_000
 """Warn if a name resolves to work that finished longer ago than this: a newer record may have been purged."""
+
+NEWEST_ONLY = (Condition.EACH, Condition.FAILED)
+"""Conditions that apply only to a name's newest match. Otherwise ``failed`` would require all matches to fail."""
 
 _UNFINISHED = (TaskState.PENDING, TaskState.RUNNING, TaskState.SCHEDULED)
 
@@ -79,6 +96,11 @@ class Resolution(Record):
         """All selected ids."""
         return (*self.others, self.newest) if self.name else (self.newest, *self.others)
 
+    def dependencies(self, condition: Condition) -> list[Dependency]:
+        """Return dependencies on the selected work. Older work that is being cancelled only has to finish."""
+        ids = [self.newest] if condition in NEWEST_ONLY else self.ids
+        return [Dependency(ident, Condition.ANY if ident in self.ignored else condition) for ident in ids]
+
     @property
     def ambiguity_warning(self) -> str:
         """The warning to show when only `newest` is used; empty if nothing would be skipped."""
@@ -90,7 +112,7 @@ class Resolution(Record):
 
 async def resolve(
     client: TaskReader,
-    selectors: Iterable[str],
+    selectors: Iterable[Selector],
     *,
     own: bool = False,
     runs: bool = False,
@@ -111,8 +133,10 @@ async def resolve(
         NotFound: there is no submission for ``last``, or `runs` is set and a schedule has not run yet.
     """
     resolutions: list[Resolution] = []
-    for selector in selectors:
-        if not selector:  # usually an unset shell variable
+    for item in selectors:
+        while is_unacknowledged(item):  # noqa: ASYNC110  # see `ACCEPT_POLL_S`
+            await asyncio.sleep(ACCEPT_POLL_S)
+        if not (selector := selector_text(item)):  # usually an unset shell variable
             raise InvalidRequest("empty task or job id", "t17, j3, last, or a name")
         if selector == LAST:
             client._save_last()  # noqa: SLF001  # in the protocol above, but not in the public API
@@ -139,14 +163,41 @@ async def resolve(
     return resolutions
 
 
-async def resolve_one(client: TaskReader, selector: str, *, own: bool = False, runs: bool = False) -> str:
+async def resolve_one(client: TaskReader, selector: Selector, **flags: bool) -> str:
     """Resolve a selector to a single id, warning if a name is ambiguous. See `resolve`."""
-    resolution, *others = await resolve(client, [selector], own=own, runs=runs)
+    resolution, *others = await resolve(client, [selector], **flags)
     if others:
         raise InvalidRequest(f"{selector} matches several tasks or jobs", f"one id, e.g. {resolution.newest}")
     if resolution.ambiguity_warning:
         warnings.warn(resolution.ambiguity_warning, stacklevel=3)
     return resolution.newest
+
+
+async def resolve_task(client: TaskReader, selector: Selector, **flags: bool) -> str:
+    """Resolve a selector to one task id. Raises InvalidRequest for a job."""
+    if is_job(ident := await resolve_one(client, selector, **flags)):
+        raise InvalidRequest(f"{ident} is a job, not a task", f"each task in client.tasks(job_id={ident!r})")
+    return ident
+
+
+async def resolve_job(client: TaskReader, selector: Selector, *, stale: bool = False) -> str:
+    """Resolve a selector to one job id. A task selects its job."""
+    ident = await resolve_one(client, selector, prefer_jobs=True, stale=stale)
+    if job_id := ident if is_job(ident) else (await client.task(ident, stale=stale)).job_id:
+        return job_id
+    raise InvalidRequest(f"{ident} is a task that belongs to no job", f"raftctl task info {ident}")
+
+
+def as_list(items: Selector | Iterable[Selector]) -> list[Selector]:
+    """Return one or several selectors as a list."""
+    return list(items) if isinstance(items, Iterable) and not isinstance(items, str) else [items]
+
+
+def raise_if_missing(failures: Iterable[Exception | None], missing_ok: bool) -> None:
+    """Raise the first error about an unknown id, unless `missing_ok` is set."""
+    for error in failures:
+        if isinstance(error, NotFound) and not missing_ok:
+            raise error
 
 
 def unknown_name_error(name: str) -> UnknownName:
@@ -286,7 +337,7 @@ BatchOperation = Callable[[Sequence[str]], Awaitable[Iterable[Affected]]]
 """Applies an operation to these ids in one request, and returns a reply for each."""
 
 
-async def apply_to(client: TaskReader, selectors: Iterable[str], send: BatchOperation) -> list[Affected]:
+async def apply_to(client: TaskReader, selectors: Iterable[Selector], send: BatchOperation) -> list[Affected]:
     """Apply an operation to the selected work. For a name, skip finished work unless all of it has finished."""
     resolutions = await resolve(client, selectors, own=True)
     ids = [ident for item in resolutions for ident in item.unfinished[::-1] or item.ids]
@@ -294,7 +345,7 @@ async def apply_to(client: TaskReader, selectors: Iterable[str], send: BatchOper
 
 
 async def cancel(
-    client: TaskReader, selectors: Iterable[str], send: BatchOperation, *, prefer_jobs: bool = False
+    client: TaskReader, selectors: Iterable[Selector], send: BatchOperation, *, prefer_jobs: bool = False
 ) -> list[list[Affected]]:
     """Cancel the selected work, including concurrent submissions under the same names. Return the replies per selector.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -151,6 +151,7 @@ class Watcher:
         unfinished_ids = set(task_ids)
         finished: dict[str, Task] = {}
         job_finished = False
+        updates: list[Task] = []  # observed outside `read`, whose retries would swallow callback errors
 
         def observe(task: Task) -> None:
             if task.task_id in unfinished_ids:
@@ -164,8 +165,7 @@ class Watcher:
         async def read() -> int:
             nonlocal job_finished
             tasks, index = await read_tasks(sorted(unfinished_ids))
-            for task in tasks:
-                observe(task)
+            updates.extend(tasks)
             job_finished = bool(job_id) and all(task.state.terminal for task in tasks)
             return index
 
@@ -177,8 +177,11 @@ class Watcher:
                     on_interruption(batch.interruption)
                 for change in batch.changes:
                     if change.task is not None:
-                        observe(change.task)
+                        updates.append(change.task)
                     job_finished = job_finished or (bool(job_id) and change.change == "job_finished")
+                for task in updates:
+                    observe(task)
+                updates.clear()
                 if not unfinished_ids or job_finished:
                     break
         return finished
@@ -220,6 +223,21 @@ class Watcher:
                 if batch.gap:
                     await _retry_read(read)
                 yield batch
+
+
+@contextlib.asynccontextmanager
+async def wait_timeout(timeout_s: float | None, ids: Sequence[str]) -> AsyncIterator[None]:
+    """Raise WaitTimedOut if the block times out. The block may add to `ids` as it resolves them."""
+    timeout = asyncio.timeout(timeout_s)
+    try:
+        async with timeout:
+            yield
+    except TimeoutError:
+        if not timeout.expired():  # raised by a callback
+            raise
+        subject = ids[0] if len(ids) == 1 else f"{len(ids) or 'the'} tasks"
+        hint = f"raftctl wait {ids[0]}" if ids else "raftctl status"
+        raise errors.WaitTimedOut(f"{subject} did not finish within {timeout_s:g} s", hint) from None
 
 
 async def _retry_read(read: Callable[[], Awaitable[int]]) -> int:

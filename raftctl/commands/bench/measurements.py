@@ -93,14 +93,14 @@ class Workbench:
         tasks, self._tasks = self._tasks, []
         jobs, self._jobs = self._jobs, []
         for start in range(0, len(tasks), CLEANUP_BATCH_SIZE):
-            cancelled = await self.client.cancel(*tasks[start : start + CLEANUP_BATCH_SIZE])
+            cancelled = await self.client.cancel(*tasks[start : start + CLEANUP_BATCH_SIZE], missing_ok=True)
             if running := [reply.id for reply in cancelled if reply.id and not reply.state.terminal]:
                 await self.client.wait(running)
-            await self.client.purge(*(reply.id for reply in cancelled if reply.id))
+            await self.client.purge(*(reply.id for reply in cancelled if reply.id), missing_ok=True)
         for job_id in jobs:
-            await self.client.cancel(job_id)
+            await self.client.cancel(job_id, missing_ok=True)
             await self.client.wait_job(job_id)
-            await self.client.purge(job_id)
+            await self.client.purge(job_id, missing_ok=True)
 
     async def clean_up_after_error(self) -> None:
         """Delete all benchmark tasks, including those whose submission was interrupted before it returned an id."""

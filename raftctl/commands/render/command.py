@@ -275,7 +275,7 @@ async def _collect_tiles(
 
 async def _cancel_remaining(client: AsyncClient, job_id: str) -> None:
     try:
-        await client.cancel(job_id)
+        await client.cancel(job_id, missing_ok=True)
     except Unavailable as error:
         raise CliError(
             f"a tile failed; cannot cancel the others: {error.message}",

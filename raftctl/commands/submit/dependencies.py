@@ -38,12 +38,8 @@ class DependencyResolver:
         parts += [(selector, Condition.EACH) for selector in after_each]
         dependencies = []
         for selector, condition in parts:
-            # With several matches, ``:failed`` would require all of them to fail, and an alert would miss a failure.
-            only_newest = condition in (Condition.EACH, Condition.FAILED)
-            for resolution in await self._lookup(selector, only_newest=only_newest):
-                for ident in [resolution.newest] if only_newest else resolution.ids:
-                    may_fail = ident in resolution.ignored
-                    dependencies.append(Dependency(ident, Condition.ANY if may_fail else condition))
+            for resolution in await self._lookup(selector, only_newest=condition in selectors.NEWEST_ONLY):
+                dependencies += resolution.dependencies(condition)
         return tuple(dependencies)
 
     async def resolve_inputs(self, text: str) -> list[str]:

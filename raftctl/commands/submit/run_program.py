@@ -73,7 +73,7 @@ class AttachedProgram:
                 if is_terminal:
                     return self._detach(task_id, signal.SIGHUP)
                 with contextlib.suppress(RaftdError, TimeoutError):
-                    await asyncio.wait_for(self._client.cancel(task_id), _CANCEL_TIMEOUT_S)
+                    await asyncio.wait_for(self._client.cancel(task_id, missing_ok=True), _CANCEL_TIMEOUT_S)
                 return 128 + signal.SIGPIPE
             except RaftdError as error:
                 raise post_submit_error(error, task_id) from error
@@ -143,7 +143,7 @@ class AttachedProgram:
                     await self._client.signal(task_id, "INT")
                     await watch.wait_finished(current)
             if not watch.task.state.terminal:
-                await self._client.cancel(task_id)
+                await self._client.cancel(task_id, missing_ok=True)
                 outcomes = [attempt.outcome for attempt in watch.task.attempts]
                 if watch.task.grace_ms and AttemptOutcome.RUNNING in outcomes:
                     grace = format_duration(watch.task.grace_ms)

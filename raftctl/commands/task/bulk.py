@@ -8,6 +8,7 @@ from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import NotFound
 from raftctl.client.models import Affected, TaskState
 from raftd.errors import Refused
 
@@ -32,8 +33,8 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     ids = sorted(sort_keys, key=sort_keys.__getitem__)
     replies: list[Affected] = []
     for start in range(0, len(ids), _CANCEL_BATCH_SIZE):
-        replies += await client.cancel(*ids[start : start + _CANCEL_BATCH_SIZE])
-    if replies:
+        replies += await client.cancel(*ids[start : start + _CANCEL_BATCH_SIZE], missing_ok=True)
+    if replies := [reply for reply in replies if not isinstance(reply.error, NotFound)]:  # evicted meanwhile
         show_cancelled(options, replies[::-1])
     else:
         output.notify(options, "nothing to cancel" + (f" for owner {owner}" if owner else ""))

@@ -298,7 +298,7 @@ async def purge(
     targets = await resolve_ids(client, ids or (), own=True)
     for job_id in list(filter(is_job, targets)):
         targets += await _find_standalone_retries(client, job_id)
-    purged = await client.purge(*dict.fromkeys(targets), older_than_ms=age_ms, states=states)
+    purged = await client.purge(*dict.fromkeys(targets), older_than_ms=age_ms, states=states, missing_ok=True)
     rejections = [{"id": ident, "error": str(error)} for ident, error in purged.refused]
     document = {"purged": purged.count, "refused": rejections}
     output.emit(options, document, [], lambda: f"deleted {pluralize(purged.count, 'record')}")
@@ -380,7 +380,7 @@ async def cancel(
     if mine or all_owners or is_all:
         await cancel_all(options, client, all_owners=all_owners)
     else:
-        show_cancelled(options, await client.cancel(*ids or ()))
+        show_cancelled(options, await client.cancel(*ids or (), missing_ok=True))
 
 
 @app.command()
@@ -392,7 +392,7 @@ async def pause(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl pause last
     """
-    show_paused(options, await client.pause(*ids), "paused")
+    show_paused(options, await client.pause(*ids, missing_ok=True), "paused")
 
 
 @app.command()
@@ -402,7 +402,7 @@ async def resume(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl resume last
     """
-    replies = await client.resume(*ids)
+    replies = await client.resume(*ids, missing_ok=True)
     show_paused(options, replies, "resumed")
     for reply in replies:
         if is_job(reply.id) and (await client.job(reply.id)).paused:  # it reuses paused tasks
@@ -432,5 +432,5 @@ async def priority(
             return f"{reply.id}: {pluralize(reply.count, 'task')} changed to priority {number}"
         return f"{reply.id} has priority {number}"
 
-    replies = await client.set_priority(*ids, priority=number)
+    replies = await client.set_priority(*ids, priority=number, missing_ok=True)
     show_affected(options, replies, "changed_count", format_line)

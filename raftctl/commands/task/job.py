@@ -112,5 +112,7 @@ async def cancel(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job cancel last
     """
-    replies = await selectors.cancel(client, ids, lambda targets: client.cancel(*targets), prefer_jobs=True)
+    replies = await selectors.cancel(
+        client, ids, lambda targets: client.cancel(*targets, missing_ok=True), prefer_jobs=True
+    )
     show_cancelled(options, [reply for batch in replies for reply in batch])

@@ -37,7 +37,7 @@ def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
     """
     hint = f"raftctl wait {ident}"
     prefix = f"{ident} was submitted, but waiting for it failed"
-    if isinstance(error, OSError):
+    if not isinstance(error, RaftdError):
         return CliError(f"{prefix}: {format_os_error(error)}", hint)
     mentions_id = re.search(rf"\b{ident}\b", error.message) is not None
     message = error.message if mentions_id else f"{prefix}: {error.message}"

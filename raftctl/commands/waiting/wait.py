@@ -221,7 +221,7 @@ async def _summarize(
 async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:
     """Cancel jobs and print a retry hint. They keep running if this fails or is interrupted."""
     try:
-        replies = await client.cancel(*ids)
+        replies = await client.cancel(*ids, missing_ok=True)
     except (RaftdError, asyncio.CancelledError):
         report_detached(options, ids)
         raise

@@ -85,7 +85,8 @@ def new_needs(mem: str, gpus: float, limits: Mapping[str, int]) -> Needs:
         raise InvalidRequest(f"memory request {mem} is too small", "--mem 8G")
     if gpus and not 1 / WHOLE_GPU <= gpus <= MAX_GPUS:
         raise _invalid_gpus(str(gpus))
-    needs = Needs(rounded_up(memory_mib), round(gpus * WHOLE_GPU), tuple(sorted(limits.items())))
+    milli_gpus = int(round(gpus * WHOLE_GPU, 6))  # round down, so that six tasks with 1/6 share a GPU
+    needs = Needs(rounded_up(memory_mib), milli_gpus, tuple(sorted(limits.items())))
     check_needs(needs)
     return needs
 

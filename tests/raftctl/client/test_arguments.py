@@ -101,7 +101,7 @@ def test_methods_take_one_item_for_a_list_and_a_word_for_a_state(cluster: Thread
 
 RIGHT: dict[str, object] = {
     "Callable": abs, "Mapping": {}, "Iterable|Sequence|tuple": (), "Submission": Submission("noop"), "str": "t1",
-    "Graph": Graph(()), "int": 1, "bytes": b"", "bool": True,
+    "Selector": "t1", "Graph": Graph(()), "int": 1, "bytes": b"", "bool": True,
 }  # fmt: skip
 """Values for required arguments, chosen by the first pattern that matches the annotation."""
 
@@ -112,7 +112,7 @@ WRONG: list[tuple[object, str]] = [
     (None, "Any|None"),
     (1.5, "Any|float"),
     (7, "Any|float|int|bool"),
-    ("x", "Any|str|Condition|Dependency"),
+    ("x", "Any|str|Selector|Condition|Dependency"),
 ]
 """Sample values, each with the annotations for which it may be valid."""
 

@@ -343,7 +343,7 @@ async def test_result_over_the_limit_fails_the_attempt(tmp_path: Path) -> None:
         end = await rig.run(assignment(1, "test-bytes", "100000"))
         assert (end.outcome, end.reason) == (
             AttemptOutcome.FAILED,
-            "the result has 100000 bytes (limit: 50000)",
+            "the result has 100000 bytes (fixed limit: 50000); write it to a file in outputs",
         )
 
 

@@ -256,7 +256,7 @@ class Client:
         target = request.job_id if whole_job else self._random.choice(request.task_ids)
         invoked_ns = time.monotonic_ns()
         try:
-            [cancelled] = await client.cancel(target)
+            [cancelled] = await client.cancel(target, missing_ok=True)
         except RaftdError as error:
             self._record(CANCEL, target, invoked_ns, error=error)
             return

@@ -81,7 +81,7 @@ class RaftLauncher(Launcher):
                     _wait_for_job(future, config) for future, config in zip(futures, configs, strict=True)
                 ]
             except BaseException:
-                client.cancel(*(future for future in futures if not future.done()))
+                client.cancel(*(future for future in futures if not future.done()), missing_ok=True)
                 raise
 
     def _load_job_config(self, job_index: int, overrides: Sequence[str]) -> DictConfig:

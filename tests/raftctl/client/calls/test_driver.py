@@ -162,7 +162,6 @@ def test_only_callables_can_be_called(client: Client) -> None:
 
 def test_an_argument_of_a_wrong_type_is_refused_with_the_right_call(client: Client) -> None:
     untyped: Any = client
-    accepted = client.submit(Submission("noop"))
     mistakes: tuple[tuple[Callable[[], Any], str], ...] = (
         (lambda: untyped.submit("noop"), "try: submit(Submission('noop'))"),
         (lambda: untyped.submit("shell", "ls", "-l"), "try: submit(Submission('shell', ('ls', '-l')))"),
@@ -170,8 +169,6 @@ def test_an_argument_of_a_wrong_type_is_refused_with_the_right_call(client: Clie
         (lambda: untyped.submit(pow, 2, 3), "try: call(pow, 2, 3)"),
         (lambda: untyped.submit(Submission("noop"), 1), "submit requires one Submission"),
         (lambda: untyped.call("noop"), "try: Client().submit(Submission("),
-        (lambda: untyped.wait(accepted), "try: its task_id"),
-        (lambda: untyped.result(accepted), "try: its task_id"),
     )
     for call, advice in mistakes:
         with pytest.raises(TypeError, match=re.escape(advice)):
@@ -515,7 +512,7 @@ def test_cancelling_takes_ids_and_futures_side_by_side(cluster: ThreadedCluster,
     cluster.hold()
     cluster.fail_rpcs("Run", Failure("no_leader"))  # so that the next call stays unsent until it is cancelled
     unsent = client.call(add, 1, 2)
-    one, two = client.cancel(unsent, "t9")
+    one, two = client.cancel(unsent, "t9", missing_ok=True)
     assert (one.id, str(one.state), one.count) == ("", "cancelled", 1)
     assert isinstance(two.error, errors.TaskNotFound)
     assert unsent.cancelled()
@@ -764,7 +761,7 @@ def test_closing_fails_calls_that_have_not_ended(cluster: ThreadedCluster, slots
     with Client(cluster.endpoints) as client:
         future = client.call(add, 1, 2)
         wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
-    with pytest.raises(errors.ClientClosed, match="before t1 ended"):
+    with pytest.raises(errors.ClientClosed, match="before t1 finished"):
         future.result(DEADLINE_S)
     assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
 
@@ -807,4 +804,5 @@ async def test_without_calls_there_is_no_thread_for_futures(cluster: ThreadedClu
     before = set(threading.enumerate())  # a thread of an earlier test may still be ending
     async with make_client(cluster) as client:
         await client.status()
-        assert "raftctl-futures" not in [thread.name for thread in set(threading.enumerate()) - before]
+        names = {thread.name for thread in set(threading.enumerate()) - before}
+        assert not names & {"raftctl-futures", "raftctl-callbacks"}

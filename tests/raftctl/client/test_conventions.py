@@ -1,0 +1,207 @@
+"""SDK-wide rules for selectors, errors, callbacks and cleanup. Most cases are derived from method signatures."""
+
+import inspect
+import multiprocessing
+import pickle
+import queue
+import re
+from collections.abc import Callable, Iterator
+from fractions import Fraction
+from typing import Any
+
+import pytest
+
+from raftctl import Client, Condition, Dependency, Graph, GraphTask, Submission, TaskState
+from raftctl.client import errors, pickling
+from raftd.scheduler.state.resources import new_needs
+from tests.raftctl.harness.clients import make_client
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.waiting import wait_until
+
+DEADLINE_S = 20
+FILTERS = ("tasks", "watch")  # here an unknown id matches nothing
+REQUIRED = {"priority": 1, "name": "INT", "attempt": 1, "directory": "unused", "task_ids": "t1", "ids": "t1"}
+
+
+def find_parameters(pattern: str) -> list[tuple[str, str]]:
+    """Return the public methods and parameters whose ``name: annotation`` matches."""
+    return [
+        (method, name)
+        for method, function in inspect.getmembers(Client, inspect.isfunction)
+        for name, parameter in inspect.signature(function).parameters.items()
+        if method[0] != "_" and re.search(pattern, str(parameter))
+    ]
+
+
+SELECTORS = find_parameters("Selector")
+
+
+def invoke(client: Client, method: str, name: str, value: object) -> Any:
+    function = getattr(client, method)
+    parameters = inspect.signature(function).parameters
+    kwargs = {key: REQUIRED.get(key) for key, item in parameters.items() if item.default is item.empty}
+    kwargs |= {name: value} | ({"from_index": 1, "to_index": 1} if method == "watch" else {})
+    args = [kwargs.pop(key) for key, item in parameters.items() if item.kind is item.VAR_POSITIONAL]
+    result = function(*args, **kwargs)
+    return list(result) if isinstance(result, Iterator) else result
+
+
+@pytest.fixture
+def client(cluster: ThreadedCluster) -> Iterator[Client]:
+    with Client(cluster.endpoints) as client:
+        yield client
+
+
+def test_all_task_and_job_parameters_are_selectors() -> None:
+    assert find_parameters(r"^\*?((task|job)(_id)?s?|ids?|ident|work):") == SELECTORS
+
+
+@pytest.mark.parametrize(("method", "name"), SELECTORS)
+def test_all_selectors_have_the_same_outcome(
+    cluster: ThreadedCluster, client: Client, method: str, name: str
+) -> None:
+    is_job = name == "job_id"
+    accepted = client.submit(Submission("noop", name="x", array=range(1) if is_job else None))
+    if method not in ("retry", "purge"):  # these would change what the selectors mean
+        cluster.end("t1")
+
+    def outcome(selector: object) -> str:
+        try:
+            return re.sub(r"ReadInfo\(.*?\)|time_ms=\d+", "", repr(invoke(client, method, name, selector)))
+        except errors.RaftdError as error:
+            return repr(error)
+
+    expected = outcome("j1" if is_job else "t1")
+    assert cluster.rpc_count("WhoAmI") == 0, "an id needs no lookup"
+    for selector in (accepted, "x", "last", client.job("j1") if is_job else client.task("t1")):
+        assert outcome(selector) == expected
+
+
+@pytest.mark.parametrize(("method", "name"), [case for case in SELECTORS if case[0] not in FILTERS])
+def test_unknown_ids_raise(client: Client, method: str, name: str) -> None:
+    with pytest.raises(errors.NotFound):
+        invoke(client, method, name, "j99" if name == "job_id" else "t99")
+
+
+def test_known_ids_are_processed_before_raising(client: Client) -> None:
+    accepted = client.submit(Submission("noop"))
+    with pytest.raises(errors.TaskNotFound):
+        client.cancel("t99", accepted)
+    assert client.task(accepted).state is TaskState.CANCELLED
+    assert [method for method, _ in find_parameters("missing_ok")] == [
+        *dict(find_parameters(r"^\*.*Selector"))
+    ]
+
+
+def test_dependencies_and_futures_are_selectors(client: Client) -> None:
+    assert client.task(client.call(abs, 1)).task_id == "t1"
+    client.submit(Submission("noop", name="x"))
+    submission = Submission("noop", after=["x:any", client.call(abs, 1)])
+    submitted: list[Any] = [client.submit(submission), *client.submit_many([submission])]
+    submitted.append(client.submit_graph(Graph([GraphTask(submission)])))
+    expected = (Dependency("t2", Condition.ANY), Dependency("t3"))
+    assert [task.waiting_for for task in client.tasks(task_ids=submitted)] == [expected] * 3
+    with pytest.raises(errors.InvalidRequest, match="'x'"):
+        client.with_options(after="x")
+
+
+def test_a_wait_timeout_is_a_picklable_timeout_error(client: Client) -> None:
+    with pytest.raises(TimeoutError) as caught:
+        client.wait(client.submit(Submission("noop")), timeout_s=0)
+    copy = pickle.loads(pickle.dumps(caught.value))
+    assert (type(copy), vars(copy)) == (errors.WaitTimedOut, vars(caught.value))
+
+
+@pytest.mark.parametrize(("method", "name"), find_parameters(r"^(?!fn:).*Callable"))
+def test_async_callbacks_are_rejected(client: Client, method: str, name: str) -> None:
+    async def callback(_: object) -> None: ...
+
+    with pytest.raises(TypeError, match="awaited"):
+        getattr(client, method)("t1", **{name: callback})
+
+
+def test_iterable_arguments_may_use_the_client(client: Client) -> None:
+    def items() -> Iterator[object]:
+        yield from client.tasks()
+        raise ZeroDivisionError
+
+    for method, name in find_parameters(r"^\*.*Selector|^(?!\*).*(Iterable|Sequence)"):
+        with pytest.raises(ZeroDivisionError):
+            invoke(client, method, name, items())
+
+
+def test_blocking_in_a_callback_raises(cluster: ThreadedCluster, client: Client) -> None:
+    cluster.submit()
+    cluster.end("t1")
+    future = client.call(abs, 1)
+    callbacks: list[Any] = [client.result, lambda _: future.result(), lambda _: client.close()]
+    for callback in callbacks:
+        with pytest.raises(RuntimeError, match="event loop"):
+            client.wait("t1", on_ended=callback)
+
+
+def raiser(error: BaseException) -> Callable[[object], None]:
+    def callback(_: object) -> None:
+        raise error
+
+    return callback
+
+
+async def test_callback_exceptions_are_unchanged(cluster: ThreadedCluster, client: Client) -> None:
+    cluster.submit()
+    cluster.end("t1")
+    ordinary = (TimeoutError(), errors.Unavailable("mine"))
+    for error in (*ordinary, SystemExit(), StopIteration()):
+        with pytest.raises(type(error)) as caught:
+            client.wait("t1", on_ended=raiser(error))
+        assert caught.value is error
+    async with make_client(cluster) as async_client:
+        for error in ordinary:
+            with pytest.raises(type(error)) as caught:
+                await async_client.wait("t1", on_ended=raiser(error))
+            assert caught.value is error
+
+
+@pytest.mark.usefixtures("slots")
+def test_a_done_callback_may_wait_for_another_call(cluster: ThreadedCluster, client: Client) -> None:
+    results = queue.Queue[Fraction]()
+    cluster.hold()
+    client.call(Fraction, 1).add_done_callback(lambda _: results.put(client.call(Fraction, 2).result()))
+    cluster.hold(held=False)
+    assert results.get(timeout=DEADLINE_S) == 2
+
+
+@pytest.mark.usefixtures("slots")
+@pytest.mark.parametrize(
+    ("keep", "use"),
+    [
+        (lambda client: client.admin, lambda admin: admin.members()),
+        (lambda client: client.tasks(), list),
+        (lambda client: client.with_options(retries=1), lambda caller: caller.call(abs, 1).result()),
+        (lambda client: client.call(abs, 1), lambda future: future.result()),
+        (lambda client: client.with_options(name="x").map(abs, [1]), lambda futures: futures[0].result()),
+    ],
+)
+def test_a_collected_client_closes_after_its_last_use(cluster: ThreadedCluster, keep: Any, use: Any) -> None:
+    def abandon() -> Any:
+        cluster.hold()
+        client = Client(cluster.endpoints)
+        loop, kept = client._thread.loop, keep(client)
+        del client
+        cluster.hold(held=False)
+        use(kept)
+        return loop
+
+    with pytest.warns(ResourceWarning, match="unclosed"):
+        wait_until(abandon().is_closed, DEADLINE_S, "the loop is closed")
+
+
+def test_a_multiprocessing_lock_is_rejected_with_an_alternative() -> None:
+    with pytest.raises(RuntimeError, match=r"RLock .*Manager"):
+        pickling.dump_call(print, (multiprocessing.get_context("fork").RLock(),), {})
+
+
+def test_n_tasks_that_request_one_nth_share_a_gpu() -> None:
+    for n in range(1, 1001):
+        assert new_needs("", 1 / n, {}).milli_gpus == 1000 // n
+        assert new_needs("", n / 1000, {}).milli_gpus == n
