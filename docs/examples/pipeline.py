@@ -17,7 +17,7 @@ def main() -> None:
     join = GraphTask(Submission("shell", ("sh", "-c", "cat *.txt"), inputs=files))
     with Client() as client:
         accepted = client.submit_graph(Graph((*squares, join), name="squares"))
-        client.wait_job(accepted.job_id, timeout_s=60)
+        client.wait_job(accepted.job_id, timeout=60)
         print(client.result(accepted.task_ids[-1]).decode(), end="")
 
 

@@ -6,13 +6,29 @@ member. Anything else raises a TypeError that names the argument but omits its v
 
 import functools
 import inspect
+import math
 import os
+import sys
+import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from enum import StrEnum
 from numbers import Integral, Real
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    TypeAlias,
+    TypeVar,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+    overload,
+)
 
 from msgspec.structs import force_setattr
 
@@ -21,6 +37,26 @@ from raftctl.base.record import Record
 T = TypeVar("T")
 Input = TypeVar("Input")
 Method = TypeVar("Method", bound=Callable[..., Any])
+
+Duration: TypeAlias = float | timedelta
+"""A number of seconds, or a ``timedelta``."""
+
+DEPRECATED_NAMES = {
+    "timeout_s": "timeout",
+    "unreachable_timeout_s": "unreachable_timeout",
+    "leader_timeout_s": "leader_timeout",
+    "answer_s": "response_timeout",
+    "deadline_ms": "deadline",
+    "duration_ms": "duration",
+    "max_age_ms": "max_age",
+    "older_than_ms": "older_than",
+    "time_limit_ms": "time_limit",
+    "run_timeout_ms": "run_timeout",
+    "queue_timeout_ms": "queue_timeout",
+    "delay_ms": "delay",
+    "grace_ms": "grace",
+}
+"""The replacement for each deprecated parameter. An old name keeps the unit of its suffix."""
 
 _SEQUENCES = (tuple, Iterable, Sequence, Collection)
 _UNIONS = (UnionType, Union)
@@ -31,9 +67,46 @@ _COERCIONS: dict[type, tuple[Any, Callable[[Any], object]]] = {
     str: (os.PathLike, os.fsdecode),
     bytes: (bytearray | memoryview, bytes),
 }
-_EXAMPLES = {"mem": "'8G'", "array": "range(3), or ArrayRange.each(values)"}
+_EXAMPLES = {"backoff": "(1, 60)", "mem": "'8G'", "array": "range(3), or ArrayRange.each(values)"}
 
 _get_type_hints = functools.cache(get_type_hints)
+
+
+@overload
+def to_s(duration: Duration) -> float: ...
+@overload
+def to_s(duration: None) -> None: ...
+def to_s(duration: Duration | None) -> float | None:
+    """Convert a duration to seconds."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def to_ms(duration: Duration) -> int:
+    """Convert a duration to milliseconds. Only zero yields 0, which often means "unlimited"."""
+    seconds = to_s(duration)
+    if not 0 <= seconds < math.inf:
+        raise ValueError(f"invalid duration {seconds:g} s: expected a finite, non-negative value")
+    return max(1, round(seconds * 1000)) if seconds else 0
+
+
+def rename_deprecated(function: str, kwargs: dict[str, Any], parameters: Collection[str]) -> None:
+    """Replace deprecated names of `parameters` in `kwargs`, with a warning. Raises TypeError if both names are used."""
+    for old in [name for name in kwargs if DEPRECATED_NAMES.get(name) in parameters]:
+        new = DEPRECATED_NAMES[old]
+        if new in kwargs:
+            raise TypeError(f"{function}: {old} cannot be used with {new}; try: omit {old}")
+        value = coerce_argument(function, old, kwargs.pop(old), float | None)
+        kwargs[new] = value / 1000 if value and old.endswith("_ms") else value
+        message = f"{function}: {old} is deprecated; use {new}, in seconds or as a timedelta"
+        warnings.warn(message, DeprecationWarning, stacklevel=_find_stacklevel())
+
+
+def _find_stacklevel() -> int:
+    """Return the ``stacklevel`` that attributes the calling function's warning to user code."""
+    frame, level = sys._getframe(1), 1  # noqa: SLF001  # a documented function
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("raftctl.", "joblib.")):
+        frame, level = frame.f_back, level + 1
+    return level
 
 
 class Coerced(Generic[T, Input]):
@@ -59,7 +132,7 @@ def _coerce(value: Any, expected: Any) -> Any:
         return value
     origin, args = get_origin(expected) or expected, get_args(expected)
     if origin in _UNIONS:
-        if type(value) in args:
+        if type(value) in args or (type(value) is int and float in args):
             return value
         for member in args[1:]:
             with suppress(_TypeMismatch):
@@ -130,6 +203,8 @@ def validate_call(method: Method) -> Method:
 
     def wrapper(self: object, /, *args: Any, **kwargs: Any) -> Any:
         types = _get_type_hints(method)
+        if kwargs:
+            rename_deprecated(label, kwargs, types)
         positional = [
             coerce_argument(label, name, value, types[name]) for name, value in zip(names, args, strict=False)
         ]

@@ -97,7 +97,7 @@ def _create_client(options: GlobalOptions) -> AsyncClient:
     if len(endpoints.addresses) > 1:
         # Try the cached leader first, so that an unreachable first node does not delay every command.
         endpoints = replace(endpoints, last_leader=last.load_leader(), note_leader=last.save_leader)
-    return AsyncClient(endpoints, timeout_s=options.configured_timeout_s())
+    return AsyncClient(endpoints, timeout=options.configured_timeout_s())
 
 
 class _MissingClient:

@@ -274,7 +274,7 @@ async def _fetch_recent(options: GlobalOptions, *, jobs: bool) -> Candidates:
     running = tuple((name, address) for name, address in endpoints.addresses if name not in unavailable)
     if not running:
         return {}
-    client = AsyncClient(replace(endpoints, addresses=running), timeout_s=RPC_TIMEOUT_S)
+    client = AsyncClient(replace(endpoints, addresses=running), timeout=RPC_TIMEOUT_S)
     try:
         async with client, asyncio.timeout(RPC_TIMEOUT_S):
             if jobs:

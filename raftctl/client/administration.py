@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from pathlib import Path
 
-from raftctl.base.arguments import validate_methods
+from raftctl.base.arguments import Duration, to_ms, to_s, validate_methods
 from raftctl.client import errors, wire
 from raftctl.client import nodes as n
 from raftctl.client.blobs.backups import IDLE_TIMEOUT_S, write_backup
@@ -22,7 +22,7 @@ from raftd.scheduler.state.resources import check_labels
 class Administration:
     """Cluster administration methods, available as ``client.admin``.
 
-    Unless noted otherwise, `timeout_s` is the total timeout in seconds (None uses the client's), and `node` is a node
+    Unless noted otherwise, `timeout` is the total timeout in seconds (None uses the client's), and `node` is a node
     name or address. Methods raise a `RaftdError` if no node responds in time.
     """
 
@@ -32,7 +32,7 @@ class Administration:
 
     # --- members and leadership ---------------------------------------------------------------------------------------
 
-    async def members(self, *, timeout_s: float | None = None) -> n.Membership:
+    async def members(self, *, timeout: Duration | None = None) -> n.Membership:
         """Return the cluster membership according to the leader.
 
         Without a leader, the node with the highest applied index responds, and ``leads`` is False.
@@ -40,7 +40,7 @@ class Administration:
         Raises:
             NodeUnreachable: no node responds.
         """
-        limit_s = self._sender.resolve_timeout(timeout_s)
+        limit_s = self._sender.resolve_timeout(timeout)
         results = await probe.probe_all(self._router, min(limit_s, timeouts.CLUSTER_PROBE_S))
         if probe.find_leader(results.infos.values()) is None:
             await results.query_reported_leader()
@@ -59,7 +59,7 @@ class Administration:
         *,
         learner: bool = False,
         replaces: str = "",
-        timeout_s: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Add a member and return the log index of the change. Idempotent.
 
@@ -81,9 +81,9 @@ class Administration:
         request = admin.AddMemberRequest(
             name=name, store_id=store_id, address=address, learner=learner, replaces=replaces
         )
-        return (await self._sender.call_once(lambda s: s.admin.AddMember, request, timeout_s)).index
+        return (await self._sender.call_once(lambda s: s.admin.AddMember, request, timeout)).index
 
-    async def promote_member(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
+    async def promote_member(self, name: str, *, force: bool = False, timeout: Duration | None = None) -> int:
         """Promote a learner to voter once it has caught up, and return the log index of the change.
 
         Args:
@@ -95,9 +95,9 @@ class Administration:
             RaftdError: see `add_member`.
         """
         request = admin.PromoteMemberRequest(name=name, force=force)
-        return (await self._sender.call_once(lambda s: s.admin.PromoteMember, request, timeout_s)).index
+        return (await self._sender.call_once(lambda s: s.admin.PromoteMember, request, timeout)).index
 
-    async def remove_member(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
+    async def remove_member(self, name: str, *, force: bool = False, timeout: Duration | None = None) -> int:
         """Remove a member and return the log index of the change.
 
         The other voters first verify or fetch replicas of its blobs. Its data directory can never rejoin the cluster.
@@ -105,14 +105,14 @@ class Administration:
         Args:
             name: the member's name.
             force: skip the replica check. Blobs stored only on this member are lost.
-            timeout_s: includes replication time. Use `check_departure` to replicate without a time limit.
+            timeout: includes replication time. Use `check_departure` to replicate without a time limit.
 
         Raises:
             InvalidChange: some of its blobs would be under-replicated.
             RaftdError: see `add_member`.
         """
         request = admin.RemoveMemberRequest(name=name, force=force)
-        return (await self._sender.call_once(lambda s: s.admin.RemoveMember, request, timeout_s)).index
+        return (await self._sender.call_once(lambda s: s.admin.RemoveMember, request, timeout)).index
 
     async def check_departure(self, name: str, successor: str = "") -> tuple[bool, int, int | None]:
         """Have the other voters verify or fetch the blobs of a decommissioning or removed member.
@@ -136,7 +136,7 @@ class Administration:
         output_count = response.lacking_output_count if response.HasField("lacking_output_count") else None
         return response.is_done, response.lacking_count, output_count
 
-    async def transfer_leadership(self, target: str = "", *, timeout_s: float | None = None) -> n.Leadership:
+    async def transfer_leadership(self, target: str = "", *, timeout: Duration | None = None) -> n.Leadership:
         """Transfer leadership to another voter, wait for it to take over, and return the new leader and term.
 
         Args:
@@ -147,7 +147,7 @@ class Administration:
             TransferFailed: the target was not elected; the leader is unchanged.
         """
         request = admin.TransferLeadershipRequest(target=target)
-        response = await self._sender.call_once(lambda s: s.admin.TransferLeadership, request, timeout_s)
+        response = await self._sender.call_once(lambda s: s.admin.TransferLeadership, request, timeout)
         return n.Leadership(response.leader, response.term)
 
     async def why_no_leader(self) -> errors.RaftdError:
@@ -156,7 +156,7 @@ class Administration:
 
     # --- individual nodes ---------------------------------------------------------------------------------------------
 
-    async def node_info(self, node: str, *, timeout_s: float | None = None) -> n.NodeInfo:
+    async def node_info(self, node: str, *, timeout: Duration | None = None) -> n.NodeInfo:
         """Return a node's self-reported identity and state. Works without a leader.
 
         Specify workers by name. A member proxies the request, because clients only send their tokens to members.
@@ -165,7 +165,7 @@ class Administration:
             NodeNotFound: no node has this name.
             NodeUnreachable: the node does not respond.
         """
-        limit_s, request = self._sender.resolve_timeout(timeout_s), admin.NodeInfoRequest()
+        limit_s, request = self._sender.resolve_timeout(timeout), admin.NodeInfoRequest()
         try:
             address, worker = await self._resolve(node, limit_s), ""
         except errors.NodeNotFound:
@@ -173,27 +173,27 @@ class Administration:
         response = await self._router.call_node(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
         return wire.NODE_INFO.from_message(response)
 
-    async def node_infos(self, *, timeout_s: float = timeouts.CLUSTER_PROBE_S) -> dict[str, n.NodeInfo]:
+    async def node_infos(self, *, timeout: Duration = timeouts.CLUSTER_PROBE_S) -> dict[str, n.NodeInfo]:
         """Return the `NodeInfo` of every known, reachable node, keyed by name."""
-        return (await probe.probe_all(self._router, timeout_s)).infos
+        return (await probe.probe_all(self._router, to_s(timeout))).infos
 
     async def ask_all_nodes(
-        self, *, timeout_s: float = timeouts.CLUSTER_PROBE_S
+        self, *, timeout: Duration = timeouts.CLUSTER_PROBE_S
     ) -> tuple[dict[str, n.NodeInfo], tuple[str, ...]]:
         """Discover all members; return the reachable ones' `NodeInfo` by name, and the unreachable ones' names.
 
         Raises:
             NodeUnreachable: no node responds.
         """
-        results = await probe.probe_all(self._router, timeout_s)
+        results = await probe.probe_all(self._router, to_s(timeout))
         if not results.infos:
             raise diagnosis.unreachable_error(self._router)
-        await probe.discover_members(self._router, timeout_s)
+        await probe.discover_members(self._router, to_s(timeout))
         await results.query_new()
         return results.infos, results.unreachable_names()
 
     def watch_raft(
-        self, *, follow: bool = True, answer_s: float = timeouts.CLUSTER_PROBE_S
+        self, *, follow: bool = True, response_timeout: Duration = timeouts.CLUSTER_PROBE_S
     ) -> AsyncGenerator[n.RaftUpdate, None]:
         """Stream Raft events, such as elections, votes and partitions, from all nodes. Works without a leader.
 
@@ -201,15 +201,15 @@ class Administration:
 
         Args:
             follow: keep streaming new events.
-            answer_s: the timeout for each node's first response, in seconds.
+            response_timeout: the timeout for each node's first response, in seconds.
 
         Raises:
             NodeUnreachable: no node responds.
         """
-        return RaftWatcher(self._router, answer_s).watch(follow=follow)
+        return RaftWatcher(self._router, to_s(response_timeout)).watch(follow=follow)
 
     async def read_log(
-        self, node: str, *, entry_count: int = 20, only_terms: bool = False, timeout_s: float | None = None
+        self, node: str, *, entry_count: int = 20, only_terms: bool = False, timeout: Duration | None = None
     ) -> n.NodeLog:
         """Return the tail of a node's Raft log. Works without a leader.
 
@@ -218,13 +218,13 @@ class Administration:
             only_terms: omit entry contents, which is much cheaper for the node.
         """
         request = admin.ReadLogRequest(entry_count=entry_count, only_terms=only_terms)
-        response = await self._call(node, lambda s: s.admin.ReadLog, request, timeout_s)
+        response = await self._call(node, lambda s: s.admin.ReadLog, request, timeout)
         return wire.NODE_LOG.from_message(response)
 
-    async def take_snapshot(self, node: str, *, timeout_s: float | None = None) -> n.SnapshotTaken:
+    async def take_snapshot(self, node: str, *, timeout: Duration | None = None) -> n.SnapshotTaken:
         """Make a node snapshot its state and compact its log. Return the snapshot's metadata."""
         request = admin.TakeSnapshotRequest()
-        response = await self._call(node, lambda s: s.admin.TakeSnapshot, request, timeout_s)
+        response = await self._call(node, lambda s: s.admin.TakeSnapshot, request, timeout)
         name = self._router.nodes.name_of(node) if ":" in node else node
         return n.SnapshotTaken(name, response.index, response.term, response.size_bytes, response.first_index)
 
@@ -235,7 +235,7 @@ class Administration:
         allow_missing: bool = False,
         without_results: bool = False,
         force: bool = False,
-        timeout_s: float = IDLE_TIMEOUT_S,
+        timeout: Duration = IDLE_TIMEOUT_S,
     ) -> BackupReport:
         """Take an online backup of everything the cluster has accepted, and return a summary of its contents.
 
@@ -247,7 +247,7 @@ class Administration:
             allow_missing: continue if some inputs or results are unavailable.
             without_results: omit the results and output files of finished tasks, unless other tasks need them.
             force: overwrite any existing file.
-            timeout_s: fail over to another node after this many seconds without data.
+            timeout: fail over to another node after this many seconds without data.
 
         Raises:
             Rejected: the file exists and is not a backup of this cluster.
@@ -255,25 +255,25 @@ class Administration:
             OSError: the file cannot be written.
         """
         request = admin.BackupRequest(allow_missing=allow_missing, without_results=without_results)
-        return await write_backup(self._router, Path(path), request, timeout_s, force=force)
+        return await write_backup(self._router, Path(path), request, to_s(timeout), force=force)
 
     # --- replicated state ---------------------------------------------------------------------------------------------
 
     async def set_eligibility(
-        self, node: str, eligibility: str, *, deadline_ms: int = 0, timeout_s: float | None = None
+        self, node: str, eligibility: str, *, deadline: Duration = 0, timeout: Duration | None = None
     ) -> int:
         """Set a node's scheduling eligibility, and return the number of tasks still running on it.
 
         Args:
             node: the node's name.
             eligibility: ``ready``, ``cordoned`` or ``draining``.
-            deadline_ms: when draining, requeue the remaining tasks after this many milliseconds; 0 means never.
+            deadline: when draining, requeue the remaining tasks after this many seconds; 0 means never.
 
         Raises:
             NodeNotFound: no node has this name.
         """
-        request = admin.SetEligibilityRequest(node=node, eligibility=eligibility, deadline_ms=deadline_ms)
-        return (await self._sender.call_once(lambda s: s.admin.SetEligibility, request, timeout_s)).running
+        request = admin.SetEligibilityRequest(node=node, eligibility=eligibility, deadline_ms=to_ms(deadline))
+        return (await self._sender.call_once(lambda s: s.admin.SetEligibility, request, timeout)).running
 
     async def set_labels(
         self,
@@ -281,7 +281,7 @@ class Administration:
         *,
         set_: Mapping[str, str] | None = None,
         remove: Iterable[str] = (),
-        timeout_s: float | None = None,
+        timeout: Duration | None = None,
     ) -> dict[str, str]:
         """Update a node's labels and return the full set.
 
@@ -291,9 +291,9 @@ class Administration:
         """
         check_labels((set_ or {}).items())
         request = admin.SetLabelsRequest(node=node, set=dict(set_ or {}), remove=list(remove))
-        return dict((await self._sender.call_once(lambda s: s.admin.SetLabels, request, timeout_s)).labels)
+        return dict((await self._sender.call_once(lambda s: s.admin.SetLabels, request, timeout)).labels)
 
-    async def declare_node_dead(self, node: str, *, timeout_s: float | None = None) -> None:
+    async def declare_node_dead(self, node: str, *, timeout: Duration | None = None) -> None:
         """Reschedule an unreachable node's tasks immediately. You must ensure that nothing still runs there.
 
         Raises:
@@ -301,9 +301,9 @@ class Administration:
             Rejected: the node's lease has not expired.
         """
         request = admin.DeclareDeadRequest(node=node)
-        await self._sender.call_once(lambda s: s.admin.DeclareDead, request, timeout_s)
+        await self._sender.call_once(lambda s: s.admin.DeclareDead, request, timeout)
 
-    async def forget_node(self, node: str, *, force: bool = False, timeout_s: float | None = None) -> None:
+    async def forget_node(self, node: str, *, force: bool = False, timeout: Duration | None = None) -> None:
         """Delete the record of a lost node that is not a member.
 
         Args:
@@ -315,16 +315,16 @@ class Administration:
             Rejected: the node is up, or is a member.
         """
         request = admin.ForgetNodeRequest(node=node, force=force)
-        await self._sender.call_once(lambda s: s.admin.ForgetNode, request, timeout_s)
+        await self._sender.call_once(lambda s: s.admin.ForgetNode, request, timeout)
 
-    async def settings(self, *, timeout_s: float | None = None) -> tuple[n.Setting, ...]:
+    async def settings(self, *, timeout: Duration | None = None) -> tuple[n.Setting, ...]:
         """Return the replicated settings: limits, retention, leases."""
         request = admin.GetSettingsRequest()
-        response = await self._sender.call_once(lambda s: s.admin.GetSettings, request, timeout_s)
+        response = await self._sender.call_once(lambda s: s.admin.GetSettings, request, timeout)
         return tuple(map(wire.SETTING.from_message, response.settings))
 
     async def set_settings(
-        self, changes: Mapping[str, int], *, timeout_s: float | None = None
+        self, changes: Mapping[str, int], *, timeout: Duration | None = None
     ) -> tuple[n.Setting, ...]:
         """Update replicated settings atomically, and return all settings.
 
@@ -332,27 +332,27 @@ class Administration:
             InvalidRequest: a name is unknown, or a value is out of range.
         """
         request = admin.SetSettingsRequest(changes=dict(changes))
-        response = await self._sender.call_once(lambda s: s.admin.SetSettings, request, timeout_s)
+        response = await self._sender.call_once(lambda s: s.admin.SetSettings, request, timeout)
         return tuple(map(wire.SETTING.from_message, response.settings))
 
     async def invite(
-        self, name: str, role: str, *, duration_ms: int = 0, timeout_s: float | None = None
+        self, name: str, role: str, *, duration: Duration = 0, timeout: Duration | None = None
     ) -> str:
         """Create an invitation for a user or for workers, and return its token. The cluster stores only a digest.
 
         Args:
             name: the invitation's name.
             role: ``worker``, ``submitter``, ``viewer`` or ``operator``.
-            duration_ms: the token's lifetime; 0 means until it is revoked.
+            duration: the token's lifetime in seconds; 0 means until it is revoked.
 
         Raises:
             NameTaken: an invitation with this name already exists.
         """
-        request = admin.InviteRequest(name=name, role=role, duration_ms=duration_ms)
-        return (await self._sender.call_once(lambda s: s.admin.Invite, request, timeout_s)).token
+        request = admin.InviteRequest(name=name, role=role, duration_ms=to_ms(duration))
+        return (await self._sender.call_once(lambda s: s.admin.Invite, request, timeout)).token
 
     async def uninvite(
-        self, name: str, *, now: bool = False, timeout_s: float | None = None
+        self, name: str, *, now: bool = False, timeout: Duration | None = None
     ) -> dict[str, int]:
         """Revoke an invitation. Its workers finish their running tasks and then leave.
 
@@ -366,33 +366,33 @@ class Administration:
             NotFound: no invitation has this name.
         """
         request = admin.UninviteRequest(name=name, now=now)
-        response = await self._sender.call_once(lambda s: s.admin.Uninvite, request, timeout_s)
+        response = await self._sender.call_once(lambda s: s.admin.Uninvite, request, timeout)
         return dict(sorted(response.workers.items()))
 
-    async def renew_key(self, certificates: str = "", *, timeout_s: float | None = None) -> n.KeyRenewal:
+    async def renew_key(self, certificates: str = "", *, timeout: Duration | None = None) -> n.KeyRenewal:
         """Advance the rotation of the signing key and cluster token by one step, as ``cluster renew-key`` does.
 
         Args:
             certificates: empty to start. Afterwards, those from the previous response, once saved to your join file.
         """
         request = admin.RenewKeyRequest(certificates=certificates)
-        response = await self._sender.call_once(lambda s: s.admin.RenewKey, request, timeout_s)
+        response = await self._sender.call_once(lambda s: s.admin.RenewKey, request, timeout)
         return n.KeyRenewal(response.certificates, dict(response.missing), response.ended)
 
-    async def invitations(self, *, timeout_s: float | None = None) -> tuple[n.Invitation, ...]:
+    async def invitations(self, *, timeout: Duration | None = None) -> tuple[n.Invitation, ...]:
         """Return the invitations that are valid or still have workers, oldest first."""
         request = admin.GetInvitationsRequest()
-        response = await self._sender.call_once(lambda s: s.admin.GetInvitations, request, timeout_s)
+        response = await self._sender.call_once(lambda s: s.admin.GetInvitations, request, timeout)
         return tuple(
             n.Invitation(row.name, row.role, row.left_ms or None, row.state, tuple(row.workers))
             for row in response.invitations
         )
 
     async def _call(
-        self, node: str, method: UnaryRpc[Req, Res], request: Req, timeout_s: float | None
+        self, node: str, method: UnaryRpc[Req, Res], request: Req, timeout: Duration | None
     ) -> Res:
         """Send an RPC to one node, without retries."""
-        limit_s = self._sender.resolve_timeout(timeout_s)
+        limit_s = self._sender.resolve_timeout(timeout)
         return await self._router.call_node(await self._resolve(node, limit_s), method, request, limit_s)
 
     async def _resolve(self, node: str, timeout_s: float) -> str:

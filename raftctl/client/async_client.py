@@ -16,7 +16,7 @@ from typing import Any, Never, Self, TypeVar
 
 from msgspec.structs import replace
 
-from raftctl.base.arguments import validate_call, validate_methods
+from raftctl.base.arguments import Duration, to_ms, to_s, validate_call, validate_methods
 from raftctl.base.identifiers import is_id, is_job, is_task_id
 from raftctl.client import errors, wire
 from raftctl.client import models as m
@@ -68,13 +68,15 @@ class AsyncClient(Caller, FileTransfers):
         *,
         address: str | None = None,
         token: str | None = None,
-        timeout_s: float | None = None,
-        unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
+        timeout: Duration | None = None,
+        unreachable_timeout: Duration = UNREACHABLE_TIMEOUT_S,
         max_in_flight: int = MAX_IN_FLIGHT,
     ) -> None:
         """Create a client. It connects on the first request. See `Client` for the arguments."""
         endpoints = find_endpoints(cluster, address, token)
-        self._connection = connection = Connection(endpoints, timeout_s, unreachable_timeout_s, max_in_flight)
+        self._connection = connection = Connection(
+            endpoints, to_s(timeout), to_s(unreachable_timeout), max_in_flight
+        )
         self._router, self._sender = connection.router, connection.sender
         Caller.__init__(self, connection.maps, connection.runtime_env)
         FileTransfers.__init__(self, self._sender, connection.driver.on_contact, connection.keepalive)
@@ -123,13 +125,13 @@ class AsyncClient(Caller, FileTransfers):
         return accepted
 
     async def submit_many(
-        self, submissions: Sequence[m.Submission], timeout_s: float | None = None
+        self, submissions: Sequence[m.Submission], timeout: Duration | None = None
     ) -> list[m.Accepted | Exception]:
         """Submit several tasks in one batch.
 
         Args:
             submissions: the tasks and job arrays.
-            timeout_s: seconds to retry. None uses the client's timeout.
+            timeout: seconds to retry. None uses the client's timeout.
 
         Returns:
             For each submission, its ids or the error that rejected it.
@@ -139,7 +141,7 @@ class AsyncClient(Caller, FileTransfers):
             UnknownName: a name in `Submission.after` matches nothing. No task is submitted.
         """
         resolved = [await self._resolve_after(item) if item.after else item for item in submissions]
-        return await self._submit_many(resolved, timeout_s)
+        return await self._submit_many(resolved, timeout)
 
     async def _resolve_after(self, submission: m.Submission) -> m.Submission:
         if all(is_id(dependency.id) for dependency in submission.after):
@@ -151,9 +153,9 @@ class AsyncClient(Caller, FileTransfers):
         return replace(submission, after=after)
 
     async def _submit_many(
-        self, submissions: Sequence[m.Submission], timeout_s: float | None
+        self, submissions: Sequence[m.Submission], timeout: Duration | None
     ) -> list[m.Accepted | Exception]:
-        connection, timeout_s = self._connection, self._sender.resolve_timeout(timeout_s)
+        connection, timeout_s = self._connection, self._sender.resolve_timeout(timeout)
         messages, invalid, blobs = requests.encode_submissions(submissions, connection.runtime_env)
         try:
             if blobs:
@@ -184,7 +186,7 @@ class AsyncClient(Caller, FileTransfers):
                 break
         return outcomes
 
-    async def submit_graph(self, graph: m.Graph, *, timeout_s: float | None = None) -> m.Accepted:
+    async def submit_graph(self, graph: m.Graph, *, timeout: Duration | None = None) -> m.Accepted:
         """Atomically submit a task graph (DAG) as one job, and return the assigned ids. Raises like `submit`."""
         tasks = [replace(task, submission=await self._resolve_after(task.submission)) for task in graph.tasks]
         graph = replace(graph, tasks=tasks, request_id=graph.request_id or new_request_id())
@@ -200,7 +202,7 @@ class AsyncClient(Caller, FileTransfers):
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         response = await self._sender.call(
-            lambda s: s.scheduler.SubmitGraph, request, timeout_s, lambda r: set_request_age(r.graph)
+            lambda s: s.scheduler.SubmitGraph, request, timeout, lambda r: set_request_age(r.graph)
         )
         accepted = wire.unwrap_reply(response.reply)
         for submission in submissions:
@@ -243,7 +245,7 @@ class AsyncClient(Caller, FileTransfers):
     async def purge(
         self,
         *ids: m.Selector,
-        older_than_ms: int | None = None,
+        older_than: Duration | None = None,
         states: Iterable[m.TaskState | str] = (),
         missing_ok: bool = False,
     ) -> m.Purged:
@@ -251,17 +253,18 @@ class AsyncClient(Caller, FileTransfers):
 
         Args:
             *ids: the tasks and jobs to delete. Omit them to select by age.
-            older_than_ms: delete records that finished more than this many milliseconds ago.
-            states: restrict `older_than_ms` to tasks in these states.
+            older_than: delete records that finished more than this many seconds ago.
+            states: restrict `older_than` to tasks in these states.
             missing_ok: see `cancel`.
         """
+        age_ms = None if older_than is None else to_ms(older_than)
         targets = [ident for item in await selectors.resolve(self, ids, own=True) for ident in item.ids]
         task_ids = [ident for ident in targets if not is_job(ident)]
         parts = [task_ids[i : i + PURGE_BATCH_SIZE] for i in range(0, len(task_ids), PURGE_BATCH_SIZE)]
         parts += [[ident] for ident in targets if is_job(ident)]
         wire_states = [wire.encode_state(state) for state in states]
         results = [
-            await self._purge(pb.PurgeRequest(ids=part, older_than_ms=older_than_ms, states=wire_states))
+            await self._purge(pb.PurgeRequest(ids=part, older_than_ms=age_ms, states=wire_states))
             for part in parts or [[]]
         ]
         rejections = tuple(error for batch in results for error in batch.refused)
@@ -518,7 +521,7 @@ class AsyncClient(Caller, FileTransfers):
         *,
         labels: Mapping[str, str] | None = None,
         kinds: Iterable[str] = (),
-        time_limit_ms: int = 0,
+        time_limit: Duration = 0,
     ) -> m.Demand:
         """Return the backlog and the number of additional workers that it would fill, for autoscaling.
 
@@ -526,12 +529,14 @@ class AsyncClient(Caller, FileTransfers):
             slots: slots per worker.
             labels: the workers' labels, including ``mem`` and ``gpus`` if applicable.
             kinds: the task kinds that the workers allow. Empty means all.
-            time_limit_ms: a worker's lifetime in milliseconds, or 0 for no limit.
+            time_limit: a worker's lifetime in seconds, or 0 for no limit.
 
         Raises:
             InvalidRequest: the slot count or labels are invalid.
         """
-        request = pb.GetDemandRequest(slots=slots, labels=labels, kinds=kinds, time_limit_ms=time_limit_ms)
+        request = pb.GetDemandRequest(
+            slots=slots, labels=labels, kinds=kinds, time_limit_ms=to_ms(time_limit)
+        )
         return wire.DEMAND.from_message(await self._sender.call(lambda s: s.scheduler.GetDemand, request))
 
     async def tasks(
@@ -542,7 +547,7 @@ class AsyncClient(Caller, FileTransfers):
         name: str = "",
         name_pattern: str = "",
         search: str = "",
-        max_age_ms: int | None = None,
+        max_age: Duration | None = None,
         owner: str = "",
         task_ids: m.Selector | Iterable[m.Selector] | None = None,
         without_runs: bool = False,
@@ -559,7 +564,7 @@ class AsyncClient(Caller, FileTransfers):
             name: an exact task name.
             name_pattern: a name pattern with ``*`` and ``?`` wildcards.
             search: case-insensitive text to find in the title, values or reason. ``*`` is a wildcard.
-            max_age_ms: the maximum time since submission, in milliseconds.
+            max_age: the maximum time since submission, in seconds.
             owner: only this owner's tasks.
             task_ids: only these tasks. Unknown ids are ignored.
             without_runs: exclude tasks created by schedules.
@@ -585,7 +590,7 @@ class AsyncClient(Caller, FileTransfers):
             name=name,
             name_pattern=name_pattern,
             search=search,
-            max_age_ms=max_age_ms,
+            max_age_ms=None if max_age is None else to_ms(max_age),
             owner=owner,
             newest_first=newest_first,
             options=pb.ReadOptions(stale=stale),
@@ -609,32 +614,32 @@ class AsyncClient(Caller, FileTransfers):
     async def cluster_view(
         self,
         *,
-        timeout_s: float | None = None,
+        timeout: Duration | None = None,
         recent_count: int = RECENT_COUNT,
         stale: bool = False,
-        leader_timeout_s: float = LEADER_TIMEOUT_S,
+        leader_timeout: Duration = LEADER_TIMEOUT_S,
     ) -> ClusterView:
         """Query every node and combine the responses. Without a leader, the view is marked stale.
 
         Args:
-            timeout_s: seconds to wait for the leader's response.
+            timeout: seconds to wait for the leader's response.
             recent_count: the maximum number of recently finished tasks to include.
             stale: do not query the leader.
-            leader_timeout_s: seconds to wait for an election if there is no leader.
+            leader_timeout: seconds to wait for an election if there is no leader.
         """
-        timeout_s = self._sender.resolve_timeout(timeout_s)
+        timeout_s = self._sender.resolve_timeout(timeout)
         return await view_cluster(
-            self._router, timeout_s, recent_count, stale=stale, leader_timeout_s=leader_timeout_s
+            self._router, timeout_s, recent_count, stale=stale, leader_timeout_s=to_s(leader_timeout)
         )
 
     # --- watch and wait -----------------------------------------------------------------------------------------------
 
-    async def attempts(self, *, timeout_s: float | None = None) -> AttemptHistory:
+    async def attempts(self, *, timeout: Duration | None = None) -> AttemptHistory:
         """Return a compact history of all retained attempts. Works without a leader.
 
         It is read from a follower to offload the leader, so it may lag. To catch up, `watch` from its ``next_index``.
         """
-        return await read_history(self._router, self._sender.resolve_timeout(timeout_s))
+        return await read_history(self._router, self._sender.resolve_timeout(timeout))
 
     def from_follower(self) -> FollowerReads:
         """Return a reader that fetches state and changes from a follower, to offload the leader."""
@@ -664,7 +669,7 @@ class AsyncClient(Caller, FileTransfers):
         task_ids: m.Selector | Iterable[m.Selector],
         *,
         job_id: m.Selector = "",
-        timeout_s: float | None = None,
+        timeout: Duration | None = None,
         on_ended: Callable[[m.Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
     ) -> list[m.Task]:
@@ -674,7 +679,7 @@ class AsyncClient(Caller, FileTransfers):
             task_ids: one or more tasks, jobs and names. A name selects your newest submission with that name, plus any
                 unfinished ones. Older ones that are being cancelled are omitted from the result.
             job_id: a job whose `Job.task_ids` contains all the tasks. This reduces network traffic.
-            timeout_s: seconds to wait. None waits forever.
+            timeout: seconds to wait. None waits forever.
             on_ended: called with each task as it finishes or, for a job in `task_ids`, when the whole job does.
             on_interruption: called with the reason if the connection is lost. The client reconnects and keeps waiting.
 
@@ -693,7 +698,7 @@ class AsyncClient(Caller, FileTransfers):
             finished = await self._watcher.wait_tasks(ids, job, read, on_ended, on_interruption)
             return [finished[task_id] for task_id in ids if task_id in finished]
 
-        async with wait_timeout(timeout_s, targets):
+        async with wait_timeout(to_s(timeout), targets):
             resolutions = await selectors.resolve(self, selectors.as_list(task_ids), runs=True)
             targets += [ident for item in resolutions for ident in item.ids]
             if not any(map(is_job, targets)) and not any(item.name for item in resolutions):
@@ -724,27 +729,27 @@ class AsyncClient(Caller, FileTransfers):
                 on_ended(task)
         return [results[task_id] for task_id in ids]
 
-    async def wait_job(self, job_id: m.Selector, *, timeout_s: float | None = None) -> m.Job:
+    async def wait_job(self, job_id: m.Selector, *, timeout: Duration | None = None) -> m.Job:
         """Wait for all of a job's tasks to finish, including retries and reused tasks, and return the job.
 
         Args:
             job_id: the job, as a `Selector`.
-            timeout_s: seconds to wait. None waits forever.
+            timeout: seconds to wait. None waits forever.
 
         Raises:
             WaitTimedOut: the timeout expired. The job continues.
             JobNotFound: the job does not exist.
         """
         job_id = await selectors.resolve_job(self, job_id)
-        async with wait_timeout(timeout_s, [job_id]):
+        async with wait_timeout(to_s(timeout), [job_id]):
             return await self._watcher.wait_job(job_id, partial(self._read_job, job_id))
 
-    async def result(self, task: m.Selector, *, timeout_s: float | None = None) -> bytes:
+    async def result(self, task: m.Selector, *, timeout: Duration | None = None) -> bytes:
         """Wait for a task to finish and return its result as bytes.
 
         Args:
             task: a task, a task id, or a name, which selects its newest submission.
-            timeout_s: seconds to wait. None waits forever.
+            timeout: seconds to wait. None waits forever.
 
         Raises:
             Refused: this client may not access another owner's task.
@@ -754,11 +759,11 @@ class AsyncClient(Caller, FileTransfers):
             NotInBackup: the cluster was restored from a backup without this result.
             LogsGone: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
         """
-        async with wait_timeout(timeout_s if m.is_unacknowledged(task) else None, ()):
+        async with wait_timeout(to_s(timeout) if m.is_unacknowledged(task) else None, ()):
             record = await self._task_record(task)
         wire.reject_hidden(record)
         if not record.state.terminal:
-            [record] = await self.wait([record.task_id], timeout_s=timeout_s)
+            [record] = await self.wait([record.task_id], timeout=timeout)
         if record.state is not m.TaskState.SUCCEEDED:
             suffix = f": {record.reason}" if record.reason else ""
             raise errors.TaskFailed(
@@ -830,27 +835,27 @@ class AsyncClient(Caller, FileTransfers):
         futures: Iterable[Future[Any]],
         *,
         return_exceptions: bool = False,
-        timeout_s: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[Any]:
         """Wait for calls and return their results in the order of `futures`.
 
         Args:
             futures: futures from `call` or `map`.
             return_exceptions: return exceptions as results, instead of raising the first one immediately.
-            timeout_s: seconds to wait. None waits forever.
+            timeout: seconds to wait. None waits forever.
 
         Raises:
             WaitTimedOut: the timeout expired. The calls continue.
         """
-        done = await wait_all(list(futures), return_exceptions=return_exceptions, timeout_s=timeout_s)
+        done = await wait_all(list(futures), return_exceptions=return_exceptions, timeout_s=to_s(timeout))
         return collect_results(done, return_exceptions=return_exceptions)
 
     def as_completed(
-        self, futures: Iterable[Future[T]], *, timeout_s: float | None = None
+        self, futures: Iterable[Future[T]], *, timeout: Duration | None = None
     ) -> AsyncGenerator[Future[T], None]:
         """Yield futures as they complete.
 
         Raises:
-            WaitTimedOut: `timeout_s` seconds have passed. The calls continue.
+            WaitTimedOut: `timeout` seconds have passed. The calls continue.
         """
-        return iter_completed(futures, timeout_s)
+        return iter_completed(futures, to_s(timeout))

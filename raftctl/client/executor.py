@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 
-from raftctl.base.arguments import validate_call
+from raftctl.base.arguments import Duration, to_s, validate_call
 from raftctl.client.calls.chunks import ChunkDriver
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, add_inline_callback
@@ -57,8 +57,12 @@ class ExecutorOptions(TypedDict, total=False):
     name: str
     priority: int
     retries: int
-    backoff: Backoff | None
-    run_timeout_ms: int
+    backoff: Backoff | tuple[Duration, Duration] | None
+    run_timeout: Duration
+    queue_timeout: Duration
+    delay: Duration
+    grace: Duration
+    run_timeout_ms: int  # deprecated, like the next three
     queue_timeout_ms: int
     delay_ms: int
     grace_ms: int
@@ -95,7 +99,7 @@ class RaftExecutor(concurrent.futures.Executor):
     This is a drop-in replacement for ``ProcessPoolExecutor``: functions, arguments and results are pickled, exceptions
     carry the remote traceback as their cause, running calls cannot be cancelled, and the interpreter waits for all
     calls at exit. In addition, lambdas work, and calls on a lost node are rerun elsewhere. The executor breaks only if
-    the cluster is unreachable for `unreachable_timeout_s` seconds or the initializer fails.
+    the cluster is unreachable for `unreachable_timeout` seconds or the initializer fails.
 
     Ctrl-C cancels pending calls. It does not wait for running calls, but logs the command that cancels them. If the
     process is killed, its calls continue unless `cancel_on_disconnect` is set.
@@ -113,7 +117,7 @@ class RaftExecutor(concurrent.futures.Executor):
         address: str | None = None,
         token: str | None = None,
         max_tasks_per_child: int | None = None,
-        unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
+        unreachable_timeout: Duration = UNREACHABLE_TIMEOUT_S,
         cancel_on_disconnect: bool = False,
         **options: Unpack[ExecutorOptions],
     ) -> None:
@@ -129,7 +133,7 @@ class RaftExecutor(concurrent.futures.Executor):
             address: see `Client`.
             token: see `Client`.
             max_tasks_per_child: not supported.
-            unreachable_timeout_s: seconds without a response from any node after which the executor breaks.
+            unreachable_timeout: seconds without a response from any node after which the executor breaks.
             cancel_on_disconnect: cancel all calls, including running ones, on Ctrl-C or if this process dies. The
                 cluster detects a dead client after ``client_timeout_ms``, one minute by default.
             **options: `Submission` fields for every call, such as ``priority`` and ``retries``. In addition,
@@ -154,7 +158,7 @@ class RaftExecutor(concurrent.futures.Executor):
             call_options["setup"] = ExecutorSetup(imports_main, initializer, initargs)
         if cancel_on_disconnect:
             call_options["client"] = os.urandom(8).hex()
-        self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, unreachable_timeout_s, call_options)
+        self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, to_s(unreachable_timeout), call_options)
         self._workers = max_workers
         # If the executor is garbage collected, close its client once the outstanding calls finish.
         weakref.finalize(self, self._pool.shut_down).atexit = False
@@ -186,7 +190,7 @@ class RaftExecutor(concurrent.futures.Executor):
         self,
         fn: Callable[..., T],
         *iterables: Iterable[Any],
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         chunksize: int | None = None,
         progress: bool = False,
         **kwargs: Any,
@@ -209,6 +213,7 @@ class RaftExecutor(concurrent.futures.Executor):
             TimeoutError: the timeout expired. Raised during iteration.
             ValueError: `chunksize` is not positive.
         """
+        timeout = to_s(timeout)
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
         if chunksize is None or chunksize == 1:
@@ -336,7 +341,7 @@ class _Pool:
         self._endpoints = endpoints
         self._max_in_flight = max_in_flight
         self._client = Client(
-            endpoints, unreachable_timeout_s=unreachable_timeout_s, max_in_flight=max_in_flight
+            endpoints, unreachable_timeout=unreachable_timeout_s, max_in_flight=max_in_flight
         )
         self._connection = get_connection(self._client)
         try:

@@ -6,7 +6,8 @@ milliseconds, and None means "not yet" or "unknown".
 
 import time
 from collections.abc import Iterable, Mapping
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError
+from concurrent.futures import Future as BaseFuture  # must not shadow raftctl.Future
 from contextlib import suppress
 from enum import StrEnum
 from operator import attrgetter
@@ -16,7 +17,7 @@ from typing import Any
 from msgspec import field
 from msgspec.structs import astuple, force_setattr
 
-from raftctl.base.arguments import Coerced, coerce_argument, coerce_fields
+from raftctl.base.arguments import Coerced, Duration, coerce_argument, coerce_fields, to_ms
 from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
 from raftd.errors import TaskNotFound
@@ -110,6 +111,8 @@ class Dependency(Record):
 class Submission(Record):
     """The specification of a task or, with `array`, a job array.
 
+    Durations are seconds or a ``timedelta``. Each has an older ``_ms`` field in milliseconds; set only one of the two.
+
     Attributes:
         kind: the task kind, such as ``shell`` or ``sleep``; see ``raftctl submit --help``.
         args: a list or tuple of arguments. In a job array, ``{}`` expands to the index.
@@ -118,10 +121,10 @@ class Submission(Record):
         name: displayed instead of the kind and arguments. Must not be a selector such as ``1`` or ``last``.
         priority: higher-priority tasks start first.
         retries: the maximum number of retries after an error or timeout. Node loss does not count.
-        backoff: the delay before each retry; None uses the cluster default.
-        run_timeout_ms: the time limit per attempt; 0 means unlimited.
-        queue_timeout_ms: the maximum wait for a free slot before the first attempt; 0 means unlimited.
-        delay_ms: the minimum delay before starting.
+        backoff: the first and the maximum retry delay, such as ``(1, 60)``; None uses the cluster default.
+        run_timeout: the time limit per attempt; 0 means unlimited.
+        queue_timeout: the maximum wait for a free slot before the first attempt; 0 means unlimited.
+        delay: the minimum delay before starting.
         after: dependencies, as selectors with optional conditions: ``"t1"`` or ``[accepted, "j2:any"]``.
         require: required node labels.
         slots: the number of slots to occupy, all on one node.
@@ -147,7 +150,7 @@ class Submission(Record):
         mem: the memory request, such as ``"8G"``, rounded up by at most an eighth. Exceeding it fails the task.
         gpus: the GPU request; 0.5 shares a GPU. Assigned GPUs are listed in ``CUDA_VISIBLE_DEVICES``.
         limits: cluster-wide concurrency limits: ``{"db": 2}`` waits until fewer than 2 ``db`` tasks are running.
-        grace_ms: the grace period between SIGTERM and SIGKILL, at most 10 minutes; 0 uses the node's default.
+        grace: the grace period between SIGTERM and SIGKILL, at most 10 minutes; 0 uses the node's default.
         cron: a cron expression such as ``"30 2 * * *"``. Creates a schedule that runs until cancelled.
         zone: the time zone for `cron`, such as ``"Europe/Berlin"``. Defaults to the local one.
         stdout: a file on the node for the program's full stdout, such as ``logs/{}.log``. Relative paths are resolved
@@ -165,7 +168,7 @@ class Submission(Record):
     name: str = ""
     priority: int = 0
     retries: int = 0
-    backoff: Backoff | None = None
+    backoff: Coerced[Backoff | None, tuple[Duration, Duration]] = _NONE
     run_timeout_ms: int = 0
     queue_timeout_ms: int = 0
     delay_ms: int = 0
@@ -193,8 +196,16 @@ class Submission(Record):
     stderr: str = ""
     replace: bool = False
     literal_braces: bool = False
+    run_timeout: Duration = 0.0
+    queue_timeout: Duration = 0.0
+    delay: Duration = 0.0
+    grace: Duration = 0.0
 
     def __post_init__(self) -> None:
+        if self.run_timeout or self.queue_timeout or self.delay or self.grace:
+            for name in SUBMISSION_DURATIONS:
+                if getattr(self, name) and getattr(self, f"{name}_ms"):
+                    raise TypeError(f"Submission: {name}_ms cannot be used with {name}; try: omit {name}_ms")
         # Fast path: most submissions need no conversion, and a program may create thousands per second.
         if (
             tuple(map(type, astuple(self))) in _validated_types
@@ -207,6 +218,10 @@ class Submission(Record):
         if isinstance(args, str):
             argv = ["sh", "-c", args] if self.kind == "shell" and " " in args else args.split()
             raise TypeError(f"Submission: args must be a list, not a string; try: {argv}")
+        backoff: object = self.backoff
+        if isinstance(backoff, tuple) and len(backoff) == 2:
+            delays = coerce_argument("Submission", "backoff", backoff, Iterable[Duration])
+            force_setattr(self, "backoff", Backoff(*map(to_ms, delays)))
         if isinstance(array, range):
             force_setattr(self, "array", ArrayRange.of(array))
         after = coerce_argument("Submission", "after", self.after, Iterable[Dependency | Selector])
@@ -214,6 +229,8 @@ class Submission(Record):
         coerce_fields(self)
         _validated_types.add(tuple(map(type, astuple(self))))
 
+
+SUBMISSION_DURATIONS = ("run_timeout", "queue_timeout", "delay", "grace")
 
 _get_collections = attrgetter(
     "after", "env", "require", "files", "limits", "outputs", "inputs", "inherit_env"
@@ -877,20 +894,22 @@ def now_ms(read: ReadInfo | None = None) -> int:
     return time.time_ns() // 1_000_000 if read is None or read.date_ms is None else read.date_ms
 
 
-Selector = str | Accepted | Task | Job | Future[Any] | Affected | ExecutingRow | JobRow
+Selector = str | Accepted | Task | Job | BaseFuture[Any] | Affected | ExecutingRow | JobRow
 """Identifies tasks or jobs: an id, a name, ``"last"``, or an object that the client returned."""
 
 
 def is_unacknowledged(selector: Selector) -> bool:
     """Return whether this is a future that is still waiting for its task id."""
-    return isinstance(selector, Future) and not selector.done() and getattr(selector, "task_id", "") is None
+    return (
+        isinstance(selector, BaseFuture) and not selector.done() and getattr(selector, "task_id", "") is None
+    )
 
 
 def selector_text(selector: Selector) -> str:
     """Return an object's id, or a string unchanged. For a future, block until the cluster has accepted its call."""
     if isinstance(selector, str):
         return selector
-    while isinstance(selector, Future) and is_unacknowledged(selector):
+    while isinstance(selector, BaseFuture) and is_unacknowledged(selector):
         with suppress(TimeoutError, CancelledError):
             selector.exception(ACCEPT_POLL_S)
     for attribute in ("task_id", "job_id", "id"):

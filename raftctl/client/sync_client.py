@@ -13,7 +13,7 @@ import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from raftctl.base.arguments import validate_call
+from raftctl.base.arguments import Duration, to_s, validate_call
 from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.caller import Caller
@@ -75,7 +75,7 @@ def _blocking_iter(
 class BlockingAdministration(_SyncWrapper[Administration]):
     """Cluster administration, available as ``client.admin``.
 
-    In all methods, `timeout_s` is the retry deadline in seconds (None uses the client's timeout), and `node` is a node
+    In all methods, `timeout` is the retry deadline in seconds (None uses the client's timeout), and `node` is a node
     name or address. They raise `RaftdError` if no node responds in time.
     """
 
@@ -123,7 +123,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
     tasks of any kind, and ``status``, ``task``, ``tasks``, ``job`` and ``watch`` to monitor them. Operator methods are
     under ``admin``.
 
-    The client discovers the leader automatically. It retries transient failures for up to `timeout_s` seconds, and then
+    The client discovers the leader automatically. It retries transient failures for up to `timeout` seconds, and then
     raises `RaftdError`.
     """
 
@@ -134,8 +134,8 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         *,
         address: str | None = None,
         token: str | None = None,
-        timeout_s: float | None = None,
-        unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
+        timeout: Duration | None = None,
+        unreachable_timeout: Duration = UNREACHABLE_TIMEOUT_S,
         max_in_flight: int = MAX_IN_FLIGHT,
     ) -> None:
         """Create a client. It connects on the first request.
@@ -148,8 +148,8 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
                 contact. Addresses alone do not identify a cluster, so they also require `cluster`, RAFTCTL_JOIN_FILE,
                 or a default cluster that contains these nodes.
             token: the access token. Defaults to the token from the local cluster, the join file or the current task.
-            timeout_s: seconds to retry a request. Defaults to 10, or more if the cluster has slow elections.
-            unreachable_timeout_s: seconds without a response from any node after which all futures fail.
+            timeout: seconds to retry a request. Defaults to 10, or more if the cluster has slow elections.
+            unreachable_timeout: seconds without a response from any node after which all futures fail.
             max_in_flight: the maximum number of function calls in the cluster. Additional calls queue locally.
 
         Raises:
@@ -161,8 +161,8 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         async def connect() -> AsyncClient:
             return AsyncClient(
                 endpoints,
-                timeout_s=timeout_s,
-                unreachable_timeout_s=unreachable_timeout_s,
+                timeout=timeout,
+                unreachable_timeout=unreachable_timeout,
                 max_in_flight=max_in_flight,
             )
 
@@ -245,7 +245,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         futures: Iterable[Future[Any]],
         *,
         return_exceptions: bool = False,
-        timeout_s: float | None = None,
+        timeout: Duration | None = None,
         progress: bool = False,
     ) -> list[Any]:
         """Wait for calls and return their results in the order of `futures`.
@@ -253,7 +253,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         Args:
             futures: futures from `call` or `map`.
             return_exceptions: return exceptions as results, instead of raising the first one immediately.
-            timeout_s: seconds to wait. None waits forever.
+            timeout: seconds to wait. None waits forever.
             progress: show a progress bar in a terminal or notebook.
 
         Raises:
@@ -261,6 +261,8 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         """
         calls = list(futures)
         with show_progress(CallProgress(calls)) if progress else contextlib.nullcontext():
-            done = self._thread.run(wait_all(calls, return_exceptions=return_exceptions, timeout_s=timeout_s))
+            done = self._thread.run(
+                wait_all(calls, return_exceptions=return_exceptions, timeout_s=to_s(timeout))
+            )
         # Raise a call's exception on this thread: a SystemExit would stop the event loop.
         return collect_results(done, return_exceptions=return_exceptions)

@@ -11,7 +11,7 @@ import reprlib
 
 from msgspec.structs import fields, replace
 
-from raftctl.base.arguments import coerce_argument
+from raftctl.base.arguments import coerce_argument, to_ms
 from raftctl.base.identifiers import MAX_RANGE, is_selector
 from raftctl.client import models as m
 from raftctl.client import nodes as n
@@ -28,7 +28,17 @@ from raftd.wire.proto_mapper import ProtoMapper
 _SUBMISSION = ProtoMapper(
     m.Submission,
     pb.Submission,
-    only_record=["env", "cwd", "inherit_env", "cpus", "mem", "gpus", "limits", "literal_braces"],
+    only_record=[
+        "env",
+        "cwd",
+        "inherit_env",
+        "cpus",
+        "mem",
+        "gpus",
+        "limits",
+        "literal_braces",
+        *m.SUBMISSION_DURATIONS,
+    ],
     only_message=["env", "request_age_ms", "program", "needs", "surroundings_digest", "refuse_other_python"],
 )
 _NEEDS = ProtoMapper(Needs, pb.Needs)
@@ -117,6 +127,10 @@ def validate_name(name: str, array: m.ArrayRange | None = None) -> None:
 
 def _to_message(submission: m.Submission) -> pb.Submission:
     message = _SUBMISSION.to_message(submission)
+    if submission.run_timeout or submission.queue_timeout or submission.delay or submission.grace:
+        for name in m.SUBMISSION_DURATIONS:
+            if duration := getattr(submission, name):
+                setattr(message, f"{name}_ms", to_ms(duration))
     _add_resources(submission, message)
     if message.cron:
         message.zone = message.zone or cron.local_zone()

@@ -104,7 +104,7 @@ class Launcher:
         stage = Stage.READY if wait or overrides.slow else Stage.SERVING
         result = await self._start(record, record.names, stage)
         if overrides.slow:
-            async with AsyncClient(self.directory.endpoints(record), timeout_s=self.timeout_s) as client:
+            async with AsyncClient(self.directory.endpoints(record), timeout=self.timeout_s) as client:
                 await client.admin.set_settings({"lease_ms": slow_elections.LEASE_MS})
                 if len(record.members) > 1:  # the longer lease takes effect under the next leader
                     await client.admin.transfer_leadership()
@@ -429,7 +429,7 @@ class Launcher:
     ) -> None:
         """Write a new node's join file and record, unless an interrupted command already did."""
         if worker:  # the previous invitation may have been revoked
-            async with AsyncClient(self.directory.endpoints(record), timeout_s=self.timeout_s) as client:
+            async with AsyncClient(self.directory.endpoints(record), timeout=self.timeout_s) as client:
                 await join_files.invite_workers(self.directory, record, client)
         if name not in record.names:
             with ports.reserve_ports(1, self.timeout_s) as (port,):

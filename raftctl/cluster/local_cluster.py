@@ -9,7 +9,7 @@ from collections.abc import Coroutine, Iterable
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from raftctl.base.arguments import validate_call
+from raftctl.base.arguments import Duration, to_s, validate_call
 from raftctl.base.text import pluralize
 from raftctl.client.executor import RaftExecutor, wait_at_exit
 from raftctl.client.process.identity import ForkGuard
@@ -46,7 +46,7 @@ class LocalCluster:
         *,
         slots: int | None = None,
         allow: Iterable[str] | None = None,
-        timeout_s: float = TIMEOUT_S,
+        timeout: Duration = TIMEOUT_S,
     ) -> None:
         """Start a cluster and block until it is ready. The arguments mirror ``raftctl cluster up``.
 
@@ -55,7 +55,7 @@ class LocalCluster:
             slots: concurrent tasks per node. Defaults to 1, or to the core count for a single node. With 0, tasks run
                 only on workers that you add.
             allow: the permitted task kinds, out of ``python`` and ``shell``. Defaults to both.
-            timeout_s: the startup timeout, in seconds.
+            timeout: the startup timeout, in seconds.
 
         Raises:
             UsageError: an argument is invalid.
@@ -73,7 +73,7 @@ class LocalCluster:
         _open_clusters[self] = self._fork_guard
         try:
             options = UpOptions(size=nodes, slots=slots, allow=kinds)
-            _run_sync(Launcher(ClusterDirectory(self.name), timeout_s).up(options))
+            _run_sync(Launcher(ClusterDirectory(self.name), to_s(timeout)).up(options))
         except BaseException as failure:
             self.close()
             if not isinstance(failure, StartFailed):
@@ -98,7 +98,7 @@ class LocalCluster:
         self.close()
 
     def client(self, **options: Any) -> Client:
-        """Return a `Client` for this cluster. Keyword arguments such as ``timeout_s`` are passed through."""
+        """Return a `Client` for this cluster. Keyword arguments such as ``timeout`` are passed through."""
         return Client(self.name, **options)
 
     def executor(self, max_workers: int | None = None, **options: Any) -> RaftExecutor:

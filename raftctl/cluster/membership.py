@@ -36,7 +36,7 @@ async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PR
     """
     if selector != LEADER:
         return selector
-    leader = find_leader((await client.admin.node_infos(timeout_s=timeout_s)).values())
+    leader = find_leader((await client.admin.node_infos(timeout=timeout_s)).values())
     if leader is not None:
         return leader.name
     members = await client.admin.members()  # with --address, this also finds a leader at another address
@@ -62,7 +62,7 @@ async def resolve_nodes(
 async def probe_node(client: AsyncClient, node: str, timeout_s: float = PROBE_TIMEOUT_S) -> NodeInfo | None:
     """Query a node by name or address. Return None if it is unknown or unreachable."""
     try:
-        return await client.admin.node_info(node, timeout_s=timeout_s)
+        return await client.admin.node_info(node, timeout=timeout_s)
     except (errors.Unavailable, errors.NodeNotFound):
         return None
 
@@ -144,7 +144,7 @@ async def add_member(
         poller.progress(f"adding {name}")
         try:
             index = await client.admin.add_member(
-                name, store_id, address, learner=learner, replaces=old, timeout_s=poller.remaining_s
+                name, store_id, address, learner=learner, replaces=old, timeout=poller.remaining_s
             )
         except errors.OutcomeUnknown:
             raise
@@ -185,7 +185,7 @@ async def _poll_replacement(client: AsyncClient, poller: Poller, old: str, new: 
     try:
         if not force:
             return (await _poll_decommission(client, poller, old, new))[0]
-        await client.admin.promote_member(new, force=True, timeout_s=poller.remaining_s)
+        await client.admin.promote_member(new, force=True, timeout=poller.remaining_s)
     except errors.InvalidChange as error:
         if (member := (await client.admin.members()).member(new)) is None or not member.voter:
             problem = f"{error.message}. {new} stays a learner, and replaces {old} as soon as that is safe"
@@ -198,7 +198,7 @@ async def _await_node(client: AsyncClient, poller: Poller, name: str, address: s
 
     async def poll() -> str:
         try:
-            infos.append(await client.admin.node_info(address, timeout_s=PROBE_TIMEOUT_S))
+            infos.append(await client.admin.node_info(address, timeout=PROBE_TIMEOUT_S))
         except errors.Unavailable as error:
             return f"{name} has not started: {error.message}"
         return ""
@@ -217,7 +217,7 @@ async def wait_for_worker(client: AsyncClient, poller: Poller, name: str) -> Nod
 
     async def poll() -> str:
         try:
-            infos.append(await client.admin.node_info(name, timeout_s=PROBE_TIMEOUT_S))
+            infos.append(await client.admin.node_info(name, timeout=PROBE_TIMEOUT_S))
         except errors.NodeNotFound:
             return f"{name} has not registered"
         return "" if infos[-1].slots_ready else f"{name} is still starting slots"
@@ -235,7 +235,7 @@ async def promote_member(client: AsyncClient, poller: Poller, name: str) -> Memb
     member = (await client.admin.members()).member(name)
     if member is None or not member.voter:
         poller.progress(f"waiting for {name} to catch up")
-        await client.admin.promote_member(name, timeout_s=poller.remaining_s)
+        await client.admin.promote_member(name, timeout=poller.remaining_s)
     return await _poll_members(client, poller, poll)
 
 
@@ -278,12 +278,12 @@ async def remove_member(
     members = await client.admin.members()
     if members.member(name) is not None:
         if members.leads and not force:  # without a leader, let the request fail with the reason
-            infos, _ = await client.admin.ask_all_nodes(timeout_s=SLOW_PROBE_TIMEOUT_S)
+            infos, _ = await client.admin.ask_all_nodes(timeout=SLOW_PROBE_TIMEOUT_S)
             check_quorum_without(name, members, infos, start_hint)
             await decommission(client, poller, name)
         poller.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # an interrupted command's request just removed it
-            await client.admin.remove_member(name, force=force, timeout_s=poller.remaining_s)
+            await client.admin.remove_member(name, force=force, timeout=poller.remaining_s)
     elif not members.leads and not force:
         raise CliError("there is no leader", f"raftctl node remove {name} --force", ExitCode.UNAVAILABLE)
     return await _await_removal(client, poller, name, force=force)
@@ -407,8 +407,8 @@ async def remove_worker(client: AsyncClient, poller: Poller, name: str, *, is_de
         try:
             with suppress(errors.NodeNotFound):  # already deregistered
                 if is_dead:
-                    await client.admin.declare_node_dead(name, timeout_s=PROBE_TIMEOUT_S)
-                await client.admin.forget_node(name, timeout_s=PROBE_TIMEOUT_S)
+                    await client.admin.declare_node_dead(name, timeout=PROBE_TIMEOUT_S)
+                await client.admin.forget_node(name, timeout=PROBE_TIMEOUT_S)
         except (errors.Unavailable, errors.Rejected) as error:
             return f"{name} is down but still registered: {error.message}"
         return ""
@@ -428,7 +428,7 @@ async def _poll_members(
 
     async def poll() -> str:
         nonlocal members
-        members = await client.admin.members(timeout_s=PROBE_TIMEOUT_S)
+        members = await client.admin.members(timeout=PROBE_TIMEOUT_S)
         return await condition(members) if members.leads or not needs_leader else "there is no leader"
 
     await poller.until(poll)

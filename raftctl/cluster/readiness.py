@@ -31,7 +31,7 @@ async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[
             return
         with suppress(RaftdError):  # omit the node from the result
             target = node.name if node.worker else node.address
-            info = await client.admin.node_info(target, timeout_s=PROBE_TIMEOUT_S)
+            info = await client.admin.node_info(target, timeout=PROBE_TIMEOUT_S)
             infos[info.name] = info
 
     await asyncio.gather(*map(probe, nodes))

@@ -95,7 +95,7 @@ class Startup:
         workers = [node for node in map(record.node, names) if node.worker]
         join_files.refresh_invitation(directory, record)
         self._record_failures(host_failures)
-        async with AsyncClient(directory.endpoints(record), timeout_s=self._poller.remaining_s) as client:
+        async with AsyncClient(directory.endpoints(record), timeout=self._poller.remaining_s) as client:
             if workers and not directory.invitation_file.exists():
                 await self._wait_for(client, members, Stage.SERVING)
                 await join_files.invite_workers(directory, record, client)

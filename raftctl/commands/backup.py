@@ -63,7 +63,7 @@ async def backup(
             allow_missing=allow_missing,
             without_results=without_results,
             force=force,
-            timeout_s=options.timeout_s(IDLE_TIMEOUT_S),
+            timeout=options.timeout_s(IDLE_TIMEOUT_S),
         )
     payload = {
         "file": str(file),

@@ -66,7 +66,7 @@ async def _fetch_offers(options: GlobalOptions, client: AsyncClient) -> dict[str
     """Map each task kind to the nodes that offer it, or return None if the default cluster is unavailable."""
     try:
         timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
-        view = await client.cluster_view(timeout_s=timeout_s, recent_count=0, leader_timeout_s=timeout_s)
+        view = await client.cluster_view(timeout=timeout_s, recent_count=0, leader_timeout=timeout_s)
     except RaftdError:
         if not options.target.is_default:
             raise  # an explicitly selected cluster must be reachable

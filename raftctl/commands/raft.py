@@ -34,9 +34,7 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl raft status
       raftctl raft status -o wide
     """
-    infos, unreachable = await client.admin.ask_all_nodes(
-        timeout_s=options.timeout_s(timeouts.CLUSTER_PROBE_S)
-    )
+    infos, unreachable = await client.admin.ask_all_nodes(timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     payload = views.data.dump_raft(infos, unreachable, client.cluster)
     wide = options.format is OutputFormat.WIDE
     output.emit(
@@ -66,7 +64,9 @@ async def timeline(
     """
     if follow:
         output.require_streamable(options)
-    updates = client.admin.watch_raft(follow=follow, answer_s=options.timeout_s(timeouts.CLUSTER_PROBE_S))
+    updates = client.admin.watch_raft(
+        follow=follow, response_timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)
+    )
     async with aclosing(updates):
         initial = await anext(updates)
         events = initial.events[-lines:]
@@ -105,12 +105,12 @@ async def log(
     """
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
     if node is None:
-        infos, unreachable = await client.admin.ask_all_nodes(timeout_s=timeout_s)
+        infos, unreachable = await client.admin.ask_all_nodes(timeout=timeout_s)
         names = sorted(infos)
     else:
         names, unreachable = [await _resolve_member(client, node)], ()
     logs = await asyncio.gather(
-        *(client.admin.read_log(name, entry_count=lines, timeout_s=timeout_s) for name in names)
+        *(client.admin.read_log(name, entry_count=lines, timeout=timeout_s) for name in names)
     )
     payload = {"logs": [views.data.dump(node_log) for node_log in logs], "silent": sorted(unreachable)}
     output.emit(options, payload, names, lambda: views.raft_log.render_logs(logs, unreachable, lines))
@@ -176,7 +176,7 @@ async def snapshot(
       raftctl raft snapshot n2
     """
     name = await _resolve_member(client, LEADER if node is None else node)
-    result = await client.admin.take_snapshot(name, timeout_s=options.timeout_s(SNAPSHOT_TIMEOUT_S))
+    result = await client.admin.take_snapshot(name, timeout=options.timeout_s(SNAPSHOT_TIMEOUT_S))
     payload = views.data.dump_snapshot(result, client.cluster)
     output.emit(options, payload, [result.node], lambda: views.raft.format_snapshot(result))
 
@@ -192,7 +192,7 @@ async def _resolve_member(client: AsyncClient, selector: str) -> str:
 
 async def _require_reachable(options: GlobalOptions, client: AsyncClient, target: str) -> None:
     """Raise CliError if `target` is unreachable, rather than let the transfer stall for an election timeout."""
-    infos, _ = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.CLUSTER_PROBE_S))
+    infos, _ = await client.admin.ask_all_nodes(timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     if target not in infos:
         endpoints = locate(options.target)
         state = endpoints.absent().get(target)

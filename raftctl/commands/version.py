@@ -46,7 +46,7 @@ async def version(options: GlobalOptions, client: AsyncClient) -> None:
 async def _fetch_node_infos(options: GlobalOptions, client: AsyncClient) -> dict[str, NodeInfo]:
     try:
         # The cluster view also covers workers.
-        view = await client.cluster_view(timeout_s=options.timeout_s(1.0), recent_count=0, stale=True)
+        view = await client.cluster_view(timeout=options.timeout_s(1.0), recent_count=0, stale=True)
     except NodeUnreachable:
         return {}  # all nodes are down
     except RaftdError:

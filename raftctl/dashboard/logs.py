@@ -45,7 +45,7 @@ async def read_logs(
         try:
             if node not in absent:
                 log = await client.admin.read_log(
-                    node, entry_count=TAIL_LENGTH, only_terms=True, timeout_s=timeouts.CLUSTER_PROBE_S
+                    node, entry_count=TAIL_LENGTH, only_terms=True, timeout=timeouts.CLUSTER_PROBE_S
                 )
                 terms = tuple(entry.term for entry in log.entries)
                 return LogTail(node, terms, log.last_index, log.commit_index)

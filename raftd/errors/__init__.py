@@ -140,7 +140,7 @@ class RaftdError(Exception):
         super().__init_subclass__(**kwargs)
         # Not a decorator there, because raftctl's errors also load beside the raftd of 0.4.0.
         if "__init__" in vars(cls) and cls.__module__ in (__name__, "raftctl.errors"):
-            cls.__init__ = _accept_try(cls.__init__)  # type: ignore[method-assign]
+            cls.__init__ = _accept_try(cls.__init__)  # type: ignore[method-assign]  # same signature
 
     @_accept_try
     def __init__(self, message: str, hint: str = "") -> None:

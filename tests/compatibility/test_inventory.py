@@ -6,6 +6,7 @@ If one of these tests fails, restore the old name or value. Do not change the fi
 import pytest
 from typer.main import get_command
 
+from raftctl.base.arguments import DEPRECATED_NAMES
 from raftctl.cli.root import get_root
 from raftd.app.cli import app
 from tests.compatibility import inventory
@@ -36,7 +37,9 @@ def test_literals(fixture: str) -> None:
 
 @pytest.mark.parametrize("fixture", ["api", "mixed_interfaces"])
 def test_python_interfaces(fixture: str) -> None:
-    assert_compatible(fixture, inventory.interfaces(load_fixture(fixture), [("try_", "hint")]))
+    assert_compatible(
+        fixture, inventory.interfaces(load_fixture(fixture), [("try_", "hint"), *DEPRECATED_NAMES.items()])
+    )
 
 
 def test_entry_points_that_a_running_node_spawns() -> None:

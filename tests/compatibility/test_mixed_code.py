@@ -27,6 +27,7 @@ OLD_MODULES = load_fixture("modules")
 OLD_EXPORTS = load_fixture("exports")
 
 
+@pytest.mark.filterwarnings("ignore:try_ is deprecated")
 @pytest.mark.parametrize("name", PICKLES["calls"])
 def test_old_calls_return_the_same_results(name: str, tmp_path: Path) -> None:
     slot = LocalSlot(tmp_path)

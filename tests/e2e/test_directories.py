@@ -197,7 +197,7 @@ def test_tasks_run_after_the_address_of_the_leader_has_changed(
 def test_a_node_of_another_cluster_is_refused(cluster: ClusterFactory) -> None:
     made, (stranger,) = cluster(1), cluster(1, name="other").nodes().values()
     with Client(made.endpoints()) as client, pytest.raises(Unavailable, match="belongs to another cluster"):
-        client.admin.add_member("stranger", stranger["store_id"], stranger["address"], timeout_s=2)
+        client.admin.add_member("stranger", stranger["store_id"], stranger["address"], timeout=2)
     made.run("submit", "noop", "--wait")
     found = made.json("raft", "members")
     assert ([member["id"] for member in found["members"]], found["removed_stores"]) == (["n1"], [])

@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 ASKS_THE_CLUSTER = """
 import os, raftctl
 from tests.support.waiting import wait_until
-with raftctl.Client(timeout_s=120) as client:
+with raftctl.Client(timeout=120) as client:
     wait_until(lambda: client.status() and os.path.exists("end"), 900, "the end of the test")
 """
 
@@ -30,7 +30,7 @@ def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFa
     farm.wait_running("t1")
     jobs: list[str] = []
 
-    with Client(address=f"@{farm.join_file}", timeout_s=120) as client:
+    with Client(address=f"@{farm.join_file}", timeout=120) as client:
 
         def step() -> bool:
             """Take the next step if all nodes have taken the last one. Return whether the keys have changed."""

@@ -65,7 +65,7 @@ def test_a_shell_task_has_the_directory_and_environment_of_its_submitter(
     monkeypatch.setenv("SECRET", "tiger")
     monkeypatch.chdir(directory)
     with Client(pair.name) as client:
-        [ended_task] = client.wait([client.submit(Submission("shell", ("./job.sh",))).task_id], timeout_s=60)
+        [ended_task] = client.wait([client.submit(Submission("shell", ("./job.sh",))).task_id], timeout=60)
         assert client.result(ended_task) == os.fsencode(directory) + b"\n"
     assert (directory / "result.txt").read_text() == "tiger\n"
     words = ["submit", "--wait", "-o", "json", "--cwd"]
@@ -251,7 +251,7 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
         ids = submit_in_every_way(client, raftctl, tmp_path)
         monkeypatch.setenv("INHERITED", "changed")
         ids.append(client.retry(ids[0]).task_id)
-        assert {task.state for task in client.wait(ids, timeout_s=60)} == {"succeeded"}
+        assert {task.state for task in client.wait(ids, timeout=60)} == {"succeeded"}
         for node in pair.nodes():
             client.admin.take_snapshot(node)
         answers: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]

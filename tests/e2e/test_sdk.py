@@ -163,14 +163,14 @@ def test_large_calls_and_results_are_stored_as_blobs(client: Client) -> None:
 def test_calls_and_results_can_have_any_size(client: Client) -> None:
     """Those of some kilobytes are in the log, larger ones are small blobs, and the largest have files of their own."""
     large = [os.urandom(size) for size in (3_000, 4_096, 5_000, 66_000, 261_000, 262_144, 300_000)]
-    assert client.gather(client.map(lambda data: data[::-1], large), timeout_s=DEADLINE_S) == [
+    assert client.gather(client.map(lambda data: data[::-1], large), timeout=DEADLINE_S) == [
         data[::-1] for data in large
     ]
 
 
 def test_a_table_that_many_calls_use_is_stored_once(client: Client) -> None:
     table = os.urandom(2_000_123)  # no other test stores a blob of this size
-    found = client.gather(client.map(lambda number: table[number], range(20)), timeout_s=DEADLINE_S)
+    found = client.gather(client.map(lambda number: table[number], range(20)), timeout=DEADLINE_S)
     assert found == list(table[:20])
     assert [one.blob.size_bytes for one in client.blobs()].count(len(table)) == 1
 
@@ -219,7 +219,7 @@ def test_the_results_of_a_large_map_are_right_while_leaders_are_killed(cluster: 
 
 def test_a_thousand_calls_share_log_entries(client: Client) -> None:
     before = client.status().commit_index
-    assert sum(client.gather(client.map(lambda x: x, range(300)), timeout_s=DEADLINE_S)) == 44_850
+    assert sum(client.gather(client.map(lambda x: x, range(300)), timeout=DEADLINE_S)) == 44_850
     submitted_and_ended = client.status().commit_index - before
     assert submitted_and_ended < 700, "at most one entry per Occupy and Vacate, and a few for the submissions"
 
@@ -319,7 +319,7 @@ def test_an_executor_finds_the_cluster_and_breaks_when_it_is_gone(
 ) -> None:
     made = cluster(1)
     monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
-    with RaftExecutor(cluster=made.name, unreachable_timeout_s=1.0) as executor:
+    with RaftExecutor(cluster=made.name, unreachable_timeout=1.0) as executor:
         assert executor.submit(abs, -1).result(DEADLINE_S) == 1
         made.run("cluster", "stop")
         with pytest.raises(concurrent.futures.BrokenExecutor):

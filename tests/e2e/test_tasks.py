@@ -176,7 +176,7 @@ def test_the_client_returns_a_task_with_all_attempts_and_its_result(
         words = tuple(shell(body)[2:])
         submission = Submission("shell", words, env={"A": "2"}, retries=1, backoff=Backoff(1, 1))
         accepted = client.submit(submission)
-        [task] = client.wait([accepted.task_id], timeout_s=30)
+        [task] = client.wait([accepted.task_id], timeout=30)
         assert [str(one.outcome) for one in task.attempts] == ["failed", "succeeded"]
         assert task.env_names == ("A",)
         assert client.result(task) == b"made by attempt 2"

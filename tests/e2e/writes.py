@@ -93,7 +93,7 @@ class Writer:
             self._failure = failure  # reported by `wait_for_acks` and `stop`
 
     async def _write(self) -> None:
-        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+        async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
             await asyncio.gather(*(self._write_lane(client, lane) for lane in range(LANES)))
 
     async def _write_lane(self, client: AsyncClient, lane: int) -> None:

@@ -268,6 +268,7 @@ def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command()
     plain = models.Submission("noop", request_id="r")
     hints = typing.get_type_hints(models.Submission)
     given: dict[str, Any] = {"array": models.ArrayRange(3, 9, 2), "after": (models.Dependency("j4"),)}
+    given |= dict.fromkeys(models.SUBMISSION_DURATIONS, 1.5)
     given |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}, "cron": "30 2 * * *"}
     for name in {field.name for field in fields(models.Submission)} - apart:
         other = given.get(name)

@@ -90,7 +90,7 @@ class Executor(RemoteExecutor):
             cpus=max(1, job.threads),
             mem=f"{memory_mib}M" if memory_mib else "",
             gpus=job.resources.get("gpu") or 0,
-            run_timeout_ms=(job.resources.get("runtime") or 0) * 60_000,
+            run_timeout=(job.resources.get("runtime") or 0) * 60,
             request_id=uuid.uuid4().hex,
         )
 

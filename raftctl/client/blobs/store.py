@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
 
-from raftctl.base.arguments import validate_methods
+from raftctl.base.arguments import Duration, to_s, validate_methods
 from raftctl.client import errors
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.transfer import Transfers
@@ -39,19 +39,19 @@ class BlobStore:
         self._timeout_s = sender.timeout_s
         self._cleaned_dirs: set[Path] = set()
 
-    async def blob_get(self, digest: str, *, timeout_s: float | None = None, size_bytes: int = 0) -> bytes:
+    async def blob_get(self, digest: str, *, timeout: Duration | None = None, size_bytes: int = 0) -> bytes:
         """Download a blob, verify it against its digest, and return its contents.
 
         Args:
             digest: the hex BLAKE3 digest of the contents.
-            timeout_s: the maximum time without progress, in seconds. Defaults to the client's timeout.
+            timeout: the maximum time without progress, in seconds. Defaults to the client's timeout.
             size_bytes: the blob size, if known. A large blob is then read directly from a node with a replica.
 
         Raises:
             BlobNotFound: no node has the blob.
             BlobDamaged: every replica received was corrupt.
         """
-        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        timeout_s = self._timeout_s if timeout is None else to_s(timeout)
         buffer = io.BytesIO()
         await self._transfers.get(digest, buffer, timeout_s, size_bytes)
         return buffer.getvalue()

@@ -19,6 +19,7 @@ from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Seque
 from functools import partial
 from typing import Any, NoReturn, Protocol, TypeVar
 
+from raftctl.base.arguments import Duration, to_s
 from raftctl.client import errors, pickling
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import MISSING_ON
@@ -113,7 +114,7 @@ class Future(concurrent.futures.Future[T]):
             raise asyncio.CancelledError
         return super().result()
 
-    def result(self, timeout: float | None = None) -> T:
+    def result(self, timeout: Duration | None = None) -> T:
         """Wait for the call and return its result.
 
         Args:
@@ -127,12 +128,12 @@ class Future(concurrent.futures.Future[T]):
             Exception: whatever the function raised.
         """
         self._check_deadlock()
-        return super().result(timeout)
+        return super().result(to_s(timeout))
 
-    def exception(self, timeout: float | None = None) -> BaseException | None:
+    def exception(self, timeout: Duration | None = None) -> BaseException | None:
         """Wait for the call and return its exception, or None if it succeeded. See `result` for `timeout`."""
         self._check_deadlock()
-        return super().exception(timeout)
+        return super().exception(to_s(timeout))
 
     @property
     def error(self) -> BaseException | None:

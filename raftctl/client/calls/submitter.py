@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import fields, replace
 
+from raftctl.base.arguments import DEPRECATED_NAMES, rename_deprecated
 from raftctl.base.identifiers import is_id
 from raftctl.client import pickling, wire
 from raftctl.client.calls import futures
@@ -45,7 +46,7 @@ _RESERVED_FIELDS = frozenset(
 )
 """`Submission` fields that are set per call, or that apply only to schedules, which have no result."""
 
-_CHUNK_SAFE_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace_ms")
+_CHUNK_SAFE_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace")
 """Options whose meaning does not depend on how many calls share a task."""
 
 DEFAULT_TEMPLATE = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
@@ -114,7 +115,10 @@ class CallSubmitter:
 
     def with_options(self, **options: Any) -> CallSubmitter:
         """See `Caller.with_options`."""
-        valid_names = {field.name for field in fields(Submission)} - _RESERVED_FIELDS
+        valid_names = (
+            {field.name for field in fields(Submission)} - _RESERVED_FIELDS - DEPRECATED_NAMES.keys()
+        )
+        rename_deprecated("call options", options, valid_names)
         for name in options.keys() - valid_names - {"send_modules", "setup"}:
             raise TypeError(f"unknown call option {name!r}; try: {', '.join(sorted(valid_names))}")
         parsed = Submission("python", **{name: options[name] for name in valid_names & options.keys()})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from raftctl.base.arguments import Duration, to_s
 from raftctl.client import errors
 from raftctl.client.routing import diagnosis
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
@@ -21,9 +22,9 @@ class Sender:
         self.router = router
         self.timeout_s = timeout_s
 
-    def resolve_timeout(self, timeout_s: float | None) -> float:
-        """Return `timeout_s`, or the default if it is None."""
-        return self.timeout_s if timeout_s is None else timeout_s
+    def resolve_timeout(self, timeout: Duration | None) -> float:
+        """Return `timeout` in seconds, or the default if it is None."""
+        return self.timeout_s if timeout is None else to_s(timeout)
 
     async def explain(self, failure: errors.Unavailable) -> errors.RaftdError:
         """Probe all nodes for the cause of a failure, and return a more specific error."""
@@ -33,12 +34,12 @@ class Sender:
         self,
         rpc: UnaryRpc[Req, Res],
         request: Req,
-        timeout_s: float | None = None,
+        timeout: Duration | None = None,
         before_send: Callable[[Req], None] = lambda _: None,
     ) -> Res:
         """Send an idempotent request. See `Router.call`."""
         try:
-            return await self.router.call(rpc, request, self.resolve_timeout(timeout_s), before_send)
+            return await self.router.call(rpc, request, self.resolve_timeout(timeout), before_send)
         except errors.Unavailable as failure:
             raise await self.explain(failure) from failure
 
@@ -46,12 +47,12 @@ class Sender:
         self,
         rpc: UnaryRpc[Req, Res],
         request: Req,
-        timeout_s: float | None = None,
+        timeout: Duration | None = None,
         hint: str = "raftctl raft members",
     ) -> Res:
         """Send a non-idempotent request. See `Router.call_once`."""
         try:
-            return await self.router.call_once(rpc, request, self.resolve_timeout(timeout_s), hint)
+            return await self.router.call_once(rpc, request, self.resolve_timeout(timeout), hint)
         except (errors.OutcomeUnknown, errors.TransferFailed):
             raise  # already specific enough
         except errors.Unavailable as failure:

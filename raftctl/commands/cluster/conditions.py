@@ -39,7 +39,7 @@ async def wait(
     latest: list[ClusterView] = []
 
     async def poll() -> str:
-        latest[:] = [await client.cluster_view(timeout_s=PROBE_TIMEOUT_S)]
+        latest[:] = [await client.cluster_view(timeout=PROBE_TIMEOUT_S)]
         return CONDITIONS[for_](latest[0])
 
     timeout_s = options.timeout_s(TIMEOUT_S)

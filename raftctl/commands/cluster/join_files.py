@@ -141,7 +141,7 @@ async def invite(
     join_files.check_overwrite([file], force=force)
     template = join_file.read(find_join_file(options))
     membership = await client.admin.members()
-    token = await client.admin.invite(name, role, duration_ms=duration_ms)
+    token = await client.admin.invite(name, role, duration=duration_ms / 1000)
     allowed = join_file.allow_list(kinds) if role == join_file.WORKER else ()
     content = replace(
         template.for_invitation(name, role, token, format_members(membership), allowed),

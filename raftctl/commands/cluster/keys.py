@@ -41,7 +41,7 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
 
     async def poll() -> str:
         nonlocal certificates
-        step = await client.admin.renew_key(certificates, timeout_s=STEP_TIMEOUT_S)
+        step = await client.admin.renew_key(certificates, timeout=STEP_TIMEOUT_S)
         if client.cluster:  # fetch the members' join files from their hosts
             await Launcher(ClusterDirectory(client.cluster)).refresh()
         certificates = _save_certificates(options, client, step.certificates)

@@ -56,7 +56,7 @@ async def _fetch_nodes(
     directory = ClusterDirectory(options.cluster_name()) if options.target.is_local else None
     try:
         view = await client.cluster_view(
-            timeout_s=options.timeout_s(PROBE_TIMEOUT_S), leader_timeout_s=options.timeout_s(LEADER_TIMEOUT_S)
+            timeout=options.timeout_s(PROBE_TIMEOUT_S), leader_timeout=options.timeout_s(LEADER_TIMEOUT_S)
         )
     except Unavailable:
         if directory is None:

@@ -95,7 +95,8 @@ async def drain(
     deadline_ms = parse_duration_ms(deadline) if deadline else 0
     names = await resolve_nodes(client, nodes)
     running = {
-        name: await client.admin.set_eligibility(name, "draining", deadline_ms=deadline_ms) for name in names
+        name: await client.admin.set_eligibility(name, "draining", deadline=deadline_ms / 1000)
+        for name in names
     }
     if wait and any(running.values()):
         timeout_s = options.timeout_s(math.inf)

@@ -217,10 +217,10 @@ async def remove(
 
 async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller, name: str) -> None:
     """Lock out a worker and print how to revoke its invitation."""
-    invitations = await client.admin.invitations(timeout_s=poller.remaining_s)
+    invitations = await client.admin.invitations(timeout=poller.remaining_s)
     invitation = next((entry.name for entry in invitations if name in entry.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that never registered
-        await client.admin.forget_node(name, force=True, timeout_s=poller.remaining_s)
+        await client.admin.forget_node(name, force=True, timeout=poller.remaining_s)
     output.suggest(
         options,
         f"note: {name} is locked out; its tasks restart elsewhere when their leases expire. Its join file "
@@ -369,7 +369,7 @@ async def _release_name(
     with _begin_change(options, command, MANUAL_TIMEOUT_S) as (launcher, poller):
         start_hint = locate(options.target).wake
         if force:  # the new node could not be added without a quorum
-            reachable, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_PROBE_TIMEOUT_S)
+            reachable, _ = await client.admin.ask_all_nodes(timeout=membership.SLOW_PROBE_TIMEOUT_S)
             membership.check_quorum_without(name, members, reachable, start_hint)
         members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         deficit = await membership.decommission(client, poller, name) if launcher and not force else None

@@ -127,7 +127,7 @@ class PoolLoop:
             slots=spec.slots,
             labels={GPUS_LABEL: ",".join(map(str, range(spec.gpus))), **self._pool.labels, **spec.labels},
             kinds=self._pool.kinds,
-            time_limit_ms=spec.time_limit_ms,
+            time_limit=spec.time_limit_ms / 1000,
         )
         unfit = {"; ".join(group.reasons): group.task_id for group in demand.classes if group.reasons}
         for reasons in sorted(unfit.keys() - self._unfit)[:5]:

@@ -242,7 +242,7 @@ async def _collect_tiles(
         async with limit:
             if task.result is not None and task.result.blob is not None:
                 # Use a long timeout, since the node that stores the tile may be restarting.
-                data = await client.blob_get(task.result.blob.digest, timeout_s=FETCH_TIMEOUT_S)
+                data = await client.blob_get(task.result.blob.digest, timeout=FETCH_TIMEOUT_S)
             else:
                 data = await client.result(task)
         try:

@@ -47,7 +47,7 @@ async def status(
         await watch_status(options, client, stale=stale)
         return
     # By default, wait only briefly for a leader: a stale status is better than none.
-    fetch = partial(client.cluster_view, stale=stale, leader_timeout_s=options.timeout_s(LEADER_TIMEOUT_S))
+    fetch = partial(client.cluster_view, stale=stale, leader_timeout=options.timeout_s(LEADER_TIMEOUT_S))
     view = await (wait_for_repairs(fetch) if check else fetch())
     name, details = client.heading, views.status.Details()
     if not options.for_scripts and not options.quiet:

@@ -59,7 +59,7 @@ async def events(
             await printer.print_changes(last_index + 1, 0)
         return
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
-    async with aclosing(client.admin.watch_raft(follow=follow, answer_s=timeout_s)) as updates:
+    async with aclosing(client.admin.watch_raft(follow=follow, response_timeout=timeout_s)) as updates:
         initial = await anext(updates)
         warn_about_gaps(options, initial, initial.events)
         printer.raft_backlog = deque(initial.events)

@@ -114,7 +114,7 @@ async def _poll_status(client: AsyncClient, state: _WatchState, display: _Displa
         started_at = loop.time()
         state.has_changed.clear()
         try:
-            view = await client.cluster_view(timeout_s=POLL_TIMEOUT_S, stale=stale)
+            view = await client.cluster_view(timeout=POLL_TIMEOUT_S, stale=stale)
         except Unavailable as error:
             state.problem = error.message
             await display.on_status([])

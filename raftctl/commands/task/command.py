@@ -298,7 +298,9 @@ async def purge(
     targets = await resolve_ids(client, ids or (), own=True)
     for job_id in list(filter(is_job, targets)):
         targets += await _find_standalone_retries(client, job_id)
-    purged = await client.purge(*dict.fromkeys(targets), older_than_ms=age_ms, states=states, missing_ok=True)
+    purged = await client.purge(
+        *dict.fromkeys(targets), older_than=age_ms and age_ms / 1000, states=states, missing_ok=True
+    )
     rejections = [{"id": ident, "error": str(error)} for ident, error in purged.refused]
     document = {"purged": purged.count, "refused": rejections}
     output.emit(options, document, [], lambda: f"deleted {pluralize(purged.count, 'record')}")

@@ -75,7 +75,7 @@ class TaskQuery:
             task_ids=[ident] if is_task else None,
             name_pattern=self.name,
             search=self.search,
-            max_age_ms=self.max_age_ms,
+            max_age=self.max_age_ms and self.max_age_ms / 1000,
             owner=self.owner,
             limit=limit,
             newest_first=limit is not None,

@@ -28,7 +28,7 @@ WORKERS_PER_PROCESS = 250
 WARM_UP_S = 4.0
 MEASURE_S = 12.0
 TIMEOUT_S = 60.0
-DELAYED_TASK = Submission("noop", delay_ms=3_600_000)
+DELAYED_TASK = Submission("noop", delay=3600)
 """Delayed by an hour, so it is committed but never runs."""
 
 
@@ -95,7 +95,7 @@ def run_array(count: int, task_s: float = 0.0) -> None:
     """Run a large job array on `count` workers while another client submits five tasks per second."""
 
     async def measure() -> None:
-        async with AsyncClient(timeout_s=TIMEOUT_S) as client, simulate_workers(client, count, task_s):
+        async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(client, count, task_s):
             pid, term = await find_leader(client)
             job_id = (await client.submit(Submission("noop", array=ArrayRange(1, 900_000)))).job_id or ""
             await asyncio.sleep(WARM_UP_S + task_s)
@@ -190,7 +190,7 @@ def bench_labels(count: int = 10_000) -> None:
     """Commit latency with 10,000 pending tasks that each require a different label."""
 
     async def measure() -> None:
-        async with AsyncClient(timeout_s=TIMEOUT_S) as client, simulate_workers(client, 10, 0.0):
+        async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(client, 10, 0.0):
             baseline_ms = await time_submits_ms(client, MEASURE_S / 2)
             tasks = [Submission("noop", require={"rack": str(rack)}, owner="eve") for rack in range(count)]
             rejected_count = sum(isinstance(reply, Exception) for reply in await client.submit_many(tasks))
@@ -204,7 +204,7 @@ def bench_restart(arrays: int = 99) -> None:
     """Time from restart to first commit for a member with 990,000 pending tasks."""
 
     async def fill() -> None:
-        async with AsyncClient(timeout_s=TIMEOUT_S) as client:
+        async with AsyncClient(timeout=TIMEOUT_S) as client:
             for _ in range(arrays):
                 await client.submit(Submission("noop", array=ArrayRange(1, 10_000)))
 

@@ -82,7 +82,7 @@ async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Thre
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
     async with make_client(cluster) as client:
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
-            await client.admin.add_member(*NEW, timeout_s=0.5)
+            await client.admin.add_member(*NEW, timeout=0.5)
         cluster.fail_rpcs("AddMember", None)
         cluster.nodes["n1"].failures["AddMember"] = [Failure("change_pending"), Failure("invalid_change")]
         with pytest.raises(errors.InvalidChange):

@@ -94,7 +94,7 @@ def test_methods_take_one_item_for_a_list_and_a_word_for_a_state(cluster: Thread
             list(client.tasks(states="faild"))
         untyped: Any = client
         assert [one.id for one in untyped.cancel(["t3", "t4"])] == ["t3", "t4"]
-        assert client.purge(older_than_ms=10**6, states="failed").count == 0
+        assert client.purge(older_than=1000, states="failed").count == 0
 
 
 # --- wrong arguments, generated from the signatures -------------------------------------------------------------------
@@ -110,8 +110,8 @@ WRONG: list[tuple[object, str]] = [
     ([object()], "Any"),
     ({object(): object()}, "Any"),
     (None, "Any|None"),
-    (1.5, "Any|float"),
-    (7, "Any|float|int|bool"),
+    (1.5, "Any|Duration|float"),
+    (7, "Any|Duration|float|int|bool"),
     ("x", "Any|str|Selector|Condition|Dependency"),
 ]
 """Sample values, each with the annotations for which it may be valid."""
@@ -154,7 +154,8 @@ def test_each_wrong_type_is_refused_with_the_name_of_the_argument(
         calls = [(one, *wrong) for one in functions for wrong in invalid_calls(one, right)]
         for name, bound in invalid_calls(Submission, right):
             option = inspect.signature(client.with_options).bind(**{name: bound.arguments[name]})
-            calls.append((client.with_options, name, option))
+            if not name.endswith("_ms"):  # deprecated as call options
+                calls.append((client.with_options, name, option))
         for function, name, bound in calls:
             try:
                 outcome = function(*bound.args, **bound.kwargs)

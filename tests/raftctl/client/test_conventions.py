@@ -107,7 +107,7 @@ def test_dependencies_and_futures_are_selectors(client: Client) -> None:
 
 def test_a_wait_timeout_is_a_picklable_timeout_error(client: Client) -> None:
     with pytest.raises(TimeoutError) as caught:
-        client.wait(client.submit(Submission("noop")), timeout_s=0)
+        client.wait(client.submit(Submission("noop")), timeout=0)
     copy = pickle.loads(pickle.dumps(caught.value))
     assert (type(copy), vars(copy)) == (errors.WaitTimedOut, vars(caught.value))
 

@@ -89,13 +89,13 @@ def test_equal_parts_of_calls_are_stored_once(
     assert client.call(function, numbers[0]).result(DEADLINE_S) == function(numbers[0])
     first_bytes = stored_bytes(cluster)
     assert first_bytes > TABLE_BYTES
-    found = client.gather(client.map(function, numbers), timeout_s=DEADLINE_S)
+    found = client.gather(client.map(function, numbers), timeout=DEADLINE_S)
     assert found == [function(number) for number in numbers]
     assert stored_bytes(cluster) - first_bytes < TABLE_BYTES // 4
 
 
 def test_an_argument_of_many_calls_is_stored_once(cluster: ThreadedCluster, client: Client) -> None:
-    found = client.gather(client.map(pick, [TABLE] * 10, range(10)), timeout_s=DEADLINE_S)
+    found = client.gather(client.map(pick, [TABLE] * 10, range(10)), timeout=DEADLINE_S)
     assert found == list(range(10))
     assert TABLE_BYTES < stored_bytes(cluster) < 1.5 * TABLE_BYTES
 
@@ -107,7 +107,7 @@ def test_a_large_result_that_many_calls_get_is_stored_once(cluster: ThreadedClus
     call: Callable[..., int] = add  # with this type, mypy also accepts futures as arguments
     table = client.call(bytes, TABLE_BYTES)
     futures = [client.call(call, table, number) for number in range(10)]
-    assert client.gather(futures, timeout_s=DEADLINE_S) == list(range(TABLE_BYTES, TABLE_BYTES + 10))
+    assert client.gather(futures, timeout=DEADLINE_S) == list(range(TABLE_BYTES, TABLE_BYTES + 10))
     # The result, the same bytes as an argument, and the global variable.
     assert stored_bytes(cluster) < 3.5 * TABLE_BYTES
 
@@ -118,7 +118,7 @@ def test_each_call_gets_its_own_copy(client: Client) -> None:
         TABLE.append(0)
         return len(table) + len(TABLE)
 
-    found = client.gather(client.map(grow, [TABLE] * 5), timeout_s=DEADLINE_S)
+    found = client.gather(client.map(grow, [TABLE] * 5), timeout=DEADLINE_S)
     assert len(set(found)) == 1
 
 
@@ -229,7 +229,7 @@ def test_a_warning_names_the_function_with_large_calls(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, "raftctl"):
-        client.gather(client.map(pick, [TABLE] * 3, range(3)), timeout_s=DEADLINE_S)
+        client.gather(client.map(pick, [TABLE] * 3, range(3)), timeout=DEADLINE_S)
         client.call(len, bytes(900_000)).result(DEADLINE_S)
     (message,) = caplog.messages
     assert "a call to pick is 2.0 MB" in message

@@ -132,7 +132,7 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
 
 async def test_a_local_cluster_works_where_an_event_loop_runs(directory: ClusterDirectory) -> None:
     with pytest.raises(CliError, match=r"^not ready in time: n1 is not responding$"):
-        LocalCluster(1, timeout_s=0.001)
+        LocalCluster(1, timeout=0.001)
     with LocalCluster(1) as cluster, cluster.client() as client:
         assert client.status().leader == "n1"
     assert cluster_files.cluster_names() == ()

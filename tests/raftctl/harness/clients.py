@@ -9,7 +9,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 
 def make_client(cluster: ThreadedCluster, timeout_s: float = 10.0) -> AsyncClient:
     """Return a client of the cluster. Use it with ``async with``."""
-    return AsyncClient(cluster.endpoints, timeout_s=timeout_s)
+    return AsyncClient(cluster.endpoints, timeout=timeout_s)
 
 
 def shorten_timeouts(client: Client, unreachable_timeout_s: float) -> None:

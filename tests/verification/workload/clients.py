@@ -135,7 +135,7 @@ class Client:
         """Send requests sequentially, with random think times."""
         random, stopping = self._random, self._shared.stopping
         try:
-            async with AsyncClient(self._shared.endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+            async with AsyncClient(self._shared.endpoints, timeout=RPC_TIMEOUT_S) as client:
                 while not stopping.is_set():
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(random.expovariate(1 / self._shared.pause_s)):
@@ -349,13 +349,13 @@ async def map_in_chunks(shared: SharedState) -> None:
 
 async def applied_index(shared: SharedState) -> int:
     """Return the cluster's applied index."""
-    async with AsyncClient(shared.endpoints, timeout_s=RESULT_TIMEOUT_S) as client:
+    async with AsyncClient(shared.endpoints, timeout=RESULT_TIMEOUT_S) as client:
         return (await client.status(recent_count=0)).read.applied_index
 
 
 async def watch(shared: SharedState, since: int) -> None:
     """Record all task changes after this log index, until cancelled."""
-    async with AsyncClient(shared.endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+    async with AsyncClient(shared.endpoints, timeout=RPC_TIMEOUT_S) as client:
         async for batch in client.watch(from_index=since):
             now_ns = time.monotonic_ns()
             if batch.gap or batch.interruption is not None:
@@ -374,7 +374,7 @@ async def watch(shared: SharedState, since: int) -> None:
 
 async def find_leader(shared: SharedState) -> str:
     """Return the leader's name, or an empty string if none is found within a second."""
-    async with AsyncClient(shared.endpoints, timeout_s=1.0) as client:
+    async with AsyncClient(shared.endpoints, timeout=1.0) as client:
         try:
             return (await client.status(recent_count=0)).leader or ""
         except Unavailable:
@@ -383,7 +383,7 @@ async def find_leader(shared: SharedState) -> str:
 
 async def read_final_state(shared: SharedState) -> None:
     """Record every task's final state, and the result of each successful task."""
-    async with AsyncClient(shared.endpoints, timeout_s=RESULT_TIMEOUT_S) as client:
+    async with AsyncClient(shared.endpoints, timeout=RESULT_TIMEOUT_S) as client:
         invoked_ns = time.monotonic_ns()
         tasks = [task async for task in client.tasks() if task.kind != "python"]
         views = tuple(map(TaskView.from_task, tasks))

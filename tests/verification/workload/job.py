@@ -110,7 +110,7 @@ class _Run:
     async def run(self) -> JobReport:
         """Submit the job array and the graph, poll them until they finish, and audit the responses."""
         started_s = time.monotonic()
-        async with AsyncClient(self._endpoints, timeout_s=SUBMIT_TIMEOUT_S) as client:
+        async with AsyncClient(self._endpoints, timeout=SUBMIT_TIMEOUT_S) as client:
             job, graph = await self._submit(client)
             finished = self._finished
             readers = [
@@ -167,7 +167,7 @@ class _Run:
 
     async def _wait(self, job_id: str) -> None:
         """Record the final progress returned by `wait_job`."""
-        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+        async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
             job = await client.wait_job(job_id)
             self._counts.append(ProgressSample.from_response("wait", job))
             if job.ended != job.total:
@@ -178,7 +178,7 @@ class _Run:
         outcome = await asyncio.to_thread(self._job_wait, job_id)
         if outcome:
             self._failures.append(outcome)
-        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+        async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
             job = await self._try_call(lambda: client.job(job_id))
             if job is not None and job.succeeded != job.total:
                 self._failures.append(f"raftctl job wait {job_id} returned before its end: {job}")
@@ -192,7 +192,7 @@ class _Run:
         return "" if command.returncode == 0 else f"job wait {job_id}: {command.returncode} {output} {errors}"
 
     async def _read_counts(self, job_id: str) -> None:
-        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+        async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
             while not await self._wait_finished(POLL_INTERVAL_S):
                 job = await self._try_call(lambda: client.job(job_id))
                 if job is not None:
@@ -200,7 +200,7 @@ class _Run:
 
     async def _explain(self, task_ids: Sequence[str]) -> None:
         """Request explanations for random tasks and for those about to run."""
-        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+        async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
             position, near = 0, -1
             target = len(task_ids) - 1  # start with the last task, which has unmet dependencies in a graph
             while True:
@@ -235,7 +235,7 @@ class _Run:
 
     async def _kill_leaders(self, job_id: str) -> None:
         """Kill and restart the leader at each planned fraction of job progress."""
-        async with AsyncClient(self._endpoints, timeout_s=RPC_TIMEOUT_S) as client:
+        async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
             for fraction in self._plan.kills_at:
                 while not await self._has_reached(client, job_id, fraction):
                     if await self._wait_finished(POLL_INTERVAL_S):

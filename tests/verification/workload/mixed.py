@@ -152,7 +152,7 @@ class MixedRun:
         producer = submit(body.format(sleep_s, "a", "b"), files={"a": digest}, outputs=("b",))
         consumer = submit(body.format(0, "b", "c"), inputs=(f"{producer.task_id}:b",), outputs=("c",))
         for task_id, name in ((producer.task_id, "b"), (consumer.task_id, "c")):
-            [task] = client.wait(task_id, timeout_s=TIMEOUT_S, on_ended=self._observe_task)
+            [task] = client.wait(task_id, timeout=TIMEOUT_S, on_ended=self._observe_task)
             assert task.owner == OWNERS[lane % len(OWNERS)], f"wrong owner: {task}"
             data += f"{task_id}\n".encode()
             self._outputs[task_id] = name, digest_of(data)
@@ -184,7 +184,7 @@ class MixedRun:
         with self._client(owner) as client:
             client.with_options(name=name).map(subprocess.getoutput, commands)[0].result(TIMEOUT_S)
         with self._client(owner) as client:
-            results = client.gather(client.futures(name), timeout_s=TIMEOUT_S)
+            results = client.gather(client.futures(name), timeout=TIMEOUT_S)
         assert results == list(map(str, numbers)), f"wrong results of {name}: {results}"
         self._record(MAP, name)
         self._checker.count("named maps")
@@ -206,7 +206,7 @@ class MixedRun:
         finally:
             client.resume(job.job_id)
             self._record("resume", job.job_id)
-        client.wait(job.task_ids, timeout_s=TIMEOUT_S, on_ended=self._observe_task)
+        client.wait(job.task_ids, timeout=TIMEOUT_S, on_ended=self._observe_task)
 
     def _backup(self, operator: Client, _: int) -> None:
         """Take a backup, and compare it with what was acknowledged before it started."""
@@ -244,10 +244,10 @@ class MixedRun:
         return accepted
 
     def _client(self, owner: str = "") -> Client:
-        return Client(self._cluster.name, token=self._tokens[owner] if owner else None, timeout_s=TIMEOUT_S)
+        return Client(self._cluster.name, token=self._tokens[owner] if owner else None, timeout=TIMEOUT_S)
 
     def _leader(self) -> str:
-        with contextlib.suppress(Unavailable), Client(self._cluster.name, timeout_s=1.0) as client:
+        with contextlib.suppress(Unavailable), Client(self._cluster.name, timeout=1.0) as client:
             return client.status(recent_count=0).leader or ""
         return ""
 
@@ -263,7 +263,7 @@ class MixedRun:
 
     async def _watch(self) -> None:
         with self._guard("the watch"):
-            async with AsyncClient(self._cluster.name, timeout_s=TIMEOUT_S) as client:
+            async with AsyncClient(self._cluster.name, timeout=TIMEOUT_S) as client:
                 async for batch in client.watch(from_index=1):
                     if batch.gap:
                         self._checker.count("gaps of the watch")

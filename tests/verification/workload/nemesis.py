@@ -211,7 +211,7 @@ class MixedNemesis(Nemesis):
 
     def wait_until_healthy(self) -> None:
         """Wait until five voters are up and all blobs are fully replicated."""
-        with Client(self._cluster.name, timeout_s=60) as client:
+        with Client(self._cluster.name, timeout=60) as client:
 
             def is_healthy() -> bool:
                 status = client.status(recent_count=0)

@@ -82,7 +82,7 @@ def test_quick_calls_share_tasks_by_default(cluster: ThreadedCluster, slots: Fun
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "options",
-    [{"name": "x"}, {"retries": 1}, {"run_timeout_ms": 60_000}, {"cpus": 2}, {"mem": "1G"}, {"gpus": 1},
+    [{"name": "x"}, {"retries": 1}, {"run_timeout": 60}, {"cpus": 2}, {"mem": "1G"}, {"gpus": 1},
      {"limits": {"db": 1}}, {"cwd": "private"}],
     ids=str,
 )  # fmt: skip
@@ -116,7 +116,7 @@ def test_each_call_of_a_chunk_has_its_own_result_or_exception(executor: RaftExec
 
 @pytest.mark.usefixtures("slots")
 def test_a_chunk_of_a_chosen_size_is_one_call(cluster: ThreadedCluster) -> None:
-    with RaftExecutor(cluster=cluster.endpoints, run_timeout_ms=60_000) as executor:
+    with RaftExecutor(cluster=cluster.endpoints, run_timeout=60) as executor:
         results = executor.map(misbehave, ["fine", "fine", "fine", "missing"], chunksize=2)
         assert list(itertools.islice(results, 2)) == [1, 1]
         with pytest.raises(KeyError):
@@ -269,7 +269,7 @@ def test_all_calls_fail_when_the_cluster_is_lost(cluster: ThreadedCluster) -> No
 
     def first_result() -> object:
         # The executor waits for all calls. They must not wait for the timeout one after the other.
-        with RaftExecutor(1, cluster=cluster.endpoints, unreachable_timeout_s=0.3) as executor:
+        with RaftExecutor(1, cluster=cluster.endpoints, unreachable_timeout=0.3) as executor:
             results = executor.map(abs, range(1000))
         return next(results)
 

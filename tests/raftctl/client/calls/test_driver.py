@@ -79,7 +79,7 @@ def test_a_call_returns_what_the_function_returns(client: Client) -> None:
 
 def test_a_lambda_is_sent_with_its_closure(client: Client) -> None:
     factor = 7
-    assert client.gather(client.map(lambda x: x * factor, range(4)), timeout_s=DEADLINE_S) == [0, 7, 14, 21]
+    assert client.gather(client.map(lambda x: x * factor, range(4)), timeout=DEADLINE_S) == [0, 7, 14, 21]
 
 
 def test_all_calls_of_a_map_get_the_same_environment(
@@ -91,7 +91,7 @@ def test_all_calls_of_a_map_get_the_same_environment(
             yield number
 
     def keys(futures: list[Future[int]]) -> set[str]:
-        client.gather(futures, timeout_s=DEADLINE_S)
+        client.gather(futures, timeout=DEADLINE_S)
         return {dict(cluster.spec(future.task_id or "").env)[SURROUNDINGS_VARIABLE] for future in futures}
 
     assert len(keys(client.map(abs, languages()))) == 1
@@ -118,7 +118,7 @@ def test_the_task_of_a_call_has_the_name_of_the_function(cluster: ThreadedCluste
         client.call(divmod, 7, 2),
         client.with_options(name="mine").call(add, 1, 2),
     ]
-    client.gather(calls, timeout_s=DEADLINE_S)
+    client.gather(calls, timeout=DEADLINE_S)
     names = [cluster.tasks[call.task_id or ""].name for call in calls]
     assert names == ["add", "add", "<lambda>", "divmod", "mine"]
 
@@ -276,7 +276,7 @@ def test_a_task_that_ends_without_a_result_says_why(cluster: ThreadedCluster, cl
 
 def test_many_calls_share_few_submissions_and_one_watch(cluster: ThreadedCluster, client: Client) -> None:
     futures = client.map(add, range(100), range(100))
-    assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(100)]
+    assert client.gather(futures, timeout=DEADLINE_S) == [2 * n for n in range(100)]
     assert len(cluster.batches) < 50, "calls that wait for the connection share a request"
     assert cluster.run_stream_count() == 1
     assert cluster.rpc_count("Get") == 0, "nothing is polled"
@@ -290,7 +290,7 @@ def test_max_in_flight_limits_the_calls_in_the_cluster(
         futures = client.map(add, range(8), range(8))
         wait_until(lambda: len(cluster.tasks) == 3, DEADLINE_S, "three are sent")
         cluster.hold(held=False)
-        assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(8)]
+        assert client.gather(futures, timeout=DEADLINE_S) == [2 * n for n in range(8)]
 
 
 def test_the_age_of_a_call_counts_from_when_it_is_sent(
@@ -327,16 +327,16 @@ def test_waiting_for_calls_times_out(cluster: ThreadedCluster, client: Client) -
     cluster.hold()
     futures = client.map(add, range(3), range(3))
     with pytest.raises(errors.WaitTimedOut, match="3 of 3 calls"):
-        client.gather(futures, timeout_s=0.05)
+        client.gather(futures, timeout=0.05)
     with pytest.raises(errors.WaitTimedOut):
-        list(client.as_completed(futures, timeout_s=0.05))
+        list(client.as_completed(futures, timeout=0.05))
     cluster.hold(held=False)
-    assert client.gather(futures, timeout_s=DEADLINE_S) == [0, 2, 4]
+    assert client.gather(futures, timeout=DEADLINE_S) == [0, 2, 4]
 
 
 def test_gather_raises_at_once_or_collects_what_was_raised(client: Client) -> None:
     futures: list[Future[Any]] = [client.call(add, 1, 1), client.call(fail, "a"), client.call(add, 2, 2)]
-    collected = client.gather(futures, return_exceptions=True, timeout_s=DEADLINE_S)
+    collected = client.gather(futures, return_exceptions=True, timeout=DEADLINE_S)
     assert [collected[0], str(collected[1]), collected[2]] == [2, "a", 4]
     with pytest.raises(ValueError, match="a"):
         client.gather(futures)
@@ -347,7 +347,7 @@ def test_a_call_that_raises_system_exit_does_not_stop_the_client(
     client: Client, kind: type[BaseException]
 ) -> None:
     with pytest.raises(kind):
-        client.gather([client.call(leave, kind)], timeout_s=DEADLINE_S)
+        client.gather([client.call(leave, kind)], timeout=DEADLINE_S)
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
 
 
@@ -532,7 +532,7 @@ def test_calls_outlive_the_node_that_is_watched(cluster: ThreadedCluster, client
     cluster.lead("n2")
     cluster.stop("n1")
     cluster.hold(held=False)
-    assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(10)]
+    assert client.gather(futures, timeout=DEADLINE_S) == [2 * n for n in range(10)]
 
 
 @pytest.mark.usefixtures("_short_timeouts")
@@ -551,7 +551,7 @@ def test_results_that_one_node_did_not_send_come_from_the_next(
         "all have ended before the client watches them",
     )
     cluster.lead("n2")
-    assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(5)]
+    assert client.gather(futures, timeout=DEADLINE_S) == [2 * n for n in range(5)]
 
 
 @pytest.mark.usefixtures("_short_timeouts")
@@ -567,7 +567,7 @@ def test_a_call_whose_acceptance_was_lost_is_found_by_its_request_id(
     wait_until(lambda: len(cluster.tasks) == 2, DEADLINE_S, "the second is accepted")
     cluster.hold(held=False)
     cluster.lead("n2")
-    assert client.gather([first, second], timeout_s=DEADLINE_S) == [2, 4]
+    assert client.gather([first, second], timeout=DEADLINE_S) == [2, 4]
     assert len(cluster.tasks) == 2
 
 
@@ -679,7 +679,7 @@ def test_received_bytes_count_as_an_answer(cluster: ThreadedCluster, slots: Func
     node, size = cluster.nodes["n1"], 9 * FRAME_BYTES
     node.delays_s["BlobGet"] = 0.1
     node.failures["BlobGet"] = [Failure("unavailable", after_applying=True)]
-    with Client(cluster.endpoints, timeout_s=0.8, unreachable_timeout_s=1.5) as client:
+    with Client(cluster.endpoints, timeout=0.8, unreachable_timeout=1.5) as client:
         assert client.call(bytes, size).result(DEADLINE_S) == bytes(size)
 
 
@@ -702,7 +702,7 @@ async def test_each_submission_keeps_its_own_timeout(cluster: ThreadedCluster) -
 def test_a_large_call_fails_when_the_disks_are_full(cluster: ThreadedCluster) -> None:
     """The call must fail soon, and say why."""
     cluster.fail_rpcs("BlobPut", Failure("disk_full", "the disk of n1 is full"))
-    with Client(cluster.endpoints, timeout_s=10) as client:
+    with Client(cluster.endpoints, timeout=10) as client:
         error = client.call(len, bytes(INLINE_BYTES + 1)).exception(DEADLINE_S)
     assert isinstance(error, errors.DiskFull)
 
@@ -724,10 +724,10 @@ def test_few_blobs_are_sent_at_a_time(cluster: ThreadedCluster, slots: FunctionR
 def test_calls_that_failed_are_not_sent_later(
     cluster: ThreadedCluster, slots: FunctionRunner, method: str
 ) -> None:
-    with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=0.5) as client:
+    with Client(cluster.endpoints, timeout=0.2, unreachable_timeout=0.5) as client:
         cluster.fail_rpcs(method, Failure("no_leader"))
         with pytest.raises(errors.ClusterLost):
-            client.gather(client.map(add, range(3), range(3)), timeout_s=DEADLINE_S)
+            client.gather(client.map(add, range(3), range(3)), timeout=DEADLINE_S)
         cluster.fail_rpcs(method, None)
         client._connection.driver._sender.timeout_s = client._connection.driver._unreachable_timeout_s = (
             DEADLINE_S

@@ -25,13 +25,13 @@ DEADLINE_S = 20
 
 @pytest.fixture
 def client(cluster: ThreadedCluster) -> Iterator[Client]:
-    with Client(cluster.endpoints, unreachable_timeout_s=0) as client:
+    with Client(cluster.endpoints, unreachable_timeout=0) as client:
         yield client
 
 
 def results(client: Client) -> list[object]:
     """Return the results of the map "vec", with exception types in place of failures."""
-    found = client.gather(client.futures("vec"), return_exceptions=True, timeout_s=DEADLINE_S)
+    found = client.gather(client.futures("vec"), return_exceptions=True, timeout=DEADLINE_S)
     return [type(one) if isinstance(one, BaseException) else one for one in found]
 
 
@@ -77,7 +77,7 @@ def test_the_newest_retry_of_each_call_counts(
     client.retry("j1", failed_only=True)
     futures = client.futures("vec")
     with FunctionRunner(cluster):
-        assert client.gather(futures, timeout_s=DEADLINE_S) == ["first", 1, 2, 3, 4, 5]
+        assert client.gather(futures, timeout=DEADLINE_S) == ["first", 1, 2, 3, 4, 5]
 
 
 @pytest.mark.usefixtures("slots")
@@ -161,4 +161,4 @@ def test_single_calls_can_be_cancelled_before_their_tasks_exist(
     cluster.end("t1", inline=pickle.dumps(0))
     assert not concurrent.futures.wait(futures, DEADLINE_S).not_done
     assert futures[0].result() == 0
-    assert client.wait_job("j1", timeout_s=DEADLINE_S).cancelled == 5
+    assert client.wait_job("j1", timeout=DEADLINE_S).cancelled == 5

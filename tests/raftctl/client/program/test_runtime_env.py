@@ -247,7 +247,7 @@ def test_calls_share_the_blobs_with_their_surroundings(
 ) -> None:
     monkeypatch.setenv("TZ", "UTC")
     with FunctionRunner(cluster), Client(cluster.endpoints) as client:
-        client.gather(client.map(abs, range(20)), timeout_s=DEADLINE_S)
+        client.gather(client.map(abs, range(20)), timeout=DEADLINE_S)
         [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
         assert {digest for _, digest in files} == cluster.blobs.keys()
         assert len(files) == 2

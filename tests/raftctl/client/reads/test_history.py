@@ -51,4 +51,4 @@ async def test_another_node_sends_the_history_if_one_does_not_answer(used_cluste
         assert len(await client.attempts()) == 3
         used_cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable):
-            await client.attempts(timeout_s=0.1)
+            await client.attempts(timeout=0.1)

@@ -130,11 +130,11 @@ async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Threade
     async with make_client(cluster) as client:
         await client.submit(NOOP)
         with pytest.raises(errors.WaitTimedOut) as raised:
-            await client.wait(["t1"], timeout_s=0.2)
+            await client.wait(["t1"], timeout=0.2)
         assert raised.value.exit_code is ExitCode.WAIT_TIMED_OUT
         assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
         with pytest.raises(errors.TaskNotFound):
-            await client.wait(["t1", "t7"], timeout_s=30)
+            await client.wait(["t1", "t7"], timeout=30)
 
 
 async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
@@ -153,9 +153,9 @@ async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
 async def test_an_id_may_be_a_bare_number(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit(Submission("noop", array=ArrayRange(0, 1)))
-        tasks = asyncio.create_task(client.wait(["1", "t02"], timeout_s=30))
-        task = asyncio.create_task(client.wait(["2"], timeout_s=30))
-        job = asyncio.create_task(client.wait_job("1", timeout_s=30))
+        tasks = asyncio.create_task(client.wait(["1", "t02"], timeout=30))
+        task = asyncio.create_task(client.wait(["2"], timeout=30))
+        job = asyncio.create_task(client.wait_job("1", timeout=30))
         await eventually(lambda: cluster.watch_stream_count() == 3, 30, "all are watched")
         for task_id in ("t1", "t2"):
             cluster.end(task_id)
@@ -260,7 +260,7 @@ async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
         accepted = await client.submit(Submission("noop", array=ArrayRange(0, 2)))
         if ends_first:
             await client.cancel("j1")
-        waiting = asyncio.create_task(client.wait(accepted.task_ids, job_id="j1", timeout_s=20))
+        waiting = asyncio.create_task(client.wait(accepted.task_ids, job_id="j1", timeout=20))
         if not ends_first:
             await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
             await client.cancel("j1")

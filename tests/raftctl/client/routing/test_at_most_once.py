@@ -34,7 +34,7 @@ SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "SetPaused": lambda client: client.pause("t1"),
     "SetPriority": lambda client: client.set_priority("t1", priority=5),
     "Signal": lambda client: client.signal("t1", "INT"),
-    "Purge": lambda client: client.purge(older_than_ms=1_000),
+    "Purge": lambda client: client.purge(older_than=1),
     "Name": lambda client: client.blob_name(DIGEST, "data"),
     "Remove": lambda client: client.blob_remove("data"),
 }

@@ -79,7 +79,7 @@ async def test_a_slow_connection_succeeds_at_the_first_try(cluster: ThreadedClus
     async with await asyncio.start_server(meet, "127.0.0.1", 0) as slow:
         address = f"127.0.0.1:{slow.sockets[0].getsockname()[1]}"
         async with AsyncClient(Endpoints((("n1", address),), cluster.token, CERTIFICATES)) as client:
-            assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
+            assert (await client.admin.node_info("n1", timeout=20.0)).name == "n1"
 
 
 @pytest.mark.cluster(3)
@@ -126,8 +126,8 @@ async def test_a_node_is_found_at_its_new_address(cluster: ThreadedCluster) -> N
     async with AsyncClient(known) as client:
         client._router.nodes.learn("n1", cluster.nodes["n1"].address)
         with pytest.raises(errors.NodeUnreachable):
-            await client.admin.node_info("n1", timeout_s=1.0)
-        assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
+            await client.admin.node_info("n1", timeout=1.0)
+        assert (await client.admin.node_info("n1", timeout=20.0)).name == "n1"
 
 
 @pytest.mark.ci
@@ -153,13 +153,13 @@ async def test_a_client_that_only_makes_calls_learns_new_members(
 async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         with pytest.raises(errors.BlobNotFound):
-            await client.blob_get("0" * 64, timeout_s=5.0)
+            await client.blob_get("0" * 64, timeout=5.0)
         cluster.stop("n3")
         with pytest.raises(errors.NodeUnreachable):
-            await client.blob_get("0" * 64, timeout_s=0.5)  # n3 may have it, but is down
+            await client.blob_get("0" * 64, timeout=0.5)  # n3 may have it, but is down
         cluster.remove("n3")
         with pytest.raises(errors.BlobNotFound):
-            await client.blob_get("0" * 64, timeout_s=5.0)
+            await client.blob_get("0" * 64, timeout=5.0)
 
 
 @pytest.mark.cluster(3)

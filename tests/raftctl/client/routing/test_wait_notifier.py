@@ -108,7 +108,7 @@ def test_calls_fail_if_too_many_tasks_wait(parent_cluster: ThreadedCluster) -> N
             client.call(abs, -1).result(20)
         accepted = client.submit(Submission("noop"))
         with pytest.raises(errors.TooManyWaiting, match="64"):
-            client.wait([accepted.task_id], timeout_s=20)
+            client.wait([accepted.task_id], timeout=20)
 
 
 def test_a_program_outside_of_a_task_does_not_wait(cluster: ThreadedCluster) -> None:

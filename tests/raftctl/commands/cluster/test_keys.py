@@ -391,7 +391,7 @@ def test_running_programs_and_workers_read_their_files_again(
         renew(raftctl)
         of_member.admin.set_settings({"max_queue": 7})
         with pytest.raises(errors.Unavailable, match="signing key was rotated"):
-            of_anna.admin.settings(timeout_s=0.3)
+            of_anna.admin.settings(timeout=0.3)
         cluster.run(worker.start(lambda error: pytest.fail(str(error)), lambda _: True))
         assert raftctl("n1", "cluster", "update-file", "anna.join", "w1.join").code == ExitCode.OK
         of_anna.status()

@@ -186,7 +186,7 @@ def test_a_worker_cannot_be_added_as_a_member(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1")
     with Client(cluster.endpoints) as client:
         with pytest.raises(RaftdError, match="is a worker"):
-            client.admin.add_member("w1", worker.store_id, worker.address, learner=True, timeout_s=1)
+            client.admin.add_member("w1", worker.store_id, worker.address, learner=True, timeout=1)
         assert client.admin.members().member("w1") is None
 
 

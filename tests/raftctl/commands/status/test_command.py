@@ -181,7 +181,7 @@ async def test_a_leader_that_resumes_is_asked(cluster: ThreadedCluster) -> None:
     states = iter([{"n1": "paused"}])
     local = replace(cluster.endpoints, absent=lambda: next(states, {}))
     async with AsyncClient(local) as client:
-        assert not (await client.cluster_view(leader_timeout_s=60)).stale
+        assert not (await client.cluster_view(leader_timeout=60)).stale
 
 
 @pytest.mark.cluster(3)

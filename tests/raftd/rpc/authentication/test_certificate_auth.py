@@ -163,7 +163,7 @@ async def test_an_error_says_why_a_connection_was_refused(
     endpoints = Endpoints((("n1", host.address),), "", certificates)
     async with serving(host), AsyncClient(endpoints) as asking:
         with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as caught:
-            await asking.cluster_view(timeout_s=30)
+            await asking.cluster_view(timeout=30)
         assert caught.value.hint
 
 

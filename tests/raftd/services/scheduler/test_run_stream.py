@@ -416,7 +416,7 @@ async def test_the_sdk_tries_again_while_the_leader_is_overloaded(
         )
         async with AsyncClient(endpoints) as client:
             with pytest.raises(Overloaded):
-                await client.submit_many([Submission("noop")], timeout_s=0.5)
+                await client.submit_many([Submission("noop")], timeout=0.5)
             submitting = asyncio.create_task(client.submit(Submission("noop")))
             await asyncio.sleep(0)
             monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 1)
