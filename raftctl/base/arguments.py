@@ -81,8 +81,14 @@ def to_s(duration: Duration | None) -> float | None:
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
-def to_ms(duration: Duration) -> int:
+@overload
+def to_ms(duration: Duration) -> int: ...
+@overload
+def to_ms(duration: None) -> None: ...
+def to_ms(duration: Duration | None) -> int | None:
     """Convert a duration to milliseconds. Only zero yields 0, which often means "unlimited"."""
+    if duration is None:
+        return None
     seconds = to_s(duration)
     if not 0 <= seconds < math.inf:
         raise ValueError(f"invalid duration {seconds:g} s: expected a finite, non-negative value")

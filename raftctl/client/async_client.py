@@ -74,9 +74,8 @@ class AsyncClient(Caller, FileTransfers):
     ) -> None:
         """Create a client. It connects on the first request. See `Client` for the arguments."""
         endpoints = find_endpoints(cluster, address, token)
-        self._connection = connection = Connection(
-            endpoints, to_s(timeout), to_s(unreachable_timeout), max_in_flight
-        )
+        connection = Connection(endpoints, to_s(timeout), to_s(unreachable_timeout), max_in_flight)
+        self._connection = connection
         self._router, self._sender = connection.router, connection.sender
         Caller.__init__(self, connection.maps, connection.runtime_env)
         FileTransfers.__init__(self, self._sender, connection.driver.on_contact, connection.keepalive)
@@ -257,14 +256,13 @@ class AsyncClient(Caller, FileTransfers):
             states: restrict `older_than` to tasks in these states.
             missing_ok: see `cancel`.
         """
-        age_ms = None if older_than is None else to_ms(older_than)
         targets = [ident for item in await selectors.resolve(self, ids, own=True) for ident in item.ids]
         task_ids = [ident for ident in targets if not is_job(ident)]
         parts = [task_ids[i : i + PURGE_BATCH_SIZE] for i in range(0, len(task_ids), PURGE_BATCH_SIZE)]
         parts += [[ident] for ident in targets if is_job(ident)]
         wire_states = [wire.encode_state(state) for state in states]
         results = [
-            await self._purge(pb.PurgeRequest(ids=part, older_than_ms=age_ms, states=wire_states))
+            await self._purge(pb.PurgeRequest(ids=part, older_than_ms=to_ms(older_than), states=wire_states))
             for part in parts or [[]]
         ]
         rejections = tuple(error for batch in results for error in batch.refused)
@@ -534,9 +532,8 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             InvalidRequest: the slot count or labels are invalid.
         """
-        request = pb.GetDemandRequest(
-            slots=slots, labels=labels, kinds=kinds, time_limit_ms=to_ms(time_limit)
-        )
+        limit_ms = to_ms(time_limit)
+        request = pb.GetDemandRequest(slots=slots, labels=labels, kinds=kinds, time_limit_ms=limit_ms)
         return wire.DEMAND.from_message(await self._sender.call(lambda s: s.scheduler.GetDemand, request))
 
     async def tasks(
@@ -590,7 +587,7 @@ class AsyncClient(Caller, FileTransfers):
             name=name,
             name_pattern=name_pattern,
             search=search,
-            max_age_ms=None if max_age is None else to_ms(max_age),
+            max_age_ms=to_ms(max_age),
             owner=owner,
             newest_first=newest_first,
             options=pb.ReadOptions(stale=stale),
