@@ -42,6 +42,6 @@ def test_reports_about_a_job_and_a_graph_are_true_while_a_leader_is_killed(
     report = run_job(JobPlan(job_count=500, graph_count=60, kills_at=(0.3,)), five, tmp_path / "run")
     print(report)
     assert not report.failures, str(report)
-    assert any(one.waits_for for one in report.explained), (
+    assert any(one.waits_for for one in report.explanations), (
         "some explanations were of tasks that waited for dependencies"
     )

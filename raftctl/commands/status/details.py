@@ -22,7 +22,7 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
         return previous
 
     async def explain(job_id: str) -> tuple[Explanation, ...]:
-        cached = previous.waiting.get(job_id)
+        cached = previous.explanations.get(job_id)
         if cached and 0 <= now_ms(status.read) - now_ms(cached[0].read) < EXPLANATION_TTL_MS:
             return cached
         try:
