@@ -24,6 +24,8 @@ _EXIT_NOT_FOUND = 127
 _PENDING_STATES = ("PENDING", "PD", "PEND", "Q", "QUEUED")
 """The Slurm, LSF and PBS states of a queued allocation."""
 _POD_USER = 10001
+_ID_LINE = re.compile(r"(?:Submitted batch job )?(\d+(?:\.[a-zA-Z]\S*)?)(?:;\S+| on cluster \S+)?")
+"""A line with only a Slurm or PBS job id. Site wrappers often print notices around it."""
 
 JOB_PREFIX = "raft-"
 """The Slurm job name prefix. The pool cancels jobs by name, so it must not match a user's own job called "gpu"."""
@@ -122,7 +124,7 @@ class Engine(Record):
 
     Attributes:
         render: returns the script or manifest that `submit` reads from stdin.
-        submit: submits an allocation and prints its id as the last field.
+        submit: submits an allocation and prints its id, as an `_ID_LINE` or else as the last field.
         list: prints the id and state of each of the pool's unfinished allocations, one per line.
         cancel: cancels a pending allocation.
         check: a dry run of `submit`; empty if unsupported.
@@ -204,7 +206,9 @@ class EngineClient:
 
     async def submit(self, spec: WorkerSpec) -> str:
         """Submit an allocation for one worker and return its id."""
-        fields = (await self.run(self.engine.submit, stdin=self.engine.render(spec))).split()
+        stdout = await self.run(self.engine.submit, stdin=self.engine.render(spec))
+        ids = [match[1] for line in stdout.splitlines() if (match := _ID_LINE.fullmatch(line.strip()))]
+        fields: list[str] = ids or stdout.split()
         if not fields:
             raise CommandFailed(f"`{self.format_command(self.engine.submit)}` printed no id")
         return fields[-1].partition(";")[0]  # Slurm may append its cluster name

@@ -1,0 +1,21 @@
+"""Parsing the output of workload managers."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.commands.pool.engines import SLURM, EngineClient, WorkerSpec
+
+
+@pytest.mark.parametrize(
+    ("stdout", "expected"),
+    [
+        ("42\nRemaining core hours: 900", "42"),
+        ("3 jobs are queued\r\n 42;cluster\r\n2026-01-01\r\n99.5", "42"),
+        ("Submitted batch job 42 on cluster gpu\nThank you", "42"),
+        ("42.pbs.example.org\nThank you", "42.pbs.example.org"),
+        ("created cpu-xkqzb", "cpu-xkqzb"),
+    ],
+)
+async def test_the_allocation_id_is_found_among_site_notices(stdout: str, expected: str) -> None:
+    client = EngineClient(replace(SLURM, submit="echo {options}"), "cpu", [stdout])
+    assert await client.submit(WorkerSpec("cpu", "workers.join", 1, 0, 0, {}, 0, 0)) == expected
