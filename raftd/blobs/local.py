@@ -46,7 +46,7 @@ GROUP_COUNT = 500
 """A group of small blobs is closed when it reaches either limit."""
 
 SCRUB_BYTES = 32 * 1024 * 1024
-"""How much file data one ``scrub_next`` call reads: 90 GB per day at one call every 30 seconds."""
+"""How much file data one ``scrub_next`` call reads on average: 90 GB per day at one call every 30 seconds."""
 
 MAX_RECEIVERS = 256
 """The number of receivers whose adaptive frame size is cached."""
@@ -137,6 +137,8 @@ class LocalBlobs:
         self.packs = packs
         self._scrub_cursor = ""
         """The digest of the most recently scrubbed file."""
+        self._scrub_debt_bytes = 0
+        """Bytes scrubbed but not yet paid for. Files are verified whole, so a large one delays the next."""
         self._in_use: Counter[str] = Counter()
         self.frame_size_for: Callable[[str], AdaptiveFrameSize] = lru_cache(MAX_RECEIVERS)(
             lambda _: AdaptiveFrameSize()
@@ -350,13 +352,13 @@ class LocalBlobs:
         """Scrub the next pack and the next few pinned files. Bad replicas are then treated as missing."""
         await asyncio.to_thread(self.packs.scrub_next)
         files = [stat.ref for stat in self.disk.list() if stat.pinned]
-        read_bytes = 0
+        self._scrub_debt_bytes = max(0, self._scrub_debt_bytes - SCRUB_BYTES)
         for ref in [ref for ref in files if ref.digest > self._scrub_cursor] or files:
+            if self._scrub_debt_bytes >= SCRUB_BYTES:
+                return
             self._scrub_cursor = ref.digest
             await self.is_intact(ref.digest)
-            read_bytes += ref.size_bytes
-            if read_bytes >= SCRUB_BYTES:
-                return
+            self._scrub_debt_bytes += ref.size_bytes
 
     @property
     def bad_replica_count(self) -> int:

@@ -207,3 +207,22 @@ def test_a_quarantined_file_does_not_overwrite_its_replacement(tmp_path: Path, p
     (tmp_path / "quarantine" / digest).write_bytes(b"wrong")
     local_blobs(tmp_path, is_unreadable=lambda: True)
     assert DiskBlobs(tmp_path).path(digest).read_bytes() == LARGE
+
+
+async def test_scrubbing_large_blobs_respects_the_byte_rate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.blobs.local.SCRUB_BYTES", len(LARGE))
+    local = local_blobs(tmp_path)
+    for _ in range(10):  # idle rounds must not accumulate credit
+        await local.scrub_next()
+    for byte in (b"a", b"b", b"c"):
+        ref = await store_replica(local, byte * 3 * len(LARGE))
+        path = local.disk.path(ref.digest)
+        path.chmod(0o600)
+        path.write_bytes(bytes(ref.size_bytes))
+    detected = []
+    for _ in range(7):
+        await local.scrub_next()
+        detected.append(local.bad_replica_count)
+    assert detected == [1, 1, 1, 2, 2, 2, 3]
