@@ -10,6 +10,7 @@ import re
 import subprocess
 import threading
 from collections.abc import Iterator, Mapping
+from functools import cache
 from itertools import takewhile
 from pathlib import Path
 
@@ -29,6 +30,8 @@ _DRIVERS = {
 """Commands that print one line per GPU, starting with its index as in ``0`` or ``card0``."""
 
 _JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
+
+_OOM_KILLS = re.compile(r"^oom_kill (\d+)", re.MULTILINE)
 
 
 def cores(root: Path = Path("/")) -> int:
@@ -153,6 +156,18 @@ def _env_int(name: str) -> int:
     """Return an environment variable as an integer, or 0 if it is unset or invalid."""
     value = os.environ.get(name, "")
     return int(value) if value.isdecimal() else 0
+
+
+def count_oom_kills(root: Path = Path("/")) -> int:
+    """Return the number of OOM kills in this process's memory cgroup, or on the machine if it has none."""
+    match = _OOM_KILLS.search(_read(_find_oom_counter(root)))
+    return int(match[1]) if match else 0
+
+
+@cache
+def _find_oom_counter(root: Path) -> Path:
+    files = (group / name for group in _cgroups(root) for name in ("memory.events", "memory.oom_control"))
+    return next((file for file in files if _OOM_KILLS.search(_read(file))), root / "proc/vmstat")
 
 
 def _cgroups(root: Path) -> Iterator[Path]:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from raftd.base import capacity
 from raftd.executor.config import Clock
-from raftd.slot import syscalls
 
 OOM_WINDOW_MS = 10_000
 """A failure this soon after an OOM kill is attributed to it.
@@ -15,18 +15,18 @@ Heartbeats report whether a kill occurred within this window, so it must exceed 
 class OomMonitor:
     """Polls the kernel's OOM kill counter.
 
-    The counter is machine-wide, including containers, and does not identify the victim, so ``explain`` infers the cause
+    The counter covers the node's whole cgroup and does not identify the victim, so ``explain`` infers the cause
     from how an attempt died. There is no change notification; call ``killed_recently`` periodically.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._kill_count = syscalls.count_oom_kills()
+        self._kill_count = capacity.count_oom_kills()
         self._last_kill_ms: int | None = None
 
     def killed_recently(self) -> bool:
         """Return whether the OOM killer ran within the last ``OOM_WINDOW_MS``."""
-        now_ms, kill_count = self._clock(), syscalls.count_oom_kills()
+        now_ms, kill_count = self._clock(), capacity.count_oom_kills()
         if kill_count > self._kill_count:
             self._kill_count, self._last_kill_ms = kill_count, now_ms
         return self._last_kill_ms is not None and now_ms - self._last_kill_ms < OOM_WINDOW_MS

@@ -221,16 +221,6 @@ def raise_oom_score() -> None:
             file.write(str(min(score + _OOM_SCORE_INCREMENT, _OOM_SCORE_MAX)))
 
 
-def count_oom_kills() -> int:
-    """Return the number of OOM kills since boot, or 0 if unknown."""
-    try:
-        with open("/proc/vmstat", "rb") as file:
-            _, key, rest = file.read().partition(b"\noom_kill ")
-    except FileNotFoundError:
-        return 0
-    return int(rest.split(None, 1)[0]) if key else 0
-
-
 def available_memory_fraction() -> float:
     """Return the fraction of system memory that is available, or 1 if unknown."""
     try:

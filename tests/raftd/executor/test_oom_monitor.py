@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base import capacity
 from raftd.executor.oom_monitor import OOM_WINDOW_MS, OomMonitor
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot import syscalls
 from tests.raftd.executor.fakes import FakeClock, Rig, assignment
+from tests.raftd.slot.projects import write_files
 
 OWN_SCORE = int(Path("/proc/self/oom_score_adj").read_text())
 
@@ -17,7 +18,7 @@ class OomKiller:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.kills = 7
-        monkeypatch.setattr(syscalls, "count_oom_kills", lambda: self.kills)
+        monkeypatch.setattr(capacity, "count_oom_kills", lambda: self.kills)
 
 
 @pytest.fixture
@@ -60,4 +61,22 @@ def test_only_recent_oom_kills_count(oom: OomKiller) -> None:
 
 
 def test_kernel_count_can_be_read() -> None:
-    assert syscalls.count_oom_kills() >= 0
+    assert capacity.count_oom_kills() >= 0
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "counters", "expected"),
+    [
+        ("0::/a/b", {"a/b/memory.events": 0, "a/memory.events": 5}, 0),
+        ("0::/a/b", {"a/memory.events": 5}, 5),
+        ("5:cpu:/\n4:memory:/docker/a", {"memory/memory.oom_control": 2}, 2),
+        ("0::/", {}, 9),
+    ],
+)
+def test_other_cgroups_kills_are_ignored(
+    tmp_path: Path, cgroup: str, counters: dict[str, int], expected: int
+) -> None:
+    write_files(tmp_path / "proc", {"self/cgroup": cgroup, "vmstat": "pgfault 1\noom_kill 9\n"})
+    for name, count in counters.items():
+        write_files(tmp_path / "sys/fs/cgroup", {name: f"oom_kill_disable 1\noom_kill {count}\n"})
+    assert capacity.count_oom_kills(tmp_path) == expected
