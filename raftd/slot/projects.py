@@ -24,7 +24,7 @@ import shutil
 import sys
 import tomllib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -96,17 +96,17 @@ def environment(cache: Path, project: Path, uv: str, run: Runner) -> Iterator[di
     digest = _cache_key(project)
     directory, marker = cache / digest, cache / digest / "complete"
     cache.mkdir(exist_ok=True)
-    with open(f"{directory}.lock", "w") as lock:
-        # Held until the task finishes, to prevent eviction.
-        fcntl.flock(lock, fcntl.LOCK_SH)
-        with open(f"{directory}.build", "w") as build_lock:
-            fcntl.flock(build_lock, fcntl.LOCK_EX)
-            if not marker.exists():
-                remove_tree(directory)
-                _build(directory, project, uv, run)
+    with _lock(cache / f"{digest}.lock", fcntl.LOCK_SH):  # prevents eviction until the task finishes
+        with _lock(cache / f"{digest}.build", fcntl.LOCK_EX):
+            try:
+                if not marker.exists():
+                    remove_tree(directory)
+                    _build(directory, project, uv, run)
                 marker.touch()
-        os.utime(marker)
-        _evict_lru(cache)
+            finally:
+                if not marker.exists():
+                    remove_tree(directory)
+                _prune(cache)
         roots = json.loads((directory / "local").read_bytes())
         path = os.pathsep.join(str(project / package / subdir) for package in roots for subdir in ("", "src"))
         yield {"VIRTUAL_ENV": str(directory), "PYTHONPATH": path}
@@ -226,16 +226,31 @@ def _read_toml(project: Path, name: str) -> dict[str, Any]:
         raise TaskFailed(f"the project's {name} is not valid TOML: {error}") from None
 
 
-def _evict_lru(cache: Path) -> None:
-    """Evict the least recently used environments, skipping any that are in use."""
-    for marker in sorted(cache.glob("*/complete"), key=_last_used_time, reverse=True)[MAX_ENVIRONMENTS:]:
-        with open(f"{marker.parent}.lock", "w") as lock:
+@contextmanager
+def _lock(path: Path, operation: int) -> Iterator[None]:
+    """Hold a file lock. Retry if the previous holder deleted the file, since locking that would exclude nobody."""
+    while True:
+        with path.open("w") as file:
+            fcntl.flock(file, operation)
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
+                is_current = os.path.samestat(path.stat(), os.fstat(file.fileno()))
+            except FileNotFoundError:
                 continue
-            marker.unlink(missing_ok=True)  # first, so that no task uses a partial environment
-            remove_tree(marker.parent)
+            if is_current:
+                yield
+                return
+
+
+def _prune(cache: Path) -> None:
+    """Delete incomplete and least recently used environments with their lock files, skipping any that are in use."""
+    recent = sorted(cache.glob("*/complete"), key=_last_used_time, reverse=True)[:MAX_ENVIRONMENTS]
+    for lock in cache.glob("*.lock"):
+        if (marker := cache / lock.stem / "complete") not in recent:
+            with suppress(BlockingIOError), _lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB):
+                marker.unlink(missing_ok=True)  # first, so that no task uses a partial environment
+                remove_tree(marker.parent)
+                lock.with_suffix(".build").unlink(missing_ok=True)
+                lock.unlink()
 
 
 def _last_used_time(marker: Path) -> float:

@@ -1,5 +1,6 @@
 """Tasks that run in Python projects, on real slot processes. A script stands in for uv."""
 
+import fcntl
 import os
 import pickle
 import subprocess
@@ -190,6 +191,36 @@ def test_only_the_latest_environments_are_kept_and_those_that_tasks_use(tmp_path
         kept = [path for path in built if Path(path).exists()]
         assert kept[0] == built[0]
         assert len(kept) <= projects.MAX_ENVIRONMENTS + 1
+        assert {str(path.with_suffix("")) for path in (tmp_path / "cache").iterdir()} == set(kept)
+
+
+def test_failed_and_killed_builds_are_pruned(tmp_path: Path) -> None:
+    def run(command: Sequence[str], variables: dict[str, str]) -> None:
+        Path(command[-1]).mkdir()
+        raise RuntimeError
+
+    cache = tmp_path / "cache"
+    write_files(cache, {"killed/pyvenv.cfg": "", "killed.lock": "", "killed.build": ""})
+    for number in range(3):
+        write_files(tmp_path, {"project/requirements.txt": str(number)})
+        with pytest.raises(RuntimeError), projects.environment(cache, tmp_path / "project", "uv", run):
+            pass
+    assert sorted(path.suffix for path in cache.iterdir()) == [".build", ".lock"]
+
+
+def test_a_lock_file_pruned_during_acquisition_is_recreated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, flock = tmp_path / "a.lock", fcntl.flock
+
+    def prune_first(file: Any, operation: int) -> None:
+        monkeypatch.setattr(fcntl, "flock", flock)
+        path.unlink()
+        flock(file, operation)
+
+    monkeypatch.setattr(fcntl, "flock", prune_first)
+    with projects._lock(path, fcntl.LOCK_SH), path.open("w") as rival, pytest.raises(BlockingIOError):
+        flock(rival, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 @pytest.mark.parametrize(
