@@ -53,7 +53,7 @@ from raftd.slot.frames import (
 from raftd.slot.launch import Environment, Launch, set_limits
 from raftd.slot.own_packages import hide_node_packages
 from raftd.slot.programs import open_payload, search_path
-from raftd.slot.resource_limits import ProcessLimits, ResourceLimits
+from raftd.slot.resource_limits import GarbageCollector, ProcessLimits, ResourceLimits
 from raftd.slot.shared_memory import SharedMemoryTracker
 from raftd.slot.stdio import (
     ReservedFd,
@@ -123,6 +123,7 @@ class Interpreter:
         ]
         self._pid = os.getpid()
         self._shared_memory = SharedMemoryTracker(tmp_dir)
+        self._collector = GarbageCollector()
         self._kind: TaskKind | None = None
         self._limits: ProcessLimits | None = None  # None if the node sets no limits
         self.must_exit = False
@@ -155,6 +156,8 @@ class Interpreter:
                 request = self._receive_from_slot()
                 continue
             report, can_continue = result
+            if can_continue and (limit_bytes := request.memory_bytes or request.limits.memory_bytes):
+                self._collector.collect_if_grown(limit_bytes)
             report.has_output = has_unread_output()
             can_continue = can_continue and not owner.token
             is_monitored = request.gpus or request.memory_bytes or request.limits.memory_bytes

@@ -10,6 +10,7 @@ These limits guard against accidents and are not a security boundary: a task has
 from __future__ import annotations
 
 import errno
+import gc
 import math
 import os
 import re
@@ -213,6 +214,26 @@ class ProcessLimits:
 
     def _restore_rlimit(self, rlimit: int) -> None:
         resource.setrlimit(rlimit, self._saved_rlimits.pop(rlimit))
+
+
+class GarbageCollector:
+    """Frees cyclic garbage between calls, so that it does not count against a later call's memory limit.
+
+    Python triggers collections by object count, not size. A full collection costs far more than a short call, so one
+    runs only after memory usage has grown by 2% of the limit.
+    """
+
+    def __init__(self) -> None:
+        self._baseline_bytes = 0
+
+    def collect_if_grown(self, limit_bytes: int) -> None:
+        """Collect garbage if this process has grown since the last collection."""
+        with suppress(OSError, KeyError):  # without /proc, the limit is not enforced either
+            used_bytes = _read_sizes(os.getpid(), "status")[b"VmRSS"]
+            self._baseline_bytes = min(self._baseline_bytes, used_bytes)
+            if used_bytes - self._baseline_bytes > limit_bytes // 50:
+                gc.collect()
+                self._baseline_bytes = _read_sizes(os.getpid(), "status")[b"VmRSS"]
 
 
 @dataclass(frozen=True, slots=True)

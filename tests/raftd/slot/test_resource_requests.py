@@ -158,3 +158,12 @@ async def test_a_task_learns_its_memory_and_the_order_of_gpus(
         found = await node.result(read, mib=400, gpus=("1",), env={"CUDA_DEVICE_ORDER": "FASTEST_FIRST"})
         assert found == ("400", "PCI_BUS_ID" if from_driver else None)
         assert await node.result(read) == (None, None)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("garbage_mib", [10, 60])
+async def test_a_call_is_not_charged_for_earlier_garbage(tmp_path: Path, garbage_mib: int) -> None:
+    litter = function(f"cycle = [b'x' * ({garbage_mib} << 20)]; cycle.append(cycle)")
+    async with Node(tmp_path) as node:
+        for _ in range(240 // garbage_mib):
+            await node.result(litter, mib=garbage_mib + 50)
