@@ -331,19 +331,27 @@ async def resume(
         output.suggest(options, f"note: skipped tasks' output is not repeated; for all output: {hint}")
     # A new job reports its own paused tasks, including reused ones.
     watched = set() if accepted and accepted.job_id else {task.job_id or task.task_id for task in plan.active}
+    cancel = accepted is not None and not accepted.duplicate  # a duplicate's job belongs to another command
     async with background_task(watch_for_pause(options, client, sorted(watched), {})), task_group() as group:
         job_wait = None
         if accepted is not None:
             output.notify(options, format_submitted(accepted))
             if accepted.job_id:
-                cancel = not accepted.duplicate  # a duplicate's job belongs to another command
-                follow = partial(wait_for, options, client, follow=True, downloader=downloader)
-                job_wait = group.create_task(follow([accepted.job_id], cancel=cancel, submitted=submitted))
+                follow = partial(wait_for, options, client, follow=True, should_cancel=lambda: cancel)
+                job_wait = group.create_task(
+                    follow([accepted.job_id], downloader=downloader, submitted=submitted)
+                )
             else:
                 task_ids.append(accepted.task_id)
-        task_wait = group.create_task(_follow(options, client, task_ids, downloader))
-        for task in plan.succeeded:
-            await downloader.fetch(task)
+        try:
+            async with task_group() as reused:
+                task_wait = reused.create_task(_follow(options, client, task_ids, downloader))
+                for task in plan.succeeded:
+                    await downloader.fetch(task)
+        except Exception as error:
+            # The group now cancels `job_wait`, which must not mistake a timeout or other error for Ctrl-C.
+            cancel = cancel and isinstance(error, BrokenPipeError)
+            raise
     downloader.finish()
     tasks, incomplete = task_wait.result()
     raise_if_incomplete(incomplete)

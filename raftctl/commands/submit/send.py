@@ -73,7 +73,13 @@ async def submit_and_wait(
     try:
         submitted = _pair_with_task_ids(workload, accepted)
         finished = await wait_for(
-            options, client, ids, follow=follow, cancel=cancel, submitted=submitted, downloader=downloader
+            options,
+            client,
+            ids,
+            follow=follow,
+            should_cancel=lambda: cancel,
+            submitted=submitted,
+            downloader=downloader,
         )
     finally:  # the caller needs the id even if waiting failed
         if options.for_scripts and not isinstance(workload, list):

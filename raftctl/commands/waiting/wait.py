@@ -80,7 +80,7 @@ async def wait_for(
     ids: Sequence[str],
     *,
     follow: bool = False,
-    cancel: bool = False,
+    should_cancel: Callable[[], bool] = lambda: False,
     submitted: Sequence[tuple[Submission, str]] = (),
     downloader: Downloader | None = None,
     next_ids: Callable[[], Awaitable[list[str]]] | None = None,
@@ -90,7 +90,7 @@ async def wait_for(
     Args:
         follow: stream task output, and print the summary to stderr. Requires a single id; a task must have been
             submitted with `complete_output`.
-        cancel: cancel the work on Ctrl-C or a broken pipe, instead of leaving it running.
+        should_cancel: returns whether to cancel the work if this coroutine is cancelled (Ctrl-C) or stdout closes.
         submitted: the tasks that this command submitted, as for `warn_unschedulable`. Errors then mention that the
             submission succeeded.
         downloader: with `follow`, downloads the files of a job's tasks as they finish.
@@ -122,7 +122,7 @@ async def wait_for(
         raise timeout_error(first, timeout_s, other_count=len(rest), follow=follow) from None
     # `head` closes the pipe when it has read enough.
     except (asyncio.CancelledError, BrokenPipeError) as reason:
-        if cancel:
+        if should_cancel():
             await _cancel(options, client, unfinished())
         elif isinstance(reason, asyncio.CancelledError):
             report_detached(options, unfinished())
