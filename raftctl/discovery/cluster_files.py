@@ -24,6 +24,7 @@ from typing import Annotated, Any, Final, NoReturn
 import msgspec
 
 from raftctl.base.durations import format_iso
+from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.discovery import slow_elections
 from raftctl.discovery.cluster_record import FORMAT, LEGACY_FORMAT, ClusterRecord, HexId, NodeRecord
@@ -46,6 +47,7 @@ from raftctl.discovery.process import (
     is_alive,
     is_exiting,
     is_from_current_boot,
+    machine_id,
     read_environment,
 )
 from raftctl.discovery.target import Target, state_home
@@ -89,6 +91,7 @@ class NodeProcess(Record):
         started_at: the start time in UTC, as ISO 8601.
         directory: the cluster directory's inode.
         host: the host name. Empty for a process found through its lock, which is always local.
+        machine: the host's machine id, if known.
     """
 
     pid: Annotated[int, msgspec.Meta(gt=0, lt=1 << 31)]
@@ -96,6 +99,7 @@ class NodeProcess(Record):
     started_at: str
     directory: int | None = None
     host: str = ""
+    machine: str = ""
 
     @property
     def identity(self) -> ProcessIdentity:
@@ -351,9 +355,16 @@ class ClusterDirectory:
             return self._find_lock_holder(name)
         if process.directory not in (None, self.inode):
             return None  # this directory is a copy, and the process belongs to the original cluster
-        if process.host == os.uname().nodename and not is_alive(process.identity):
+        if not is_alive(process.identity) and self._was_started_here(process):
             return self._find_lock_holder(name) or process
         return process
+
+    def _was_started_here(self, process: NodeProcess) -> bool:
+        if process.host in ("", os.uname().nodename):
+            return True
+        # Hosts that share a file system may have booted from one image, with the same machine id.
+        is_unique = bool(process.machine) and not is_network_device(self.path.stat().st_dev)
+        return is_unique and process.machine == machine_id()
 
     def _find_lock_holder(self, name: str) -> NodeProcess | None:
         """Return the local raftd process that holds a node's lock, if any.
@@ -378,9 +389,8 @@ class ClusterDirectory:
 
     def write_process(self, name: str, identity: ProcessIdentity) -> None:
         """Record a newly spawned process in ``pid.json``."""
-        process = NodeProcess(
-            identity.pid, identity.started, format_iso(1000 * time.time()), self.inode, os.uname().nodename
-        )
+        started_at, host = format_iso(1000 * time.time()), os.uname().nodename
+        process = NodeProcess(identity.pid, identity.started, started_at, self.inode, host, machine_id())
         write_json(self._pid_file(name), process)
 
     def recovery_hint(self, name: str) -> str:
@@ -407,7 +417,7 @@ class ClusterDirectory:
         if process is not None:
             if (state := get_state(process.identity)) is not ProcessState.GONE:
                 return state
-            if process.host not in ("", os.uname().nodename) and not is_from_current_boot(process.identity):
+            if not self._was_started_here(process) and not is_from_current_boot(process.identity):
                 return ProcessState.ELSEWHERE
         return ProcessState.ELSEWHERE if self._is_locked(name) else ProcessState.GONE
 

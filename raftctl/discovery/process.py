@@ -5,6 +5,7 @@ Processes are identified by pid and start time, so a reused pid is never mistake
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,6 +19,8 @@ from raftctl.base.record import Record
 
 LINUX = sys.platform.startswith("linux")
 POLL_S = 0.02
+
+_MACHINE_ID_FILE = Path("/etc/machine-id")
 
 # Zero-based field indexes in /proc/<pid>/stat, after the command name. Add 3 for the numbering in proc(5).
 _STATE_FIELD = 0
@@ -72,6 +75,19 @@ def is_alive(identity: ProcessIdentity) -> bool:
 def is_from_current_boot(identity: ProcessIdentity) -> bool:
     """Return whether a process is known to have started under the running kernel, possibly in another container."""
     return LINUX and identity.started.startswith(_boot_id())
+
+
+def machine_id() -> str:
+    """Return an id that survives reboots and host name changes, or an empty string if this machine has none."""
+    try:
+        if LINUX:
+            match = re.match(rb"([0-9a-f]{32})", _MACHINE_ID_FILE.read_bytes())
+        else:
+            platform = subprocess.check_output(["/usr/sbin/ioreg", "-rd1", "-c", "IOPlatformExpertDevice"])
+            match = re.search(rb'"IOPlatformUUID" = "([\w-]+)"', platform)
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+    return match[1].decode() if match else ""
 
 
 def is_exiting(identity: ProcessIdentity) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from typing import Any
 from msgspec import field
 from msgspec.structs import replace
 
+from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Submission
@@ -54,14 +55,6 @@ PRIVATE = "private"
 """The ``cwd`` value that runs a task in a private temporary directory."""
 
 _CACHE_SIZE = 16  # distinct `_Options` whose packed environment a client caches
-
-_NETWORK_FILE_SYSTEMS = frozenset(
-    ("nfs", "nfs4", "cifs", "smb3", "afs", "beegfs", "ceph", "fuse.ceph", "fuse.glusterfs", "gpfs", "lustre")
-)
-"""Remote tasks inherit a working directory that is on one of these file systems.
-
-Their inode numbers are the same on every machine, so a node can verify that it sees the same directory.
-"""
 
 _program_lock = threading.RLock()
 """Guards both trackers, which all threads and clients share. Reentrant, because pickling runs user code."""
@@ -220,27 +213,10 @@ def check_inherited(patterns: Sequence[str], names: Collection[str]) -> None:
             raise InvalidRequest(f"no environment variable matches {pattern}", "export it first")
 
 
-def _is_shared(device: int) -> bool:
-    """Return whether a device number belongs to a network file system (Linux)."""
-    try:
-        mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
-    except OSError:
-        return False
-    return file_system_type(mounts, device) in _NETWORK_FILE_SYSTEMS
-
-
-def file_system_type(mounts: Iterable[str], device: int) -> str:
-    """Return a device's file system type, such as ``ext4``, or an empty string if it is not mounted.
-
-    Args:
-        mounts: the lines of ``/proc/self/mountinfo``.
-    """
-    device_id = f"{os.major(device)}:{os.minor(device)}"
-    for mount in mounts:
-        fields, _, source = mount.partition(" - ")
-        if fields.split()[2] == device_id:
-            return source.split()[0]
-    return ""
+def _logical_directory() -> str:
+    """Return ``$PWD``, which preserves symlinks, or an empty string if it is stale."""
+    pwd = os.environ.get("PWD", "")
+    return pwd if os.path.realpath(pwd) == _current_directory() else ""
 
 
 def _current_directory() -> str:
@@ -349,7 +325,7 @@ class RuntimeEnv:
         """Return the root of the tree that this process shares with a task in `directory`; empty if there is none."""
         if self.is_local:
             return "/"
-        return directory if directory and _is_shared(os.stat(directory).st_dev) else ""
+        return directory if directory and is_network_device(os.stat(directory).st_dev) else ""
 
     def _get_variant(self, options: _Options) -> RuntimeEnv:
         variant = self._variants.get(options)
@@ -457,7 +433,8 @@ class RuntimeEnv:
         if cwd == PRIVATE:
             return
         try:
-            directory = Path(cwd).absolute()
+            # Remote nodes may not have the symlinks in $PWD.
+            directory = Path(_logical_directory() if cwd and self.is_local else "", cwd).absolute()
             status = directory.stat()
         except OSError as error:
             if cwd:
@@ -468,11 +445,11 @@ class RuntimeEnv:
                 f"the current directory {_deleted_directory()} was deleted",
                 "another directory, or --cwd private (Python: cwd='private')",
             ) from None
-        if self.is_local or cwd or _is_shared(status.st_dev):
+        if self.is_local or cwd or is_network_device(status.st_dev):
             # A task may submit from its private directory, which the node deletes when that task finishes.
             state_dir = self._state_dir
             is_persistent = state_dir is not None and not directory.is_relative_to(state_dir.resolve())
             spec.cwd, spec.cwd_required = str(directory), bool(cwd) or is_persistent
-            # The inode lets a node verify that the path refers to the same directory. It is omitted for an explicit cwd
-            # on a remote cluster, where any directory with that path will do.
-            spec.cwd_inode = status.st_ino if self.is_local or not cwd else 0
+            # The inode lets a node verify that the path refers to the same directory. An explicit cwd is only a path,
+            # which each attempt resolves again.
+            spec.cwd_inode = 0 if cwd else status.st_ino

@@ -282,3 +282,35 @@ async def test_an_emptied_member_keeps_only_its_name_and_address(
     assert node == replace(stopped.node("n2"), store_id="", joined=False)
     assert directory.join_file(node).exists()
     assert {name for name in stopped.names if not directory.data(name).exists()} == {"n2"}
+
+
+@pytest.mark.usefixtures("stopped")
+@pytest.mark.parametrize(
+    ("old_id", "new_id", "is_shared", "expected"),
+    [
+        ("a" * 32, "a" * 32, False, "stopped"),
+        ("a" * 32, "a" * 32, True, "running on old-name"),
+        ("a" * 32, "b" * 32, False, "running on old-name"),
+        ("", "", False, "running on old-name"),
+        ("uninitialized", "uninitialized", False, "running on old-name"),
+    ],
+)
+def test_a_renamed_host_is_recognized_by_its_machine_id(
+    raftctl: Raftctl,
+    directory: ClusterDirectory,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    old_id: str,
+    new_id: str,
+    is_shared: bool,
+    expected: str,
+) -> None:
+    id_file, pid_file = tmp_path / "machine-id", directory.node("n1") / "pid.json"
+    monkeypatch.setattr("raftctl.discovery.process._MACHINE_ID_FILE", id_file)
+    monkeypatch.setattr("raftctl.discovery.cluster_files.is_network_device", lambda _: is_shared)
+    id_file.write_text(old_id)
+    directory.write_process("n1", ProcessIdentity(os.getpid(), "before a reboot"))
+    pid_file.write_text(json.dumps(json.loads(pid_file.read_text()) | {"host": "old-name"}))
+    id_file.write_text(new_id)
+    assert states(raftctl) == [expected]
+    pid_file.unlink()  # lets the fixture delete the cluster

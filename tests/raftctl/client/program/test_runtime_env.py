@@ -13,12 +13,13 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 
+from raftctl.base.mounts import file_system_type
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Accepted, Submission
 from raftctl.client.program import modules as program_module
 from raftctl.client.program import runtime_env as surroundings_module
 from raftctl.client.program.modules import ModuleTracker
-from raftctl.client.program.runtime_env import RuntimeEnv, file_system_type
+from raftctl.client.program.runtime_env import RuntimeEnv
 from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.pb import scheduler_pb2 as pb
@@ -140,7 +141,7 @@ def test_a_directory_is_sent_if_the_user_names_it_or_if_it_is_on_a_network_file_
     own = file_system_type(Path("/proc/self/mountinfo").read_text().splitlines(), status.st_dev)
     monkeypatch.chdir(tmp_path)
     for shared, directory in (((), ""), ((own,), str(tmp_path))):
-        monkeypatch.setattr(surroundings_module, "_NETWORK_FILE_SYSTEMS", shared)
+        monkeypatch.setattr("raftctl.base.mounts._NETWORK_FILE_SYSTEMS", shared)
         monkeypatch.setenv("TZ", "UTC")
         found = capture_env()
         assert found is not None
@@ -299,3 +300,29 @@ def test_tasks_that_are_submitted_together_share_one_blob_for_all_their_variable
     assert seeds == [b"1", b"2", b"3", b"2", None]
     assert [list(cluster.tasks[task_id].env_names) for task_id in ("t1", "t5", "t6")] == [["SEED"], [], []]
     assert not cluster.spec("t6").env
+
+
+@pytest.mark.parametrize(
+    ("cwd", "pwd", "expected"),
+    [
+        ("{}/current", "", "v2"),
+        (".", "current", "v2"),
+        ("", "current", "v1"),
+        (".", "v2", "v1"),
+        (".", "gone", "v1"),
+    ],
+)
+def test_an_explicit_cwd_follows_a_moved_symlink(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cwd: str, pwd: str, expected: str
+) -> None:
+    for release in ("v1", "v2"):
+        (tmp_path / release).mkdir()
+    link = tmp_path / "current"
+    link.symlink_to("v1")
+    monkeypatch.chdir(link)
+    monkeypatch.setenv("PWD", str(tmp_path / pwd))
+    options = surroundings_module._extract_options(Submission("shell", cwd=cwd.format(tmp_path)))
+    spec = RuntimeEnv(tmp_path / "state", "c", options).capture()
+    link.unlink()
+    link.symlink_to("v2")
+    assert Path(spec.directory() or "").resolve().name == expected

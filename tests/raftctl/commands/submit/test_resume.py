@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.program import runtime_env
+from raftctl.errors import CliError
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import list_files, pack
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -62,7 +63,7 @@ def test_a_stdout_file_must_be_there_and_belong_to_the_task(
     cluster.end("t2")
     Path("r2").touch()
     assert "2 done, 0 to run" in shell(*words).err, "the nodes have other disks"
-    monkeypatch.setattr(runtime_env, "_is_shared", lambda _: True)
+    monkeypatch.setattr(runtime_env, "is_network_device", lambda _: True)
     assert "1 done, 1 to run" in shell(*words).err
     Path("r1").write_text("half")
     assert "1 done, 1 in progress, 0 to run" in shell(*words).err
@@ -106,3 +107,23 @@ def test_a_changed_link_is_kept_and_a_link_to_an_edited_file_comes_back(
     ran = shell("run", *words)
     assert (ran.code, ran.err.count("kept")) == (0, 2), ran.err
     assert [link.readlink().name for link in links] == ["mine", "model", "model"]
+
+
+@pytest.mark.parametrize(
+    ("error", "cancel_count"), [(TimeoutError(), 0), (CliError("disk full"), 0), (BrokenPipeError(), 1)]
+)
+def test_the_only_error_that_cancels_the_new_job_is_a_broken_pipe(
+    shell: Shell,
+    cluster: ThreadedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    error: Exception,
+    cancel_count: int,
+) -> None:
+    async def fail(*_: object) -> None:
+        raise error
+
+    monkeypatch.setattr("raftctl.commands.submit.resume.print_as_completed", fail)
+    shell("run", "-d", "--name", "x", "--array", "1-1", "echo", "{}")
+    assert shell("run", "--timeout=60s", "--resume", "--name", "x", "--array", "1-2", "echo", "{}").code
+    assert "t2" in cluster.tasks
+    assert cluster.rpc_count("Cancel") == cancel_count
