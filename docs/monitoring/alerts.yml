@@ -51,6 +51,14 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} free space"
 
+      - alert: RaftdNodeUnhealthy
+        expr: raftd_node_unhealthy == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} gets no tasks: {{ $labels.cause }}; free or repair its disk"
+
       - alert: RaftdTooFewCopies
         expr: max by (job) (raftd_lacking_blobs{state="too_few_copies"}) > 0
         for: 10m

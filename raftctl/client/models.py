@@ -657,6 +657,7 @@ class NodeRow(Record):
         lease_left_ms: the time until its first task is rescheduled if it stays unreachable. None in follower reads.
         memory_mib: its memory capacity, of which `memory_free_mib` is unallocated.
         gpus: its GPU count, of which `gpus_free` are unallocated.
+        fault: why it is unhealthy and gets no new tasks; empty if it is healthy.
     """
 
     name: str
@@ -681,6 +682,7 @@ class NodeRow(Record):
     memory_free_mib: int = 0
     gpus: int = 0
     gpus_free: float = 0
+    fault: str = ""
 
     @property
     def is_member(self) -> bool:

@@ -47,6 +47,7 @@ class NodeInfo(Record):
         fsync_max_ms: the highest such latency since startup.
         late_ms: the maximum tick lag in the last 10 to 20 seconds. High values indicate an overloaded machine.
         slots_ready: whether the node can run tasks.
+        fault: why it is unhealthy and gets no new tasks; empty if it is healthy.
         disk_full: whether it rejects submissions because its disk is full.
         transfer_target: the target of an ongoing leadership transfer.
         old_certificate_ends_ms: its certificate's expiry in Unix milliseconds, if it is past half its lifetime and has
@@ -89,6 +90,7 @@ class NodeInfo(Record):
     other_states: tuple[str, ...] = ()
     format: int = 0
     cuts: tuple[Cut, ...] = ()
+    fault: str = ""
 
 
 class Member(Record):

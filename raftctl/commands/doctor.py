@@ -56,6 +56,7 @@ from raftctl.discovery.endpoints import NO_FILES, Endpoints, remote_start_hint
 from raftctl.discovery.find import locate
 from raftctl.discovery.process import ProcessState, find_by_variable
 from raftctl.discovery.target import state_home
+from raftctl.views.occupancy import describe_fault
 from raftctl.views.status import all_cordoned
 from raftd.errors import ExitCode, RaftdError, Remedy
 from raftd.tasks.render import INSTALL, PACKAGE
@@ -150,6 +151,7 @@ class Runbook(StrEnum):
 
     NODE_DOWN = "node-down"
     DISK_FULL = "disk-full"
+    UNHEALTHY = "unhealthy"
     DISK_LOST = "disk-lost"
     FEW_COPIES = "few-copies"
     BLOB_LOST = "blob-lost"
@@ -335,6 +337,8 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
         name = node.name
         if node.is_removed or ((name in diverged or node.is_in_pool) and name not in view.infos):
             continue
+        if node.fault:
+            yield Finding(ERROR, *describe_fault(node), Runbook.UNHEALTHY)
         if name not in view.infos:
             yield _diagnose_unreachable(view, node, endpoints)
         elif node.eligibility not in ("ready", "") and not is_all_cordoned:

@@ -8,6 +8,7 @@ from typing import Any
 from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Job, NodeRow, Status, WhoAmI
 from raftctl.views import resources
+from raftctl.views.occupancy import describe_fault
 
 Data = dict[str, Any]
 
@@ -40,7 +41,11 @@ def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], i
 
 
 def _is_schedulable(row: NodeRow, absent: Mapping[str, str]) -> bool:
-    return (absent.get(row.name, row.health), row.eligibility) == ("up", "ready") and row.slots > 0
+    return (
+        (absent.get(row.name, row.health), row.eligibility) == ("up", "ready")
+        and row.slots > 0
+        and not row.fault
+    )
 
 
 def _dump_free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]:
@@ -55,6 +60,7 @@ def _dump_node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
         "role": row.role,
         "health": absent.get(row.name, row.health),
         "eligibility": row.eligibility,
+        "fault": "; ".join(describe_fault(row)) if row.fault else "",
         "slots": row.slots,
         "slots_free": row.slots_free,
         "free": _dump_free(status, [row]),

@@ -1,6 +1,7 @@
 """Classifies nodes as executing, free or away."""
 
 from raftctl.base.record import Record
+from raftctl.base.text import sanitize
 from raftctl.client.models import ExecutingRow, FreeNodeRow, NodeRow
 from raftctl.client.reads.cluster_view import ClusterView
 
@@ -69,11 +70,19 @@ def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     info = view.infos.get(node.name)
     if info is None:
         reasons.append(view.absent.get(node.name, "does not answer"))
+    elif node.fault:
+        reasons.append("unhealthy")
     elif info.disk_full:
         pass  # still runs tasks, even though it cannot acknowledge log entries
     elif not view.stale and node.role == "voter" and not node.reachable and node.name != view.status.leader:
         reasons.append("cut off from the leader")
     return tuple(reasons)
+
+
+def describe_fault(node: NodeRow) -> tuple[str, str]:
+    """Return the message and the hint for a node whose disk probe fails."""
+    hint = f"free or repair its disk; to move its running tasks: raftctl node drain {node.name} --deadline 1s"
+    return f"{node.name} is unhealthy: {sanitize(node.fault)}", hint
 
 
 def list_warnings(view: ClusterView, node: NodeRow) -> tuple[str, ...]:

@@ -28,8 +28,8 @@ from raftctl.cluster.partitions import format_cuts
 from raftctl.views import resources, style
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.failures import truncate_title
-from raftctl.views.headline import build_headline
-from raftctl.views.occupancy import classify_nodes, find_unhealthy, list_warnings
+from raftctl.views.headline import build_headline, join_names
+from raftctl.views.occupancy import classify_nodes, describe_fault, find_unhealthy, list_warnings
 from raftctl.views.style import STATE_STYLES
 from raftctl.views.tasks import format_last_run, format_next_run
 from raftd.scheduler.state.resources import format_gpus, format_memory
@@ -162,7 +162,9 @@ def render_nodes(
             colour = "dim" if state == "stopped" else "red"
             if downtime_ms and node.name in downtime_ms:
                 state += f" {format_elapsed(downtime_ms[node.name])}"
-            if task_ids[node.name]:
+            if task_ids[node.name] and node.fault and node.health == "up":  # it keeps its lease
+                notes.insert(0, f"still running {join_names(task_ids[node.name])}")
+            elif task_ids[node.name]:
                 remaining_ms = None if view.problem else node.lease_left_ms  # rescheduling requires a leader
                 notes.insert(0, _format_requeue(remaining_ms, task_ids[node.name], age_ms))
             return Text(state, colour), Text("-", "dim"), Text(", ".join(notes), "red")
@@ -400,6 +402,7 @@ def render_warnings(view: ClusterView) -> list[Text]:
     """Render one line per cluster-wide problem, most severe first."""
     errors = [f"{error.message}; try: {error.hint}" for error in view.different_states.values()]
     errors += [f"{view.lacking_blobs}; try: raftctl doctor"] * bool(view.lacking_blobs)
+    errors += ["; try: ".join(describe_fault(node)) for node in list_nodes(view) if node.fault]
     warnings = [format_partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
     return [
         *style.render_log_loss(find_truncated_nodes(view.infos.values())),

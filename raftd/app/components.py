@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import logging
+import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -27,6 +29,7 @@ from raftd.rpc.server import RpcServer
 from raftd.scheduler.state.members import Member
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory, WorkerDirectory
 from raftd.storage.errors import StateDiverged, StorageFailed
+from raftd.storage.identity import IDENTITY_FILE
 from raftd.tasks import registry
 from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import RemoteNode
@@ -97,13 +100,32 @@ class NodeComponents:
             transport=GrpcAttachTransport(self.client),
             blobs=blobs,
             fatal=self.halt,
+            check_storage=self._check_storage,
         )
+
+    def _check_storage(self) -> None:
+        if not (path := self.config.data_dir / IDENTITY_FILE).exists():
+            name, is_worker = self.local.name, self.directory.identity.worker
+            hint = "start a new worker in an empty directory" if is_worker else f"raftctl node replace {name}"
+            raise StorageError(f"{name} has lost its identity: {path} was deleted", hint)
+        self.blobs.disk.probe()
+
+    def _protect_directory(self) -> None:
+        """Hold a ``flock`` on the node's outermost directory, so that systemd-tmpfiles skips the whole tree."""
+        path = self.config.data_dir.parent if self.config.temporary else self.config.data_dir
+        try:
+            fd = os.open(path, os.O_RDONLY)
+            self.exit_stack.callback(os.close, fd)
+            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError as error:  # some network file systems cannot lock directories
+            log.info("cannot lock %s against automatic cleanup: %s", path, error.strerror)
 
     @asynccontextmanager
     async def starting(self) -> AsyncIterator[AsyncExitStack]:
         """Yield ``exit_stack``, and unwind it if the block fails."""
         async with self.exit_stack:
             self.exit_stack.callback(self.directory.close)
+            self._protect_directory()
             yield self.exit_stack
             running = self.exit_stack.pop_all()
         self.exit_stack = running

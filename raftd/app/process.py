@@ -12,6 +12,7 @@ import logging
 import logging.handlers
 import math
 import os
+import queue
 import signal
 import sys
 import threading
@@ -249,6 +250,18 @@ def abort_process(error_file: Path | None, error: BaseException) -> None:
     os._exit(STORAGE_EXIT_CODE if unusable else FATAL_EXIT_CODE)
 
 
+class _BackgroundHandler(logging.handlers.QueueHandler):
+    """Writes log records on a separate thread, so that logging to a hung disk does not block the event loop."""
+
+    def __init__(self, target: logging.Handler) -> None:
+        self._records = queue.Queue[logging.LogRecord]()
+        super().__init__(self._records)
+        logging.handlers.QueueListener(self._records, target).start()
+
+    def flush(self) -> None:
+        self._records.join()
+
+
 def _configure_logging(config: NodeConfig) -> None:
     handler: logging.Handler = logging.StreamHandler()
     if config.log_file is not None:
@@ -256,6 +269,7 @@ def _configure_logging(config: NodeConfig) -> None:
             handler = logging.handlers.RotatingFileHandler(
                 config.log_file, maxBytes=config.log_file_bytes, backupCount=1, encoding="utf-8"
             )
+            handler = _BackgroundHandler(handler)
         except OSError as error:
             raise ConfigError(f"cannot write the log file {config.log_file}: {error.strerror}") from None
     formatter = logging.Formatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s")

@@ -55,7 +55,7 @@ from raftd.blobs.local import (
 )
 from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
 from raftd.blobs.ref import BlobUnreadable, ContentMismatch, NotEnoughReplicas
-from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, Unavailable
+from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, StorageError, Unavailable
 from raftd.scheduler.reads.blob_replication import quorum_size
 from raftd.scheduler.rules.blob_records import LOST_BLOB_HINT
 from raftd.scheduler.state.model import BlobRecord, BlobRef
@@ -190,9 +190,10 @@ class ClusterBlobs:
         """Store a blob for a task's running attempt, and add it to the directory.
 
         Raises:
+            StorageError: this node's disk is full or has failed.
             RaftdError: there is no quorum or no leader. It is safe to retry.
         """
-        return await self._publish(await self.local.ingest(data), task_id)
+        return await self._publish(self.local.ingest(data), task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         """Like ``put``, but for a file. Also raises ``OSError`` unless it is a readable regular file."""
@@ -201,11 +202,15 @@ class ClusterBlobs:
             raise OSError(errno.EINVAL, f"not a regular file (mode {mode:o})", str(path))
         with await asyncio.to_thread(path.open, "rb") as file:
             size_bytes = os.fstat(file.fileno()).st_size
-            blob = await self.local.receive(_read_frames(file, size_bytes), None, size_bytes)
-        return await self._publish(blob, task_id)
+            frames = _read_frames(file, size_bytes)
+            return await self._publish(self.local.receive(frames, None, size_bytes), task_id)
 
-    async def _publish(self, blob: Blob, task_id: int) -> BlobRef:
-        """Log the intent, replicate the blob and log its holders."""
+    async def _publish(self, ingestion: Awaitable[Blob], task_id: int) -> BlobRef:
+        """Ingest a blob, log the intent, replicate the blob and log its holders."""
+        try:
+            blob = await ingestion
+        except DiskFull as error:  # not retryable, unlike a full quorum: the task can run on another node
+            raise StorageError(error.message, DISK_FULL_HINT) from error
         upload = _Upload(blob.ref.size_bytes)
         self._uploads[upload] = task_id
         try:

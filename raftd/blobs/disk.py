@@ -57,6 +57,9 @@ from raftd.scheduler.state.model import BlobRef
 log = logging.getLogger(__name__)
 
 DEFAULT_CACHE_BYTES = 1024**3
+MIN_FREE_BYTES = 16 * 1024 * 1024
+"""A disk with less space counts as full. It rarely stays at zero, because a failed attempt's files are deleted."""
+
 HEADROOM_BYTES = 64 * 1024 * 1024
 """Disk space reserved for the log, without which the node cannot make progress."""
 SYNC_INTERVAL_BYTES = 16 * 1024 * 1024
@@ -215,7 +218,7 @@ class Upload:
             if self._fd is not None:
                 os.close(self._fd)
                 self._fd = None
-            with suppress(FileNotFoundError):
+            with suppress(OSError):  # do not mask the upload's own error; startup deletes leftovers
                 self._path.unlink()
 
 
@@ -311,18 +314,32 @@ class DiskBlobs:
         is_small = size_bytes is not None and size_bytes <= SMALL_BLOB_BYTES
         needed_bytes = write_bytes + self._headroom_bytes // (2 if is_small else 1)
         try:
-            if (missing_bytes := needed_bytes - self._free_bytes(self._temp_dir)) <= 0:
-                return
-            with self._lock:
-                for file in self._quarantine_dir.iterdir():
-                    file.unlink()
-                self._evict(self.cached_bytes - missing_bytes)
-            if needed_bytes > self._free_bytes(self._temp_dir):
+            if not self._make_space(needed_bytes):
                 raise DiskFull(
                     f"no space for a blob of {size_bytes or write_bytes} bytes", hint=DISK_FULL_HINT
                 )
         except OSError as error:
             raise storage_error("freeing space for a blob", error) from error
+
+    def _make_space(self, needed_bytes: int) -> bool:
+        """Evict files until ``needed_bytes`` are free, and return whether that succeeded."""
+        if (missing_bytes := needed_bytes - self._free_bytes(self._temp_dir)) <= 0:
+            return True
+        with self._lock:
+            for file in self._quarantine_dir.iterdir():
+                file.unlink()
+            self._evict(self.cached_bytes - missing_bytes)
+        return needed_bytes <= self._free_bytes(self._temp_dir)
+
+    def probe(self) -> None:
+        """Recreate missing directories, and raise ``OSError`` if the disk is full even after eviction."""
+        root = self._temp_dir.parent
+        for directory in (root, self._pinned_dir, self._cache_dir, self._temp_dir, self._quarantine_dir):
+            if not directory.is_dir():
+                directory.mkdir(0o700)
+                sync_directory(directory.parent)
+        if not self._make_space(min(MIN_FREE_BYTES, shutil.disk_usage(root).total // 10)):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def put(
         self, data: bytes, *, digest: str | None = None, size_bytes: int | None = None, pinned: bool = True

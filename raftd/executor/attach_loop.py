@@ -85,6 +85,7 @@ class AttachLoop:
         attached_to: the name of the leader that accepted this executor; empty while detached.
         last_error: the most recent attach failure; None after a success.
         ended_count: the number of attempts that have finished on this node.
+        has_held_reports: whether ``HealthMonitor`` has reports that it has yet to pass to ``on_ended``.
     """
 
     def __init__(
@@ -104,6 +105,7 @@ class AttachLoop:
         self.attached_to: str = ""
         self.last_error: RaftdError | None = None
         self.ended_count = 0
+        self.has_held_reports = False
         self._config = config
         self._secret = secrets.token_bytes(SECRET_BYTES)
         self._next_incarnation = next_incarnation
@@ -133,7 +135,7 @@ class AttachLoop:
     @property
     def is_idle(self) -> bool:
         """Whether no attempts remain and the leader has acknowledged every report."""
-        return self._attempts.is_empty and not self._unacked
+        return self._attempts.is_empty and not self._unacked and not self.has_held_reports
 
     # --- called by the slots and the executor -----------------------------------------------------------------------
 
@@ -171,6 +173,12 @@ class AttachLoop:
 
     def on_waiting(self) -> None:
         """Notify the leader that an attempt has started or stopped waiting for other tasks."""
+        self._wakeup.set()
+
+    def set_fault(self, fault: str) -> None:
+        """Tell the slots and the leader why this node is unhealthy, or with an empty string that it has recovered."""
+        self._attempts.set_fault(fault)
+        self._changed.set()
         self._wakeup.set()
 
     def shut_down(self, limit_ms: int | None = None) -> None:
@@ -264,6 +272,11 @@ class AttachLoop:
         """Stay attached to the current leader, reconnecting with backoff. Raise only errors that no retry can fix."""
         backoff = ExponentialBackoff(_INITIAL_BACKOFF_MS, self._config.reconnect_max_ms)
         while True:
+            if self._attempts.is_stuck:
+                log.error(
+                    "killed attempts do not exit; letting the lease expire so that their tasks can move"
+                )
+                await self._wait_until(lambda: not self._attempts.is_stuck)
             leader = self._leaders.leader() or await self._leaders.changed(None)
             if leader is None:
                 continue
@@ -357,7 +370,7 @@ class AttachLoop:
                 self._leaders.report_success(leader)
 
     async def _send(self, stream: AttachStream) -> None:
-        """Send periodic heartbeats, and reports as soon as flow control allows."""
+        """Send periodic heartbeats, and reports as soon as flow control allows. Return to close the stream."""
         loop = asyncio.get_running_loop()
         next_beat = last_beat = loop.time() - self._config.progress_ms / 1000
         leaving_sent = stopped_sent = False
@@ -370,16 +383,23 @@ class AttachLoop:
                 next_beat = min(next_beat, last_beat + self._config.progress_ms / 1000)
             heartbeat = None
             if now >= next_beat:
+                if self._attempts.is_stuck:
+                    return
                 heartbeat = Heartbeat(self._lease.next_heartbeat(), self._progress(), self._out_of_memory())
                 last_beat, next_beat = now, now + until_next_multiple_s(self._heartbeat_ms / 1000)
-            leaving, stopped, waiters = self._attempts.is_closed, self._is_stopped, self._attempts.waiting()
+            fault, stopped, waiters = self._attempts.fault, self._is_stopped, self._attempts.waiting()
+            leaving = self._attempts.is_closed or bool(fault)
+            if leaving_sent and not leaving:
+                return  # the node has recovered, but the flag lasts for the rest of the stream
             has_changed = (leaving, stopped, waiters) != (leaving_sent, stopped_sent, waiting_sent)
             must_send = heartbeat is not None or has_changed
             reports = self._next_report_batch() if must_send or self._can_report else ()
             if must_send or reports:
                 clock_ms = self._clock() if reports else 0
                 waiting = Waiting(waiters) if waiters != waiting_sent else None
-                await stream.send(AttachUp(None, heartbeat, reports, leaving, clock_ms, waiting, stopped))
+                await stream.send(
+                    AttachUp(None, heartbeat, reports, leaving, clock_ms, waiting, stopped, fault)
+                )
                 leaving_sent, stopped_sent, waiting_sent = leaving, stopped, waiters
                 continue
             try:

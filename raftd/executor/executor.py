@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from signal import Signals
 
 from raftd.errors import (
@@ -25,6 +26,7 @@ from raftd.executor.config import (
     LeaderWatcher,
     NextIncarnation,
 )
+from raftd.executor.health import HealthMonitor, probe_directories
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_link import BlobTransfers
 from raftd.executor.slot_pool import SlotPool
@@ -53,6 +55,7 @@ class Executor:
         next_incarnation: called after the incarnation is lost, before re-registering.
         fatal: called on errors that must stop the node: a stale data directory, a disk failure, or a permanently
             rejected worker.
+        check_storage: the part of a ``health.Probe`` that covers the rest of the data directory. May block.
 
     Attributes:
         logs: task output from current and past attempts on this node.
@@ -71,6 +74,7 @@ class Executor:
         transport: AttachTransport,
         blobs: BlobStore,
         fatal: Callable[[BaseException], None],
+        check_storage: Callable[[], None] = lambda: None,
     ) -> None:
         self.config = config
         self._fatal = fatal
@@ -96,6 +100,10 @@ class Executor:
             oom.killed_recently,
             blobs.upload_progress,
         )
+        self._pool.health = HealthMonitor(config.name, self._probe, self.attach)
+        self._check_storage = check_storage
+        self._probe_thread = ThreadPoolExecutor(1, "probe")  # a busy shared pool would look like a hung disk
+        self._health_task: asyncio.Task[None] | None = None
         self._attach_task: asyncio.Task[None] | None = None
         self._stall_task: asyncio.Task[None] | None = None
 
@@ -113,8 +121,17 @@ class Executor:
         await self.supervisor.start()
         await asyncio.to_thread(remove_trees, stale_dirs)  # their processes are dead now
         self._attach_task = asyncio.create_task(self.attach.run(), name="attach")
-        self._attach_task.add_done_callback(self._on_attach_done)
+        self._attach_task.add_done_callback(self._on_task_done)
         self._stall_task = asyncio.create_task(self._pool.stalls.run(), name="stalls")
+        self._health_task = asyncio.create_task(self._pool.health.run(), name="health")
+        self._health_task.add_done_callback(self._on_task_done)
+
+    async def _probe(self, sync: bool) -> None:
+        def probe() -> None:
+            self._check_storage()
+            probe_directories((self.config.node.data_dir / "work", self.logs.directory), sync)
+
+        await asyncio.get_running_loop().run_in_executor(self._probe_thread, probe)
 
     async def stop(self, grace_ms: int, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         """Stop and report all attempts, then stop the supervisor, within roughly ``grace_ms``.
@@ -132,10 +149,11 @@ class Executor:
             log.warning("node %s is shutting down with unreported attempts", self.config.name)
         if leave is not None:
             await leave()
-        for task in (self._attach_task, self._stall_task):
+        for task in (self._attach_task, self._stall_task, self._health_task):
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
+        self._probe_thread.shutdown(wait=False)
         await self.supervisor.stop(SHUTDOWN_MARGIN_MS / 1000)
         self._pool.close()
 
@@ -152,7 +170,7 @@ class Executor:
         if self.is_attaching:
             log.warning("no leader acknowledged the shutdown; %s will be declared lost", self.config.name)
 
-    def _on_attach_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or (error := task.exception()) is None:
             return
         # Stop the node, or the leader would keep assigning tasks that it cannot run.

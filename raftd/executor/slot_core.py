@@ -9,6 +9,7 @@ An attempt starts in UNSENT and is dropped once it reaches ENDED (``slot_states.
     -----------  --------------------------------------------------------  -----------
     UNSENT       the process can accept it and the lease is valid          SENT
                  stopped, discarded, or queued behind a waiting attempt    ENDED
+                 the node becomes unhealthy                                ENDED
     SENT         drained from the queue                                    UNSENT
                  stopped or timed out: SIGTERM, later SIGKILL              SENT
                  discarded: SIGKILL                                        SENT
@@ -70,6 +71,9 @@ SIGTERM_WAIT_MS = 1_000
 
 TERM_MARGIN_MS = 250
 """Added to the grace period so that a task that exits at the last moment can still be reported."""
+
+KILL_TIMEOUT_MS = 10_000
+"""An attempt that survives SIGKILL for this long is considered blocked in the kernel."""
 
 
 class SlotPort(Protocol):
@@ -137,6 +141,9 @@ class SlotCore:
         slot_count: the configured number of slots, excluding added slots.
         kinds: the supported task kinds.
         stop_grace_ms: the default grace period between SIGTERM and SIGKILL.
+
+    Attributes:
+        fault: why the node is unhealthy; empty if it is healthy.
     """
 
     def __init__(
@@ -154,6 +161,7 @@ class SlotCore:
         self._wait_counts: Counter[FencingToken] = Counter()  # active declare_waiting blocks per attempt
         self._deadline_ms = 0
         self._closed = False
+        self.fault = ""
 
     # --- queries ----------------------------------------------------------------------------------------------------
 
@@ -186,6 +194,14 @@ class SlotCore:
     def has_discarded(self) -> bool:
         """Whether a discarded attempt may still be running."""
         return any(attempt.discarded for attempt in self._attempts.values())
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a draining or unhealthy node has only unkillable attempts. Only lease expiry frees their tasks."""
+        attempts, cutoff_ms = self._attempts.values(), self._port.now_ms() - KILL_TIMEOUT_MS
+        return all(
+            attempt.killed_after_grace and attempt.kill_at_ms < cutoff_ms for attempt in attempts
+        ) and any(self.fault or attempt.stopping is StopReason.DRAINED for attempt in attempts)
 
     def running(self) -> tuple[RunningAttempt, ...]:
         """Return the unfinished attempts in assignment order."""
@@ -364,6 +380,17 @@ class SlotCore:
 
     # --- events in the node -----------------------------------------------------------------------------------------
 
+    def set_fault(self, fault: str) -> None:
+        """Set ``fault``. An unhealthy node returns queued and new attempts as not started; running ones continue."""
+        self.fault = fault
+        attempts = list(self._attempts.values()) if fault else []
+        with self._drained_queues(attempts):
+            for attempt in attempts:
+                if attempt.phase is Phase.UNSENT:
+                    self._finish(
+                        attempt, AttemptOutcome.NOT_STARTED, self._validate_assignment(attempt.assignment)
+                    )
+
     def on_stored(self, attempt: AttemptState, result: BlobRef | str) -> None:
         """Complete ``SlotPort.store_result`` with the stored blob, or with the message of a permanent error."""
         report = attempt.report
@@ -426,6 +453,8 @@ class SlotCore:
     def _validate_assignment(self, assignment: Assignment) -> str:
         if self._closed:
             return f"node {self._name} is shutting down"
+        if self.fault:
+            return f"{self._name} is unhealthy: {self.fault}"
         if not 0 <= assignment.slot < self._base_count + MAX_WAITING:
             return f"node {self._name} has no slot {assignment.slot}"
         if assignment.kind not in self._kinds:

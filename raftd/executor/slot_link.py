@@ -20,8 +20,9 @@ from typing import Protocol, TypeVar
 
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import is_exhausted
-from raftd.errors import RaftdError, Unavailable
+from raftd.errors import DiskFull, RaftdError, StorageError, Unavailable
 from raftd.executor.config import BlobStore
+from raftd.executor.slot_states import AttemptState
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.scheduler.state.model import BlobRef
@@ -302,7 +303,7 @@ class BlobTransfers:
         self._fetch_timeout_s = fetch_timeout_ms / 1000
         self._transfers: dict[asyncio.Task[None], SlotLink] = {}
 
-    async def store(self, path: bytes, task_id: int) -> BlobRef | str:
+    async def store(self, path: bytes, attempt: AttemptState) -> BlobRef | str:
         """Upload and delete a result file, retrying transient errors until cancelled.
 
         Returns:
@@ -312,32 +313,36 @@ class BlobTransfers:
             file = Path(os.fsdecode(path))
             data = await _retry(lambda: asyncio.to_thread(_read_and_remove, file), "reading a result")
         except OSError as error:
+            attempt.disk_error = True
             return f"cannot read the result: {error}"
-        return await self._put(data, task_id)
+        return await self._put(data, attempt)
 
     def remove_file(self, path: bytes) -> None:
         """Delete an unneeded result file. No-op for an empty path."""
         if path:
             Path(os.fsdecode(path)).unlink(missing_ok=True)
 
-    async def _put(self, data: bytes, task_id: int) -> BlobRef | str:
+    async def _put(self, data: bytes, attempt: AttemptState) -> BlobRef | str:
         try:
             return await _retry(
-                lambda: self._blobs.put(data, task_id), f"storing a result of {len(data)} bytes"
+                lambda: self._blobs.put(data, attempt.assignment.task_id),
+                f"storing a result of {len(data)} bytes",
             )
         except RaftdError as error:
+            attempt.disk_error |= isinstance(error, StorageError)
             return f"cannot store the result: {error.message}"
         except Exception as error:  # a bug in the blob store fails only this attempt
             log.exception("cannot store a result of %d bytes", len(data))
             return f"cannot store the result: {type(error).__name__}: {error}"
 
-    def fetch_blob(self, link: SlotLink, request_id: str, digest: str) -> None:
+    def fetch_blob(self, link: SlotLink, request_id: str, digest: str, attempt: AttemptState | None) -> None:
         """Fetch a blob in the background and reply with its path. Retries for ``fetch_timeout_ms``."""
-        self._serve(link, request_id, lambda: self._fetch(digest))
+        self._serve(link, request_id, attempt, lambda: self._fetch(digest))
 
-    def store_blob(self, link: SlotLink, request_id: str, path: bytes, task_id: int) -> None:
+    def store_blob(self, link: SlotLink, request_id: str, path: bytes, attempt: AttemptState | None) -> None:
         """Upload a file in the background and reply with its digest. Retries transient errors indefinitely."""
-        self._serve(link, request_id, lambda: self._put_file(Path(os.fsdecode(path)), task_id))
+        task_id = 0 if attempt is None else attempt.assignment.task_id
+        self._serve(link, request_id, attempt, lambda: self._put_file(Path(os.fsdecode(path)), task_id))
 
     def has_transfer(self, link: SlotLink) -> bool:
         """Return whether this slot has a blob transfer in progress."""
@@ -349,11 +354,19 @@ class BlobTransfers:
             if task_link is link:
                 task.cancel()
 
-    def _serve(self, link: SlotLink, request_id: str, func: Callable[[], Awaitable[BlobResponse]]) -> None:
+    def _serve(
+        self,
+        link: SlotLink,
+        request_id: str,
+        attempt: AttemptState | None,
+        func: Callable[[], Awaitable[BlobResponse]],
+    ) -> None:
         async def respond() -> None:
             try:
                 response = await func()
             except RaftdError as error:
+                if attempt is not None and isinstance(error, DiskFull | StorageError):
+                    attempt.disk_error = True
                 response = BlobResponse("", error=error.message, retryable=error.retryable)
             except OSError as error:
                 response = BlobResponse("", error=str(error))

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import Clock, ExecutorConfig
+from raftd.executor.health import HealthMonitor
 from raftd.executor.idle_interpreters import IdleInterpreters
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_core import SlotCore, SlotPort
@@ -81,6 +82,7 @@ class SlotPool(SlotPort):
         core: the slot state machine.
         control: the supervisor; must be set before the first attempt.
         attach: the connection to the leader; must be set before the first attempt.
+        health: reviews reports on their way to ``attach``; must be set before the first attempt.
         stalls: the stall monitor, which the owner must run.
     """
 
@@ -101,6 +103,7 @@ class SlotPool(SlotPort):
         self.core = SlotCore(self, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
         self.control: SlotControl
         self.attach: AttachLoop
+        self.health: HealthMonitor
         self.stalls = StallMonitor(config.stall_timeouts_ms, self._stall_candidates, self._stop_stalled)
 
     def end_interpreters(self, program: str) -> bool:
@@ -207,11 +210,9 @@ class SlotPool(SlotPort):
             if attempt is not None:
                 link.send(self._build_request(attempt, self.core.deadline_ms))
         elif isinstance(frame, FetchBlob):
-            self._blobs.fetch_blob(link, frame.question, frame.digest)
+            self._blobs.fetch_blob(link, frame.question, frame.digest, self.core.current(link.slot))
         elif isinstance(frame, StoreBlob):
-            attempt = self.core.current(link.slot)
-            task_id = 0 if attempt is None else attempt.assignment.task_id
-            self._blobs.store_blob(link, frame.question, frame.path, task_id)
+            self._blobs.store_blob(link, frame.question, frame.path, self.core.current(link.slot))
         elif isinstance(frame, OutputPipes):
             link.add_pipes(frame)
         elif isinstance(frame, ProcessExited):
@@ -337,13 +338,13 @@ class SlotPool(SlotPort):
         self._idle_interpreters.on_ended(attempt)
         if ended is not None and self._logs.is_silent(ended.task_id, ended.attempt):
             ended = replace(ended, measured=replace(ended.measured, silent=True))
-        self.attach.on_ended(ended, can_defer)
+        self.health.on_ended(attempt, ended, can_defer)
 
     def report_waiting(self) -> None:
         self.attach.on_waiting()
 
     async def _store(self, attempt: AttemptState, path: bytes) -> None:
-        result = await self._blobs.store(path, attempt.assignment.task_id)
+        result = await self._blobs.store(path, attempt)
         del self._uploads[attempt]
         self.core.on_stored(attempt, result)
 

@@ -87,6 +87,8 @@ class Report(Protocol):
     killed: str
     measured: Measured
     interpreter: tuple[int, int] | None
+    disk_error: bool
+    in_setup: bool
 
 
 class AttemptState(Struct, eq=False):
@@ -101,6 +103,7 @@ class AttemptState(Struct, eq=False):
         killed_after_grace: whether the attempt outlasted its grace period.
         discarded: whether the cluster has abandoned the attempt, for example after lease expiry. Discarded attempts are
             not reported.
+        disk_error: whether one of its blob transfers failed on this node's disk.
         report: the slot's final report, once received.
         cancel_timer: cancels the pending timer, if any.
     """
@@ -115,6 +118,7 @@ class AttemptState(Struct, eq=False):
     kill_at_ms: int = 0
     killed_after_grace: bool = False
     discarded: bool = False
+    disk_error: bool = False
     fraction: float = -1.0
     message: str = ""
     report: Report | None = None

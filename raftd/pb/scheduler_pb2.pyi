@@ -2883,6 +2883,7 @@ class NodeRow(_message.Message):
     MEMORY_FREE_MIB_FIELD_NUMBER: _builtins.int
     GPUS_FIELD_NUMBER: _builtins.int
     GPUS_FREE_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     store_id: _builtins.str
     role: _builtins.str
@@ -2917,6 +2918,8 @@ class NodeRow(_message.Message):
     """GPU count, from the label "gpus" """
     gpus_free: _builtins.float
     """fractional, because tasks can share a GPU"""
+    fault: _builtins.str
+    """why the node is unhealthy; empty if it is healthy. Only the leader sets it"""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2946,10 +2949,11 @@ class NodeRow(_message.Message):
         memory_free_mib: _builtins.int = ...,
         gpus: _builtins.int = ...,
         gpus_free: _builtins.float = ...,
+        fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "raft_role", b"raft_role", "reachable", b"reachable", "reserved", b"reserved", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "raft_role", b"raft_role", "reachable", b"reachable", "reserved", b"reserved", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_seen_ms: _TypeAlias = _typing.Literal["last_seen_ms"]  # noqa: Y015
     _WhichOneofArgType__last_seen_ms: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms"]  # noqa: Y015
@@ -3646,12 +3650,15 @@ class AttachUp(_message.Message):
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
     leaving: _builtins.bool
-    """the executor is shutting down and accepts no new attempts for the rest of the stream"""
+    """shutting down or unhealthy: no new attempts for the rest of the stream"""
     clock_ms: _builtins.int
     """the executor's monotonic clock when it sent this message; 0 if `ended` is empty"""
     stopped: _builtins.bool
     """a leaving worker releases its lease once all its results are recorded"""
+    fault: _builtins.str
+    """why the node is unhealthy; empty if it is healthy"""
     @_builtins.property
     def hello(self) -> Global___Hello:
         """only in the first message"""
@@ -3674,10 +3681,11 @@ class AttachUp(_message.Message):
         clock_ms: _builtins.int = ...,
         waiting: Global___Waiting | None = ...,
         stopped: _builtins.bool = ...,
+        fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "waiting", b"waiting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "ended", b"ended", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "stopped", b"stopped", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "ended", b"ended", "fault", b"fault", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "stopped", b"stopped", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

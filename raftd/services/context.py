@@ -52,6 +52,7 @@ class ServingNode:
             cuts=[admin_pb2.Cut(from_node=sender, to_node=receiver) for sender, receiver in self.faults.cuts],
             started_at_ms=self.started_at_ms,
             slots_ready=self.slots_ready,
+            fault=self.executor.slots.fault,
             old_certificate_ends_ms=old_certificate_ends_ms(self.local),
             clock_ms=time.time_ns() // 1_000_000,
         )

@@ -7,6 +7,7 @@ process that is running the attempt reads from it.
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # no type stubs
+import errno
 import os
 import signal
 import socket
@@ -19,6 +20,7 @@ from pathlib import Path
 from raftd.slot.frames import (
     BlobResponse,
     Channel,
+    EndReport,
     FetchBlob,
     Frame,
     ProgressReport,
@@ -32,6 +34,7 @@ from raftd.slot.work_dirs import WorkDir
 from raftd.tasks.context import BlobUnavailable, LimitExceeded, TaskCancelled, TaskContext
 
 _THROTTLE_S = 0.1
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
 
 _FDS_CLOSED = "the task closed its slot's file descriptors"
 
@@ -44,6 +47,7 @@ class AttemptLink:
         workdir: provides the attempts' working directories. By default they are created in ``run_dir``.
 
     Attributes:
+        in_setup: whether the current attempt's task code has yet to start.
         stopped: whether the current attempt has received a stop request.
         handler_was_replaced: whether the last attempt left its own SIGTERM handler installed.
         limit_error: the error message, if the attempt has exceeded its CPU limit.
@@ -53,6 +57,7 @@ class AttemptLink:
     def __init__(self, channel: Channel, run_dir: Path, workdir: WorkDir | None = None) -> None:
         self.channel = channel
         self.run_dir = run_dir
+        self.in_setup = True
         self.stopped = False
         self.handler_was_replaced = False
         self.limit_error = ""
@@ -71,6 +76,7 @@ class AttemptLink:
     def begin_attempt(self, request: RunRequest) -> TaskContext:
         """Reset the per-attempt state and return the new attempt's context."""
         self._token = request.token
+        self.in_setup = True
         self.stopped = False
         self.limit_error = ""
         self._progress_at, self._done_sent = 0.0, False
@@ -85,6 +91,14 @@ class AttemptLink:
             files=request.files,
         )
         return self._context
+
+    def diagnose(self, report: EndReport, error: BaseException | None = None) -> EndReport:
+        """Record in a failure report whether the node is to blame. ``error`` must not come from task code."""
+        if report.outcome == "failed":
+            report.in_setup = self.in_setup
+            is_disk_error = isinstance(error, OSError) and error.errno in _DISK_ERRNOS
+            report.disk_error |= is_disk_error or not os.path.isdir(self.run_dir)
+        return report
 
     def end_attempt(self) -> None:
         """Mute progress from lingering threads, which could interleave with a large ``EndReport``."""

@@ -292,6 +292,8 @@ class EndReport(Frame, tag=21):
             reason, regardless of the outcome.
         measured: forwarded to the leader.
         interpreter: the interpreter that ran the attempt, if it has released the queue and stays alive.
+        disk_error: the attempt failed because the slot's own I/O did, or because its directory was deleted.
+        in_setup: the attempt failed before any task code ran.
     """
 
     token: str
@@ -311,6 +313,8 @@ class EndReport(Frame, tag=21):
     killed: str = ""
     measured: Measured = NOT_MEASURED
     interpreter: ProcessId | None = None
+    disk_error: bool = False
+    in_setup: bool = False
 
     @property
     def times(self) -> tuple[int, int]:

@@ -244,6 +244,7 @@ class Interpreter:
                     context.files.note_old(request.outputs, context.workdir)
                 self._apply_limits(request.limits)
                 self._link.enable_interrupts()
+                self._link.in_setup = False
                 result = kind.run(context, request.args)
                 if request.outputs:
                     context.files.add_matching(request.outputs, context.workdir)
@@ -265,6 +266,7 @@ class Interpreter:
         except BaseException as error:  # including SystemExit, which must not exit the interpreter
             violation = request.limits.error_for_exception(error)
             report.reason, result = self._describe_failure(error, violation)
+            self._link.diagnose(report, error if self._link.in_setup else None)
             report.traceback_bytes = getattr(error, "traceback_bytes", None)
             if isinstance(error, TaskFailed) and error.missing_module:
                 report.measured = Measured(missing_module=shorten(error.missing_module))
@@ -274,7 +276,7 @@ class Interpreter:
         # A stop request or a limit can interrupt the task anywhere and leave its modules inconsistent. And if the task
         # will run again, this attempt's threads and children must not overlap with the next one.
         is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last)
-        if report.measured.missing_module:
+        if report.measured.missing_module or report.disk_error:
             # The task may be requeued, and a fresh interpreter will resend this result's warnings.
             is_final = False
         can_continue = is_clean and is_final and not (kind.isolated or violation or _must_recycle(request))
@@ -354,6 +356,7 @@ class Interpreter:
         except Exception as error:  # e.g. a full disk: fail the attempt, not the slot
             report.outcome = "stopped" if self._link.stopped else "failed"
             report.reason = report.reason or describe_error(error)
+            self._link.diagnose(report, error)
         return is_clean
 
     def _clean_up(self) -> bool:

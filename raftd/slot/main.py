@@ -154,6 +154,9 @@ class Slot:
         outcome: Outcome = "failed"
         try:
             context = self._link.begin_attempt(request)
+            if not self._run_dir.is_dir():
+                self._run_dir.mkdir(0o700, parents=True)
+                os.chdir(self._run_dir)
             threads = self._thread_budget.threads_for(request.slots)
             return action(Launch(request, context, self._environment.original, threads))
         except BuildFailed as error:
@@ -167,7 +170,7 @@ class Slot:
             reason = shorten(str(error))
         except Exception as error:
             # A missing program or a full disk, for example, must fail the attempt rather than crash the slot.
-            reason = describe_spawn_error(error)
+            return self._link.diagnose(EndReport(request.token, outcome, describe_spawn_error(error)), error)
         return EndReport(request.token, outcome, reason=reason)
 
     def _run_program(self, argv: Sequence[str], request: RunRequest) -> EndReport:
@@ -182,7 +185,7 @@ class Slot:
         if self._link.stopped:
             report.outcome, report.result, report.only_status = "stopped", "none", False
         report.started_at_ms, report.ended_at_ms = started_at_ms, syscalls.boottime_ms()
-        return report
+        return self._link.diagnose(report)
 
     def _send_report(self, report: EndReport, *, from_interpreter: bool = False) -> None:
         """Report an attempt whose processes are all gone, and wait for raftd to drain its output."""

@@ -174,6 +174,7 @@ class ProgramRunner:
                 reason = describe_exec_error(error, argv, str(directory), path)
                 measured = Measured(exit_status=exec_error_status(error))
                 return EndReport(request.token, "failed", reason=shorten(reason), measured=measured)
+            self._link.in_setup = False
             syscalls.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps it, so Popen must not
             try:

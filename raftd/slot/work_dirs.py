@@ -112,9 +112,9 @@ class WorkDir:
         self._lock = allocate_lock()  # a task's threads may request the directory concurrently
 
     def get_or_create(self, name: str) -> Path:
-        """Return the directory, creating it as ``name`` on first use."""
+        """Return the directory, creating it as ``name`` on first use or if it was deleted while idle."""
         with self._lock:
-            if self._path is None:
+            if self._path is None or not (self._used or os.path.isdir(self._path)):
                 path = self._parent / name
                 path.mkdir(0o700)
                 self._path, self._fingerprint = path, _fingerprint(path)

@@ -32,7 +32,7 @@ from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.resources import WAITS_FOR_PYTHON
+from raftd.scheduler.state.resources import ALL_UNHEALTHY, WAITS_FOR_PYTHON
 from raftd.tasks import call_warnings
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
@@ -44,6 +44,7 @@ MAX_IN_FLIGHT = 10_000
 UNREACHABLE_TIMEOUT_S = 120.0
 CANCEL_BATCH_SIZE = 10_000  # the server's limit
 MIN_EXPIRY_INTERVAL_S = 0.02  # between scans for timed-out requests
+HEALTH_POLL_S = 10.0
 FLUSH_TIMEOUT_S = 5.0  # how long `close` waits for outstanding cancellations
 
 
@@ -416,6 +417,8 @@ class CallDriver:
     def check_python_version(self, task_id: str, template: pb.Submission) -> None:
         """Warn if no node has the Python version for an accepted call. Checks once per set of required labels."""
         labels = frozenset(template.require.items() if template.require else ())
+        if not self._checked_labels:
+            self._spawn(self._warn_unhealthy(task_id))
         if labels not in self._checked_labels:
             self._checked_labels.add(labels)
             self._spawn(self._warn_python_mismatch(pb.ExplainRequest(task_id=task_id)))
@@ -425,6 +428,21 @@ class CallDriver:
             response = await self._sender.call(lambda s: s.scheduler.Explain, request)
             if WAITS_FOR_PYTHON in response.summary:
                 log.warning("note: %s; try: start such a worker, or use their version", response.summary)
+
+    async def _warn_unhealthy(self, task_id: str) -> None:
+        """Warn once per outage if the newest call cannot start because its nodes are unhealthy."""
+        was_blocked = False
+        while True:
+            await asyncio.sleep(HEALTH_POLL_S)
+            ids = (call.future.task_id for call in reversed(self._core.calls))
+            request = pb.ExplainRequest(task_id=next(filter(None, ids), task_id))
+            task_id = ""  # a fallback for the first check: a named map's calls are not in the core
+            if request.task_id:
+                with contextlib.suppress(errors.RaftdError):  # best effort
+                    summary = (await self._sender.call(lambda s: s.scheduler.Explain, request)).summary
+                    if ALL_UNHEALTHY in summary and not was_blocked:
+                        log.warning("note: %s", summary)
+                    was_blocked = ALL_UNHEALTHY in summary
 
     def _resolve(self, op: Call | Request, outcome: Accepted | Exception) -> None:
         if isinstance(op, Request):

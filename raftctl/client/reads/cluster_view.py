@@ -64,7 +64,7 @@ class ClusterView(Record):
             or self.status.leader is None
             or not self.status.quorum.ok
             or self.status.quorum.up < self.status.quorum.voters
-            or any(node.is_missing for node in self.status.nodes)
+            or any(node.is_missing or node.fault for node in self.status.nodes)
             or any(info.disk_full for info in self.infos.values())
             or bool(self.silent)
             or bool(find_truncated_nodes(self.infos.values()))
@@ -192,7 +192,13 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
             role = "unknown"  # a deposed leader that has not yet learned of its successor
         if node.name == status.leader:
             role = "leader"
-        return replace(node, pid=info.pid or None, raft_role=role, incarnation=info.incarnation)
+        return replace(
+            node,
+            pid=info.pid or None,
+            raft_role=role,
+            incarnation=info.incarnation,
+            fault=info.fault or node.fault,
+        )
 
     return replace(status, nodes=tuple(merge(node) for node in status.nodes))
 

@@ -2,16 +2,18 @@
 
 import asyncio
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
 
 from raftctl import views
 from raftctl.base.hints import qualify
+from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls.driver import HEALTH_POLL_S
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.models import Accepted, Explanation, Job, NodeRow, Submission, TaskState, now_ms
 from raftctl.discovery.cluster_record import HOST
@@ -19,6 +21,7 @@ from raftctl.errors import CliError, format_os_error
 from raftctl.views import resources
 from raftd.base import cron
 from raftd.errors import RaftdError
+from raftd.scheduler.state.resources import ALL_UNHEALTHY
 
 
 def format_submitted(accepted: Accepted) -> str:
@@ -129,13 +132,29 @@ async def warn_unschedulable(
             await report_pending(options, client, report, "note: ")
 
 
+async def warn_unhealthy(
+    options: GlobalOptions, client: AsyncClient, unfinished: Callable[[], list[str]]
+) -> None:
+    """Poll the oldest unfinished tasks and jobs, and warn once if all their suitable nodes are unhealthy."""
+    while True:
+        await asyncio.sleep(HEALTH_POLL_S)
+        with suppress(RaftdError):  # the main wait handles the same error
+            for ident in unfinished()[:MAX_EXPLANATIONS]:
+                task_ids = [ident]
+                if is_job(ident):
+                    pending = client.tasks(job_id=ident, states=[TaskState.PENDING], limit=1)
+                    task_ids = [task.task_id async for task in pending]
+                if task_ids and ALL_UNHEALTHY in (report := await client.explain(task_ids[0])).summary:
+                    return await report_pending(options, client, report, "note: ")
+
+
 async def report_pending(
     options: GlobalOptions, client: AsyncClient, report: Explanation, prefix: str = ""
 ) -> None:
     """Explain why a task is pending, e.g. ``no node can run t3 now (label gpu=yes is missing), so it waits``."""
     task_id = report.task.task_id
     hint = f"raftctl task explain {task_id}"
-    if not report.nodes or any(row.fits for row in report.nodes):
+    if ALL_UNHEALTHY in report.summary or not report.nodes or any(row.fits for row in report.nodes):
         output.suggest(options, f"{prefix}{report.summary}; for details: {hint}")
         return
     nodes: list[NodeRow] = []

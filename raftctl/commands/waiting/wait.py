@@ -12,7 +12,7 @@ from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.cli.runner import task_group
+from raftctl.cli.runner import background_task, task_group
 from raftctl.cli.selectors import warn_ambiguous
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
@@ -25,6 +25,7 @@ from raftctl.commands.waiting.messages import (
     report_detached,
     timeout_error,
     warn_evicted,
+    warn_unhealthy,
     warn_unschedulable,
 )
 from raftctl.commands.waiting.progress import show_progress
@@ -109,7 +110,7 @@ async def wait_for(
     try:
         if not follow or is_job(ids[0]):  # `follow_task` explains a single pending task itself
             await warn_unschedulable(options, client, submitted, will_wait=True)
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s), background_task(warn_unhealthy(options, client, unfinished)):
             if follow:
                 await _follow(options, client, ids, finished, downloader)
             else:

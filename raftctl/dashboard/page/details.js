@@ -84,6 +84,7 @@ export class DetailPanel {
     this.#open(name, ...buttons)
     this.panel.append(createTable([
       ['State', node.health === 'up' ? node.eligibility : node.health],
+      ...(node.fault ? [['Health', node.fault]] : []),
       ['Slots', `${node.slots - node.slots_free} of ${node.slots} busy`],
       ...(node.free ?? []).map(([resource, text]) => [`Free ${resource}`, text]),
       ...(info ? [

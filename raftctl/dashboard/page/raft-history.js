@@ -112,8 +112,10 @@ export function summarizeHealth({ leader, nodes, absences, isWorking, problem })
     return `Electing a new leader. ${isWorking ? 'Running tasks continue.' : ''}`.trim()
   }
   const progress = isWorking ? '; tasks keep running' : ''
+  const unhealthy = nodes.filter(node => node.fault).map(node => node.name)
   if (down.length) return `${joinWithVerb(down)} down. ${leader} is the leader${progress}.`
   if (paused.length) return `${joinWithVerb(paused)} paused. ${leader} is the leader${progress}.`
   if (partitioned.length) return `${joinWithVerb(partitioned)} partitioned. ${leader} is the leader${progress}.`
+  if (unhealthy.length) return `${joinWithVerb(unhealthy)} unhealthy. ${leader} is the leader.`
   return nodes.length > 1 ? `All ${nodes.length} nodes are up. ${leader} is the leader.` : `${joinNames([leader])} is up and is the leader.`
 }

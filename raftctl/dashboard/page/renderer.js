@@ -292,8 +292,8 @@ export class TimelineRenderer {
       context.font = `${name === leader ? '600 ' : ''}${FONT}`
       context.fillText(name, this.left < 100 ? 12 : 16, y)
       context.font = FONT
-      context.fillStyle = absence ? colours.failed : colours.muted
-      const text = absence ? absence.cause : name === leader ? 'leader' : isReady ? '' : node.eligibility
+      context.fillStyle = absence || node?.fault ? colours.failed : colours.muted
+      const text = absence ? absence.cause : node?.fault ? 'unhealthy' : name === leader ? 'leader' : isReady ? '' : node.eligibility
       if (this.left > 100) context.fillText(text, 56, y)
     }
   }

@@ -44,6 +44,7 @@ from raftd.security.attempt_tokens import new_seal
 
 log = logging.getLogger(__name__)
 
+MAX_FAULT_CHARS = 200
 HELLO_TIMEOUT_S = 5.0
 PAYLOADS_TIMEOUT_S = 0.5
 OOM_REPORT_INTERVAL_MS = 20_000
@@ -73,6 +74,10 @@ class SessionManager:
     def session(self, name: str) -> Session | None:
         """Return a node's session, if any."""
         return self._sessions.get(name)
+
+    def fault(self, name: str) -> str:
+        """Return why a connected node is unhealthy, or an empty string."""
+        return self._sessions[name].fault if name in self._sessions else ""
 
     def new_seal(self, name: str) -> bytes:
         """Return the seal for a new attempt. Without a session the seal is empty and matches no token."""
@@ -263,6 +268,7 @@ class SessionManager:
         try:
             async for message in incoming:
                 session.last_heard_ms = received_ms = self._member.clock.monotonic_ms()
+                session.fault = message.fault[:MAX_FAULT_CHARS]
                 if not session.confirmed:
                     if not session.registered or self._admission.time_limit_drifted(session):
                         await self._admission.register(session)

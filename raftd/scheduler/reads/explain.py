@@ -5,7 +5,7 @@ Explanations are computed only on request, so they may cost as much as a plannin
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -32,8 +32,10 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replicated import State, prefetched_on
-from raftd.scheduler.state.resources import WAITS_FOR_PYTHON, format_gpus, format_memory
+from raftd.scheduler.state.resources import ALL_UNHEALTHY, WAITS_FOR_PYTHON, format_gpus, format_memory
 from raftd.scheduler.state.wall_clock import format_utc
+
+_DISCONNECTED = "not connected to the leader"
 
 MAX_LISTED = 10
 """Maximum tasks listed individually in an explanation."""
@@ -100,6 +102,23 @@ def explain(
             phrases = {TaskState.SUCCEEDED: "has succeeded", TaskState.FAILED: "has failed"}
             outcome = phrases.get(task.state, "was cancelled")
             return Explanation(task, f"t{task.id} {outcome}{f': {task.reason}' if task.reason else ''}")
+
+
+def add_faults(info: Explanation, fault: Callable[[str], str]) -> Explanation:
+    """Name the unhealthy nodes, which ``explain`` sees as disconnected. ``fault`` maps a node name to the cause."""
+    verdicts, summary = [], info.summary
+    for verdict in info.nodes:
+        renamed = {_DISCONNECTED: f"unhealthy: {cause}"} if (cause := fault(verdict.node)) else {}
+        verdicts.append(replace(verdict, reasons=tuple(renamed.get(text, text) for text in verdict.reasons)))
+    suitable = [row.node for row in info.nodes if row.reasons == (_DISCONNECTED,) and fault(row.node)]
+    if suitable and not any(row.fits for row in info.nodes):
+        name = suitable[0]
+        summary = (
+            f"t{info.task.id} cannot start: {ALL_UNHEALTHY} ({name}: {fault(name)}); see `raftctl doctor`"
+        )
+    elif (attempt := info.task.current) and (cause := fault(attempt.node)):
+        summary += f"; {attempt.node} is unhealthy ({cause}); see `raftctl doctor`"
+    return replace(info, summary=summary, nodes=tuple(verdicts))
 
 
 def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
@@ -256,7 +275,7 @@ def _count_ahead(state: State, task: Task, disconnected: frozenset[str], now_ms:
 def _check_node(node: Node, cls: TaskClass, disconnected: frozenset[str], now_ms: int) -> list[str]:
     """Like ``unfit_reasons``, but also report a disconnected node."""
     detached = node.health is Health.UP and node.name in disconnected
-    return [*["not connected to the leader"] * detached, *unfit_reasons(node, cls, now_ms)]
+    return [*[_DISCONNECTED] * detached, *unfit_reasons(node, cls, now_ms)]
 
 
 def _shortages(state: State, node: Node, cls: TaskClass, holds: Sequence[Hold]) -> dict[str, str]:

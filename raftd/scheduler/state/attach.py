@@ -133,11 +133,12 @@ class AttachUp(Message):
     """Envelope from the executor to the leader. All fields are optional.
 
     Attributes:
-        leaving: the executor is shutting down and accepts no new attempts for the rest of the stream.
+        leaving: the executor is shutting down or unhealthy, and accepts no new attempts for the rest of the stream.
         clock_ms: the send time on the executor's monotonic clock; 0 if ``ended`` is empty.
         waiting: attempts blocked on other tasks. Sent in the first message after Welcome, and on every change.
         stopped: the worker is leaving, all its results are acknowledged, and it releases its lease. The leader responds
             with ``IncarnationLost`` once the release is in the log.
+        fault: why the node is unhealthy; empty if it is healthy. Informational: ``leaving`` keeps tasks away.
     """
 
     hello: Hello | None = None
@@ -147,6 +148,7 @@ class AttachUp(Message):
     clock_ms: int = 0
     waiting: Waiting | None = None
     stopped: bool = False
+    fault: str = ""
 
 
 class Assignment(Message):

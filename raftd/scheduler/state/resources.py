@@ -25,6 +25,9 @@ PYTHON_LABEL = "python"
 WAITS_FOR_PYTHON = "waits for a node with Python"
 """Marks an explanation as a Python version mismatch. The SDK matches this phrase and prints the explanation."""
 
+ALL_UNHEALTHY = "every suitable node is unhealthy"
+"""Clients match this phrase in an explanation, and print the explanation while they wait."""
+
 MISSING_ON = "; the module is missing on "
 """Appended by the leader to a ``Measured.missing_module`` failure reason, followed by the nodes and a hint."""
 

@@ -15,7 +15,7 @@ from raftd.raft.ready import Status
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.blob_replication import blob_health
-from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.reads.explain import add_faults, explain
 from raftd.scheduler.reads.job_progress import active_jobs, job_title, list_progress, paused_count
 from raftd.scheduler.state.attach import STORING, AttemptProgress
 from raftd.scheduler.state.capacity import free_capacity, total_capacity
@@ -101,6 +101,7 @@ class ClusterView(MemberService):
         attempt = task.current
         ttl_ms = None if attempt is None else self._member.leadership.leases.attempt_ttl_ms(attempt)
         info = explain(state, task, self._member.cluster_clock.now_ms(), unreachable, ttl_ms, plan)
+        info = add_faults(info, self._member.leadership.sessions.fault)
         if attempt and (progress := self._progress(attempt)) and progress.message == STORING:
             info = replace(info, summary=f"{info.summary}; it is {STORING}: {progress.fraction:.0%} sent")
         return encode_explanation(info, self.read_info(stale), state.dates)
@@ -207,6 +208,7 @@ class ClusterView(MemberService):
             pid=os.getpid() if store_id == status.id else 0,
             last_seen_ms=self._member.leadership.sessions.silence_ms(name),
             reachable=store_id in reachable,
+            fault=self._member.leadership.sessions.fault(name),
         )
         if member is not None:
             row.address = member.address

@@ -41,7 +41,8 @@ from raftd.transport.peer_client import PeerClient
 class FakeSlotCore:
     """The subset of `SlotCore` that the Attach loop uses. The head of each slot's queue is running."""
 
-    is_closed = has_discarded = False
+    is_closed = has_discarded = is_stuck = False
+    fault = ""
     loop: AttachLoop
 
     def __init__(self, count: int, task_s: float) -> None:

@@ -260,6 +260,11 @@ class FakeSlotCore(SlotCore):
         self._attempts = {}
         self._wait_counts = Counter()
         self._closed = False
+        self.fault = ""
+
+    @property
+    def is_stuck(self) -> bool:
+        return False
 
     @property
     def has_discarded(self) -> bool:

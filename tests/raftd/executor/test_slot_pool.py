@@ -326,14 +326,12 @@ async def test_small_result_is_sent_with_the_end(tmp_path: Path) -> None:
         assert rig.store.puts == 0
 
 
-async def test_result_that_cannot_be_stored_fails_the_attempt(tmp_path: Path) -> None:
+async def test_result_that_cannot_be_stored_counts_as_a_crash(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-bytes",), task_env=with_test_kinds()) as rig:
         rig.store.pending_errors = [StorageError("disk is damaged")]
         end = await rig.run(assignment(1, "test-bytes", "100000"))
-        assert (end.outcome, end.reason) == (
-            AttemptOutcome.FAILED,
-            "cannot store the result: disk is damaged",
-        )
+        assert end.outcome is AttemptOutcome.CRASHED
+        assert end.reason.endswith(": disk is damaged")
 
 
 async def test_result_over_the_limit_fails_the_attempt(tmp_path: Path) -> None:
@@ -403,7 +401,8 @@ async def test_failure_can_have_a_result(tmp_path: Path) -> None:
             assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", None)
         rig.store.pending_errors = [StorageError("disk is damaged")]
         end = await rig.run(assignment(5, "test-fails", "100000"))
-        assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", None)
+        assert (end.outcome, end.result) == (AttemptOutcome.CRASHED, None)
+        assert end.reason.endswith("as asked")
 
 
 @pytest.mark.parametrize("source", ["bytes", "file"])
@@ -425,7 +424,7 @@ async def test_error_of_a_blob_store_is_raised_in_the_task(tmp_path: Path) -> No
     async with Rig(tmp_path, kinds=("test-puts",), task_env=with_test_kinds()) as rig:
         rig.store.pending_errors = [StorageError("disk is damaged")]
         end = await rig.run(assignment(1, "test-puts", "file"))
-        assert end.reason.startswith("OSError: blob ")
+        assert "OSError: blob " in end.reason
         assert end.reason.endswith("/made: disk is damaged")
         end = await rig.run(assignment(2, "test-puts", "/no/such/file"))
         assert end.reason.startswith("OSError: blob /no/such/file: [Errno 2]")

@@ -189,6 +189,9 @@ class SlotProcess(FakeProcess):
         """Finish an attempt if it is still running."""
         if self.running is not request:
             return
+        if hang_s := self._supervisor.hang_left_s:
+            self._supervisor.call_later(hang_s + 0.001, self._finish, request, outcome)
+            return
         random = self._random
         if request.kind == "fail" and outcome == "succeeded" and random.random() < 0.7:
             outcome = "failed"
@@ -242,6 +245,7 @@ class Supervisor:
     Attributes:
         kill_delay_s: extra delay before killing a slot; less than the lease safety margin.
         blobs: see ``Plan``.
+        hung_until_s: when the disk stops hanging. Until then, attempts cannot finish and killed slots do not exit.
         missing_module: if set, every Python task fails because this module is missing.
     """
 
@@ -250,6 +254,7 @@ class Supervisor:
     ) -> None:
         self.kill_delay_s = 0.0
         self.blobs = 0.0
+        self.hung_until_s = 0.0
         self.missing_module = ""
         self.clock = clock
         self.random = random
@@ -262,6 +267,11 @@ class Supervisor:
         self._serial = 0
         self._deadline_ms = 0  # 0 if there is no lease
         self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def hang_left_s(self) -> float:
+        """How much longer the disk hangs."""
+        return max(0.0, self.hung_until_s - self._loop.time())
 
     def call_later(
         self, delay_s: float, callback: Callable[[*Ts], object], *args: *Ts
@@ -366,7 +376,7 @@ class Supervisor:
             if process.queue:
                 self.trace.count("slot killed with attempts in its queue")
             process.kill()
-            self.call_later(self.random.random() * 0.02, self._report_exit, process, cause)
+            self.call_later(self.random.random() * 0.02 + self.hang_left_s, self._report_exit, process, cause)
 
     def _report_exit(self, process: SlotProcess, cause: ExitCause) -> None:
         pool = self._pool

@@ -19,6 +19,7 @@ from raftd.codec.state_digest import StateDigest
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import ExecutorConfig
+from raftd.executor.health import HealthMonitor
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MembershipManager
 from raftd.node.applier import Applier
@@ -356,6 +357,17 @@ class SimulatedNode:
             machine.clock.boottime_ms,
             machine.supervisor.set_lease,
         )
+        self.pool.health = HealthMonitor(machine.name, self._probe, self.attach)
+
+    async def _probe(self, _sync: bool) -> None:
+        """Implement ``raftd.executor.health.Probe``."""
+        await sleep(0.001 + self.machine.supervisor.hang_left_s)
+        if (
+            code := errno.ENOSPC
+            if self.machine.disk.free_bytes == 0
+            else self.machine.disk_errno.get("write")
+        ):
+            raise OSError(code, errno.errorcode[code])
 
     @property
     def store_id(self) -> int:
@@ -376,6 +388,7 @@ class SimulatedNode:
         self.node.loop.start(self.leadership, self.snapshots)
         self.world.network.add_host(self)
         self.process.start(self._attach)
+        self.process.start(self.pool.health.run)
         self.process.start(self.membership_monitor.run)
         self.process.start(self.membership.run)
         self.process.start(self.decommissioner.run)
@@ -540,7 +553,7 @@ class Machine:
         if self.on_next_write is not None:
             on_next_write, self.on_next_write = self.on_next_write, None
             self.world.call_later(duration_s * self.random.random(), on_next_write)
-        return duration_s
+        return duration_s + self.supervisor.hang_left_s
 
     def set_disk_errno(self, errno_by_step: dict[str, int]) -> None:
         """Make these disk operations fail from now on."""

@@ -30,7 +30,7 @@ from tests.verification.sim.loop import Process, sleep
 P = ParamSpec("P")
 T = TypeVar("T")
 
-EVENTS = ("set_deadline", "assign", "stop", "discard", "shut_down", "on_stored")
+EVENTS = ("set_deadline", "assign", "stop", "discard", "shut_down", "set_fault", "on_stored")
 """Core events that come from neither a slot process nor a timer."""
 
 READ_DELAY_S = 0.002
@@ -109,11 +109,11 @@ class SimulatedResults(BlobTransfers):
         super().__init__(blobs, 0)
         self._random = random
 
-    async def store(self, path: bytes, task_id: int) -> BlobRef | str:
+    async def store(self, path: bytes, attempt: AttemptState) -> BlobRef | str:
         await sleep(3 * self._random.random() ** 4)
         if self._random.random() < 0.1:
             return "the disk is damaged"
-        return await self._put(file_content(path), task_id)
+        return await self._put(file_content(path), attempt)
 
     def remove_file(self, path: bytes) -> None:
         """Do nothing: there is no file."""

@@ -206,7 +206,7 @@ class MixedNemesis(Nemesis):
         stopping: threading.Event,
     ) -> None:
         super().__init__(cluster, seed, history, leader, stopping)
-        worker_faults = map(_target_worker, (self._kill, self._pause, self._isolate))
+        worker_faults = map(_target_worker, (self._kill, self._pause, self._isolate, self._sicken))
         self._faults = (*dict.fromkeys(self._faults), self._replace, self._lose_disk, *worker_faults)
 
     def wait_until_healthy(self) -> None:
@@ -271,6 +271,14 @@ class MixedNemesis(Nemesis):
             shutil.rmtree(lost)
 
         return Fault(f"lose-disk {victim}", (victim,), undo)
+
+    def _sicken(self, victim: str, _: str) -> Fault:
+        """Make every blob write fail by replacing the upload directory with a file. The node must recreate it."""
+        uploads = self._cluster.directory / victim / "data" / "blobs" / "temp"
+        while not uploads.is_file():  # races with the node's probe
+            shutil.rmtree(uploads, ignore_errors=True)
+            uploads.touch()
+        return Fault(f"sicken {victim}", (victim,), uploads.unlink)
 
     def _replace_member(self, name: str) -> None:
         self._members = tuple(

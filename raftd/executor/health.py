@@ -1,0 +1,137 @@
+"""Node health: probes the node's own disk, and decides whether a failed attempt is the node's fault.
+
+See "Node health" in docs/internals/decisions/execution.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import tempfile
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from raftd.base.backoff import until_next_multiple_s
+from raftd.base.fd_limits import is_exhausted
+from raftd.errors import StorageError
+from raftd.executor.attach_loop import AttachLoop
+from raftd.executor.slot_states import AttemptState
+from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome
+
+log = logging.getLogger(__name__)
+
+PROBE_INTERVAL_S = 4.0
+PROBE_TIMEOUT_S = 30.0
+"""Generous, because slow is not unhealthy: all nodes of a local cluster share one disk."""
+_MIN_PROBE_GAP_S = 0.002
+MAX_FREE_ATTEMPTS = 8
+"""Later setup failures count as crashes, so that a task whose input fits on no disk eventually fails."""
+
+_FAILURES = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
+
+Probe = Callable[[bool], Awaitable[None]]
+"""Tests the disk, with an fsync if the argument is true. Raises ``OSError``, or ``StorageError`` to stop the node."""
+
+
+class HealthMonitor:
+    """Probes periodically and after failed attempts, and holds their reports until the result is known. Does no I/O.
+
+    Args:
+        attach: receives the reports and health changes.
+    """
+
+    def __init__(self, name: str, probe: Probe, attach: AttachLoop) -> None:
+        self._name = name
+        self._probe = probe
+        self._attach = attach
+        self._fault = ""
+        self._held: deque[tuple[AttemptState, AttemptEnded, bool]] = deque()
+        self._wakeup = asyncio.Event()
+
+    def on_ended(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
+        """Forward a report to ``AttachLoop.on_ended``, after a probe if the attempt failed. Preserves the order."""
+        if ended is None or not (self._held or attempt.disk_error or ended.outcome in _FAILURES):
+            self._attach.on_ended(ended, can_defer)
+            return
+        self._held.append((attempt, ended, can_defer))
+        self._attach.has_held_reports = True
+        if self._fault:
+            self._release(len(self._held))
+        else:
+            self._wakeup.set()
+
+    async def run(self) -> None:
+        """Probe until cancelled. Raises the probe's ``StorageError``."""
+        loop = asyncio.get_running_loop()
+        while True:
+            due_s = loop.time() + until_next_multiple_s(PROBE_INTERVAL_S)
+            with suppress(TimeoutError):
+                while loop.time() < due_s:
+                    async with asyncio.timeout_at(due_s):
+                        await self._wakeup.wait()
+                    await self._check(sync=False)  # an fsync per failure would slow down failing jobs
+                    await asyncio.sleep(_MIN_PROBE_GAP_S)
+            await self._check(sync=True)
+
+    async def _check(self, *, sync: bool) -> None:
+        self._wakeup.clear()
+        count = len(self._held)  # a successful probe says nothing about attempts that fail after it starts
+        hung = f"its disk has not responded for over {PROBE_TIMEOUT_S:g} s"
+        timer = asyncio.get_running_loop().call_later(PROBE_TIMEOUT_S, self._set_fault, hung)
+        try:
+            await self._probe(sync)
+            self._set_fault("")
+        except OSError as error:
+            if not is_exhausted(error):  # a descriptor shortage says nothing about the disk
+                self._set_fault(f"cannot write to its data directory: {error.strerror}")
+        except StorageError as error:
+            self._set_fault(error.message)
+            raise
+        finally:
+            timer.cancel()
+        self._release(min(count, len(self._held)))
+
+    def _set_fault(self, fault: str) -> None:
+        if fault != self._fault:
+            log.warning("node %s is %s", self._name, f"unhealthy: {fault}" if fault else "healthy again")
+            self._fault = fault
+            self._attach.set_fault(fault)
+            self._wakeup.clear()
+            self._release(len(self._held))
+
+    def _release(self, count: int) -> None:
+        for _ in range(count):
+            attempt, ended, can_defer = self._held.popleft()
+            self._attach.on_ended(self._attribute(attempt, ended), can_defer)
+        self._attach.has_held_reports = bool(self._held)
+
+    def _attribute(self, attempt: AttemptState, ended: AttemptEnded) -> AttemptEnded:
+        """Give a failure that this node caused an outcome that uses no retry."""
+        report = attempt.report
+        disk_error = attempt.disk_error or (report is not None and report.disk_error)
+        if ended.outcome in _FAILURES and (disk_error or self._fault):
+            in_setup = report is not None and report.in_setup
+        elif ended.outcome is AttemptOutcome.NOT_STARTED and disk_error:
+            in_setup = True
+        else:
+            return ended
+        is_free = in_setup and ended.attempt <= MAX_FREE_ATTEMPTS
+        outcome = AttemptOutcome.NOT_STARTED if is_free else AttemptOutcome.CRASHED
+        cause = f"is unhealthy ({self._fault})" if self._fault else "had a disk error"
+        return replace(ended, outcome=outcome, reason=f"{self._name} {cause}: {ended.reason}", result=None)
+
+
+def probe_directories(directories: Iterable[Path], sync: bool) -> None:
+    """Write a file in each scratch directory, recreating missing ones. Blocks, and raises ``OSError``."""
+    for directory in directories:
+        directory.mkdir(0o700, exist_ok=True)
+        with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+            file.write(bytes(4096))
+            if sync:
+                os.fsync(file.fileno())

@@ -1,0 +1,45 @@
+"""Jobs finish although a node's disk hangs."""
+
+import pytest
+
+from raftd.executor.health import PROBE_INTERVAL_S, PROBE_TIMEOUT_S
+from raftd.scheduler.state.commands import SetEligibility
+from raftd.scheduler.state.model import Eligibility, TaskSpec, TaskState
+from tests.support import EFFORT
+from tests.verification.sim.loop import sleep
+from tests.verification.sim.scenario import Scenario
+
+SLEEP = TaskSpec("sleep", ("1000",))
+
+
+class HungDisk(Scenario):
+    async def play(self) -> None:
+        victim = self.by_name((await self.leader()).name) if self.plan.seed % 2 else self.machines[0]
+        first = await self.submit(SLEEP, 6)
+        await sleep(0.5)
+        victim.supervisor.hung_until_s = self.loop.time() + 100
+        await sleep(PROBE_INTERVAL_S + PROBE_TIMEOUT_S + 1)
+        assert (await self.leader()).sessions.fault(victim.name)
+        assert victim.name not in await self.finish(await self.submit(SLEEP, 24), 24)
+
+        assert (await self.leader()).state.nodes[victim.name].task_ids, "its tasks are stuck"
+        await self.propose(SetEligibility(victim.name, Eligibility.DRAINING, 1))
+        await self.finish(first, 6)
+        assert victim.supervisor.hang_left_s
+
+        await self.propose(SetEligibility(victim.name, Eligibility.READY))
+        await sleep(victim.supervisor.hang_left_s + 10)
+        assert victim.name in await self.finish(await self.submit(SLEEP, 24), 24)
+
+    async def finish(self, first: int, count: int) -> set[str]:
+        """Wait until these tasks succeed, and return the nodes of all their attempts."""
+        task_ids = range(first, first + count)
+        for task_id in task_ids:
+            await self.wait_for_state(task_id, TaskState.SUCCEEDED, 40)
+        return {attempt.node for task_id in task_ids for attempt in self.task(task_id).attempts}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", range(2 * EFFORT))
+def test_a_hung_node_is_avoided_can_be_drained_and_recovers(seed: int) -> None:
+    HungDisk(seed).run().check()
