@@ -55,6 +55,7 @@ class NodeInfo(Record):
         other_states: the members whose state diverged from this node's in the last consistency check.
         format: the cluster's data format version; 0 if unknown.
         cuts: the injected partitions that involve this node.
+        election_timeout_ms: its minimum election timeout; 0 if unknown.
     """
 
     name: str
@@ -91,6 +92,7 @@ class NodeInfo(Record):
     format: int = 0
     cuts: tuple[Cut, ...] = ()
     fault: str = ""
+    election_timeout_ms: int = 0
 
 
 class Member(Record):

@@ -419,6 +419,16 @@ def _check_node_health(info: NodeInfo) -> Iterator[Finding]:
     name = info.name
     if info.disk_full:
         yield Finding(ERROR, f"{name}'s disk is full", "free some disk space", Runbook.DISK_FULL)
+    elif (
+        0 < info.election_timeout_ms <= 2 * info.fsync_ms
+    ):  # the candidate syncs its vote, then the voters do
+        yield Finding(
+            WARNING,
+            f"{name}'s last fsync took {info.fsync_ms:.0f} ms: "
+            f"elections may exceed their {info.election_timeout_ms} ms timeout",
+            "use a faster disk, or raise election_ticks on all members",
+            Runbook.SLOW_NODE,
+        )
     elif info.fsync_ms > SLOW_FSYNC_MS:
         yield Finding(
             WARNING, f"{name}'s last fsync took {info.fsync_ms:.0f} ms", "raftctl bench", Runbook.SLOW_NODE

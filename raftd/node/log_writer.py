@@ -6,6 +6,7 @@ entries or on the next tick.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -85,6 +86,13 @@ class LogWriter:
     def oldest_ms(self) -> int:
         """The age of the oldest in-flight write, or 0 if there is none."""
         return self._now_ms() - self._in_flight[0][2] if self._in_flight else 0
+
+    def committed_age_ms(self, commit: int) -> float:
+        """Return the age of the newest in-flight write with a committed entry, or infinity if there is none."""
+        for ready, _, start_ms in reversed(self._in_flight):
+            if ready.entries and ready.entries[0].index <= commit:
+                return self._now_ms() - start_ms
+        return math.inf
 
     def compact(self, snapshot_index: int, kept_entries: int, kept_bytes: int) -> None:
         """Compact the log up to index ``snapshot_index``, keeping a tail of recent entries.

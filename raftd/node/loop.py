@@ -315,7 +315,11 @@ class RaftLoop:
                 self.leadership.hooks.stalled(elapsed.stalled_ms)
         for _ in range(elapsed.due):
             self.raw.tick()
-        self.disk_failover.check(disk_full=self.disk_full, stalled_ms=self._log_writer.oldest_ms)
+        self.disk_failover.check(
+            disk_full=self.disk_full,
+            stalled_ms=self._log_writer.oldest_ms,
+            quorum_ms=self._log_writer.committed_age_ms(self.raw.state.log.commit),
+        )
         self._log_writer.flush_commit()
         self._planner.propose(self.proposer, self.ticker.last_ms)
         if self.leadership.is_serving:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 
 from raftd.base.backoff import ExponentialBackoff
 from raftd.errors import NotLeader, RaftdError, no_leader
@@ -91,11 +92,13 @@ class LeadershipState:
 
 
 STALL_MS = 1_000
-"""A write slower than this triggers a leadership transfer.
+"""Only a write slower than this can trigger a transfer. On a busy machine, even a healthy disk is occasionally slow."""
 
-The core steps down after twice as long. On a busy machine, even a healthy disk can take a few hundred milliseconds.
+STALL_FACTOR = 3
+"""The write must also take this many times as long as the followers need to commit an entry.
+
+A factor of two occurs even between equal disks, because a write may have to wait for the preceding fsync.
 """
-
 
 RETRY_ELECTIONS = 8
 """The initial backoff between transfers, in election timeouts.
@@ -110,6 +113,9 @@ MAX_RETRY_ELECTIONS = 1_024
 class DiskFailover:
     """Transfers leadership away while the local disk is full or stalled (thesis §3.10).
 
+    A slow disk counts as stalled only if a quorum of followers is much faster. Otherwise a new leader could not commit
+    any sooner, and the election might never finish, because each vote needs an fsync too.
+
     If no node takes over, the core steps down by itself once a stall lasts ``Config.disk_stall_ticks``. It is unaware
     of a full disk.
     """
@@ -121,6 +127,9 @@ class DiskFailover:
         self._backoff = ExponentialBackoff(RETRY_ELECTIONS, MAX_RETRY_ELECTIONS)
         self._tried: set[raft.NodeId] = set()
         """The targets tried since the disk problem began. One that handed leadership back may have a full disk too."""
+        self._durable_index = 0
+        self._quorum_ms = math.inf
+        """The followers' lowest commit latency since the local disk reached ``_durable_index``."""
 
     def successor(self) -> raft.NodeId:
         """Return the most up-to-date active voter, preferring untried ones, or 0 if there is none."""
@@ -137,10 +146,18 @@ class DiskFailover:
         candidates.sort(key=lambda peer: (peer.node not in self._tried, peer.match_index), reverse=True)
         return candidates[0].node if candidates else raft.NO_NODE
 
-    def check(self, *, disk_full: bool, stalled_ms: int) -> None:
-        """Transfer leadership if the disk is full or stalled, retrying with exponential backoff."""
-        reason = "the disk is full" if disk_full else "the disk is stalled" if stalled_ms > STALL_MS else ""
+    def check(self, *, disk_full: bool, stalled_ms: int, quorum_ms: float = math.inf) -> None:
+        """Transfer leadership if the disk is full or stalled, retrying with exponential backoff.
+
+        Args:
+            stalled_ms: the age of the oldest in-flight write.
+            quorum_ms: the age of the newest in-flight write that the followers have already committed.
+        """
         state = self._raw.state
+        if state.log.durable_index != self._durable_index or quorum_ms < self._quorum_ms:
+            self._durable_index, self._quorum_ms = state.log.durable_index, quorum_ms
+        is_stalled = stalled_ms > STALL_MS and stalled_ms > STALL_FACTOR * self._quorum_ms
+        reason = "the disk is full" if disk_full else "the disk is stalled" if is_stalled else ""
         if not reason:
             self._next_tick = 0
             self._backoff.reset()

@@ -16,11 +16,10 @@ from raftd.storage.writer_thread import LogStore
 APPLY_BATCH_BYTES = 256 * 1024
 """Committed entries are applied in batches of this size, so that a long replay does not delay heartbeats."""
 
-DISK_STALL_MS = 2_000
-"""A leader steps down if a disk write takes longer than this.
+DISK_STALL_MS = 10_000
+"""A leader steps down if a disk write takes longer than this, and longer than two election timeouts.
 
-The limit is generous to avoid needless elections: on a busy machine, a healthy disk can take a few hundred
-milliseconds.
+This is a last resort: ``DiskFailover`` transfers leadership much sooner if the followers' disks are faster.
 """
 
 
@@ -38,7 +37,7 @@ def load_core(
             jitter=random.SystemRandom().randrange,
             election_ticks=config.election_ticks,
             heartbeat_ticks=config.heartbeat_ticks,
-            disk_stall_ticks=max(1, DISK_STALL_MS // config.tick_ms),
+            disk_stall_ticks=max(2 * config.election_ticks, DISK_STALL_MS // config.tick_ms),
             max_committed_bytes_per_ready=APPLY_BATCH_BYTES,
         ),
         initial.configuration,

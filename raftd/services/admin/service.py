@@ -80,6 +80,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             late_ms=member.node.lag_ms,
             fsync_ms=storage.fsync_last_ms,
             fsync_max_ms=storage.fsync_max_ms,
+            election_timeout_ms=member.config.election_ticks * member.config.tick_ms,
             storage_queue=storage.queue_depth,
             other_states=sorted(filter(None, map(member.members.name_of, member.consistency.diverged))),
             format=member.state.format,

@@ -8,6 +8,7 @@ own, however busy the machine is: ``MemberCluster.leader`` holds an election whe
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -173,15 +174,15 @@ class FakeDecommissioner:
 
 
 class StallTolerantFailover(DiskFailover):
-    """Ignores write latency unless ``detects_stalls`` is set.
+    """Ignores write latency unless ``detects_stalls`` is set, and then assumes instant followers.
 
     Otherwise a process stall or clock shift during a write would trigger a leadership transfer.
     """
 
     detects_stalls = False
 
-    def check(self, *, disk_full: bool, stalled_ms: int) -> None:
-        super().check(disk_full=disk_full, stalled_ms=stalled_ms if self.detects_stalls else 0)
+    def check(self, *, disk_full: bool, stalled_ms: int, quorum_ms: float = math.inf) -> None:
+        super().check(disk_full=disk_full, stalled_ms=stalled_ms if self.detects_stalls else 0, quorum_ms=0)
 
 
 def _core_config(store_id: int) -> Config:

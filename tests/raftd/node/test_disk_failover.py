@@ -1,4 +1,8 @@
-"""Tests for choosing the leadership transfer target when the leader's disk is full."""
+"""Tests for leadership transfer when the leader's disk is full or slow."""
+
+import math
+
+import pytest
 
 from raftd.node.role import RETRY_ELECTIONS, DiskFailover
 from tests.raftd.raft.cluster import CoreCluster
@@ -67,3 +71,28 @@ def test_a_voter_that_has_space_again_is_found_after_all_were_tried() -> None:
             for node, failover in failovers.items():
                 failover.check(disk_full=node in without_room, stalled_ms=0)
     assert cluster.leaders() == [3]
+
+
+@pytest.mark.parametrize(
+    ("writes", "leader"),
+    [
+        pytest.param([(1_500, 50)], 2, id="faster followers"),
+        pytest.param([(900, 50)], 1, id="brief delay"),
+        pytest.param([(4_000, 4_000)], 1, id="equally slow"),
+        pytest.param([(3_000, 1_500)], 1, id="queued behind another fsync"),
+        pytest.param([(100, 50), (1_500, 1_400)], 1, id="followers were faster earlier"),
+        pytest.param([(5_000, 1_500)], 2, id="hung among slow followers"),
+    ],
+)
+def test_a_slow_leader_transfers_only_to_much_faster_followers(
+    writes: list[tuple[int, int]], leader: int
+) -> None:
+    cluster = CoreCluster(3).elect(1)
+    failover = DiskFailover(cluster[1].raw)
+    for leader_ms, followers_ms in writes:
+        cluster.propose(1, b"x")
+        for age_ms in range(0, leader_ms, 50):
+            quorum_ms = age_ms if age_ms >= followers_ms else math.inf
+            failover.check(disk_full=False, stalled_ms=age_ms, quorum_ms=quorum_ms)
+    cluster.settle()
+    assert cluster.leaders() == [leader]
