@@ -43,7 +43,7 @@ from raftd.transport.peer_client import PeerClient
 
 log = logging.getLogger(__name__)
 
-MAX_SLEEP_S = 3600.0
+MAX_SLEEP_S = 30.0
 """The maximum interval between renewal checks, in case the clock jumps or the machine is suspended."""
 
 JOIN_TIMEOUT_MS = 30_000
@@ -166,20 +166,18 @@ def _store_certificate(data_dir: str, pem: bytes, credentials: WorkerCredentials
 
 
 async def renewal_loop(tls: TlsConfig, renew: Callable[[], Awaitable[None]]) -> None:
-    """Call ``renew`` whenever a twelfth of the certificate's lifetime has elapsed. Runs until cancelled."""
+    """Call ``renew`` whenever the certificate is due for renewal. Runs until cancelled."""
     last_error = ""
     while True:
         validity = read_validity(tls.identity)
-        lifetime, now = validity.expires - validity.issued, datetime.now(UTC)
-        if not validity.needs_renewal(now):
-            due = validity.issued + lifetime / 12 - now
-            await asyncio.sleep(min(due.total_seconds(), MAX_SLEEP_S))
-            continue
         try:
-            await renew()
+            if validity.needs_renewal(datetime.now(UTC)):
+                await renew()
             last_error = ""
         except RaftdError as error:
             if error.message != last_error:
                 log.warning("cannot renew the certificate (expires %s): %s", validity.expires, error.message)
             last_error = error.message
-            await asyncio.sleep(min(lifetime.total_seconds() / 100, MAX_SLEEP_S))
+        # Sleep after a success too: if the issuer's clock differs from this one, renewal may already be due again.
+        lifetime = validity.expires - validity.issued
+        await asyncio.sleep(min(lifetime.total_seconds() / 100, MAX_SLEEP_S))

@@ -11,9 +11,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
 
+from raftd.app.credentials import reload_join_file
 from raftd.base.config import NodeConfig, parse_member
 from raftd.errors import RaftdError, StoreRemoved, WaitsForMembers, WrongIdentity
+from raftd.security.certificates import read_subject, read_validity
+from raftd.services.admin.signing_keys import create_identity
 from raftd.services.startup import StartupServer
 from raftd.storage.start_history import Start
 from raftd.transport.channels import LocalNode, RemoteNode
@@ -77,6 +81,7 @@ async def poll_members(
     await server.start()
     try:
         while pending := [peer for store_id, peer in peers.items() if store_id not in confirmed | removed]:
+            _renew_if_due(config, local)
             reasons: dict[str, str] = {}
             for peer in pending:
                 remote = RemoteNode(peer.name, peer.store_id, addresses.get(peer.store_id, peer.address))
@@ -97,6 +102,13 @@ async def poll_members(
     finally:
         await server.stop(_GRACE_S)
         await client.close()
+
+
+def _renew_if_due(config: NodeConfig, local: LocalNode) -> None:
+    """Reissue the certificate, for example after a clock correction. ``renewal_loop`` is not running yet."""
+    if read_validity(local.tls.identity).needs_renewal(datetime.now(UTC)):
+        signer = reload_join_file(config, local.cluster_id).signer
+        local.tls.renew(create_identity(config, signer, read_subject(local.tls.identity)))
 
 
 async def _query(client: PeerClient, remote: RemoteNode, server: StartupServer) -> StartReport:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 
 from raftd.app.components import FatalHandler, NodeComponents
@@ -17,11 +18,11 @@ from raftd.base.backoff import until_next_multiple_s
 from raftd.base.config import NodeConfig
 from raftd.base.durations import format_duration
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.errors import RaftdError
+from raftd.errors import RaftdError, StoreRemoved
 from raftd.node.blob_directory import RemoteDirectory
 from raftd.node.blob_gc import WorkerGarbageCollector
 from raftd.rpc.server import RpcServer, Services
-from raftd.security.certificates import is_newer
+from raftd.security.certificates import is_newer, read_validity
 from raftd.security.join_file import read, reread
 from raftd.services.context import ServingNode
 from raftd.services.worker import WorkerService
@@ -72,7 +73,7 @@ class WorkerServer:
         self._join_file = read(config.join_file)
         self._token = self._join_file.token
         """The invitation token behind the current certificate. The join file's token may change later."""
-        self._keys_rotated = asyncio.Event()
+        self._needs_certificate = asyncio.Event()
         self.members = LeaderDiscovery(
             partial(watch_members, common.client), self._load_seeds, directory.nodes(), directory.save_nodes
         )
@@ -103,7 +104,7 @@ class WorkerServer:
             common.spawn(
                 self.members.run(),
                 renewal_loop(common.local.tls, self._renew_certificate),
-                self._reload_keys(),
+                self._reauthenticate(),
                 WorkerGarbageCollector(common.blobs, self.executor.slots.tokens).run(),
             )
             self._replicator = await common.serve(self._rpc, self.executor, self.members.members)
@@ -198,24 +199,31 @@ class WorkerServer:
         If all members change address simultaneously, an updated join file is the only way to find them.
         """
         self._join_file = reread(self._config.join_file, self._join_file)
-        if is_newer(self._join_file.signing_certificates.encode(), self._common.local.tls.trusted):
-            self._keys_rotated.set()
+        tls = self._common.local.tls
+        keys_rotated = is_newer(self._join_file.signing_certificates.encode(), tls.trusted)
+        if keys_rotated or not read_validity(tls.identity).is_valid(datetime.now(UTC)):
+            self._needs_certificate.set()
         return [address for _, address in self._join_file.addresses]
 
-    async def _reload_keys(self) -> None:
-        """Pick up new signing keys from the join file, in case the worker was partitioned during a key rotation."""
+    async def _reauthenticate(self) -> None:
+        """Authenticate with the invitation, as at startup, whenever the members would reject the certificate.
+
+        Renewal needs a valid certificate, so it cannot recover from expiry or from a missed key rotation.
+        """
         path, failures = self._directory.path, LogOnce()
-        while await self._keys_rotated.wait():
+        while await self._needs_certificate.wait():
             try:
                 join_file = self._join_file
-                await accept_invitation(path, join_file)
+                await accept_invitation(path, join_file, wait_ms=0)  # leader discovery triggers retries
                 self._token = join_file.token
                 self._common.local.tls.renew(read_certificate(path), read_trusted(path))
+            except StoreRemoved:
+                raise
             except RaftdError as error:
                 failures.log(
-                    logging.WARNING, f"certificate renewal after key rotation failed: {error.message}"
+                    logging.WARNING, f"cannot obtain a new certificate: {error.message}; {error.hint}"
                 )
-            self._keys_rotated.clear()
+            self._needs_certificate.clear()
 
     async def _renew_certificate(self) -> None:
         await renew_cert(self._directory.path, self._common.client, self.members.members(), self._token)

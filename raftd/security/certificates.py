@@ -205,16 +205,16 @@ class Validity:
     expires: datetime
 
     def needs_renewal(self, now: datetime) -> bool:
-        """Return whether renewal is due: a twelfth of the lifetime has elapsed."""
-        return now >= self.issued + (self.expires - self.issued) / 12
+        """Return whether renewal is due: a twelfth of the lifetime has elapsed, or it has not begun yet."""
+        return not self.is_valid(now) or now >= self.issued + (self.expires - self.issued) / 12
 
     def is_overdue(self, now: datetime) -> bool:
         """Return whether half the lifetime has elapsed. Renewal has then been failing long enough to warn users."""
         return now >= self.issued + (self.expires - self.issued) / 2
 
-    def is_expired(self, now: datetime) -> bool:
-        """Return whether the certificate has expired."""
-        return now > self.expires
+    def is_valid(self, now: datetime) -> bool:
+        """Return whether peers accept the certificate. One issued by a clock that was ahead is not yet valid."""
+        return self.issued - CLOCK_SKEW <= now <= self.expires
 
 
 @lru_cache(maxsize=4096)
@@ -232,10 +232,10 @@ def issuer_key_id(certificate: bytes, trusted: bytes) -> str:
 
 
 def is_usable(pem: bytes, trusted: bytes, now: datetime) -> bool:
-    """Return whether a PEM bundle contains an unexpired certificate issued by the active signing key."""
+    """Return whether a PEM bundle contains a currently valid certificate issued by the active signing key."""
     if b"BEGIN CERTIFICATE" not in pem:
         return False
-    return bool(issuer_key_id(pem, pem_blocks(trusted)[0])) and not read_validity(pem).is_expired(now)
+    return bool(issuer_key_id(pem, pem_blocks(trusted)[0])) and read_validity(pem).is_valid(now)
 
 
 def read_subject(certificate: bytes) -> CertificateSubject:

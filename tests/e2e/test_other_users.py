@@ -123,7 +123,7 @@ def test_a_worker_outlives_the_ports_of_all_members_its_invitation_and_any_date(
     for certificate in (of_member, (made.directory / "w1" / "data" / "certificate.pem").read_bytes()):
         validity = read_validity(certificate)
         assert validity.issued < datetime(1971, 1, 1, tzinfo=UTC)
-        assert not validity.is_expired(datetime(9000, 1, 1, tzinfo=UTC))
+        assert validity.is_valid(datetime(9000, 1, 1, tzinfo=UTC))
 
 
 @pytest.mark.hosts

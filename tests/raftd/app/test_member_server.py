@@ -17,9 +17,11 @@ import pytest
 
 from raftd.app.bootstrap import create_joining_dir
 from raftd.app.components import NodeComponents
-from raftd.app.credentials import renewal_loop
+from raftd.app.credentials import load_member, renewal_loop
 from raftd.app.member_server import MemberServer
+from raftd.app.rollback_check import poll_members
 from raftd.base.config import NodeConfig
+from raftd.base.filesystem import RealFileSystem
 from raftd.base.formats import FORMAT
 from raftd.errors import (
     ConfigError,
@@ -38,13 +40,14 @@ from raftd.security.certificates import create_key, create_signer, issue, public
 from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
-from raftd.storage.identity import Identity
+from raftd.storage.identity import Identity, read_identity
+from raftd.storage.start_history import Start
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, rpc_metadata
 from tests.raftd.app.members import SEGMENT_BYTES, bootstrap_config, fatal, open_directory, running
 from tests.raftd.scheduler.world import INVITE_WORKERS
 from tests.raftd.services.servers import CLUSTER, node_channel, rpc_failure
-from tests.support.certificates import worker_node, write_join_file
+from tests.support.certificates import get_signer, issue_tls_config, worker_node, write_join_file
 from tests.support.host_faults import roll_back_directory
 from tests.support.ports import free_ports
 from tests.support.waiting import eventually
@@ -378,3 +381,27 @@ async def test_a_certificate_is_renewed_after_a_failure(failure: Exception) -> N
     await eventually(lambda: encryption.identity == new or renewing.done(), 20, "the new certificate")
     assert not renewing.done()
     renewing.cancel()
+
+
+async def test_a_member_waiting_for_its_peers_renews_a_certificate_that_is_not_yet_valid(
+    tmp_path: Path,
+) -> None:
+    config = bootstrap_config(tmp_path, 1)
+    local = load_member(config, read_identity(RealFileSystem(), str(config.data_dir)))
+    subject, ahead = (
+        CertificateSubject(local.store_id, local.cluster_id),
+        datetime.now(UTC) + timedelta(hours=5),
+    )
+    local.tls.renew(issue_tls_config(subject, get_signer(local.cluster_id), ahead).identity)
+    responded: list[str] = []
+    async with asyncio.timeout(30):
+        await poll_members(
+            config,
+            local,
+            [RemoteNode(local.name, local.store_id, config.address)],
+            latest=lambda _: Start(0, 0),
+            reason="is starting",
+            check=lambda remote, *_: responded.append(remote.name),
+            on_missing=lambda _: None,
+        )
+    assert responded == [local.name]

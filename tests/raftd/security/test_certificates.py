@@ -206,8 +206,8 @@ def test_a_certificate_is_renewed_after_a_twelfth_of_its_time(
     moment = timedelta(milliseconds=1)
     assert [found.needs_renewal(now + length / 12 + by) for by in (-moment, moment)] == [False, True]
     assert [found.is_overdue(now + length / 2 + by) for by in (-moment, moment)] == [False, True]
-    assert [found.is_expired(now + length + by) for by in (-moment, moment)] == [False, True]
-    assert not found.needs_renewal(now - CLOCK_SKEW)
+    assert [found.is_valid(now + length + by) for by in (-moment, moment)] == [True, False]
+    assert [found.needs_renewal(now - CLOCK_SKEW + by) for by in (-moment, moment)] == [True, False]
 
 
 @pytest.mark.parametrize(
