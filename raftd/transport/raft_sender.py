@@ -22,7 +22,7 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import Message
 from raftd.raft.types import NodeId
 from raftd.security.tls import diagnose_tls_error
-from raftd.transport.channels import LocalNode, RemoteNode, open_channel, rpc_metadata
+from raftd.transport.channels import LocalNode, RemoteNode, hex_id, open_channel, rpc_metadata
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import RpcFailed, wrap_rpc_error
 from raftd.wire.stream import Stream
@@ -201,6 +201,9 @@ class RaftSender:
             self._last_status = (status.code, reason)
             cause = diagnose_tls_error(status.details, self._local.tls)
             details = f"{self.remote.name} {cause[0]}" if cause else status.details or _CONNECTION_LOST
+            if not was_connected and not cause:
+                peer = f"{self.remote.name}={hex_id(self.remote.store_id)}@HOST:PORT"
+                details += f". If both nodes have new addresses, restart this one with --peer {peer}"
             log.warning("no connection to %s at %s: %s", self.remote.name, self.remote.address, details)
         if status.trailing:
             self._on_rejected(self.remote.store_id, status.error())

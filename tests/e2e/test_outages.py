@@ -1,0 +1,64 @@
+"""Recovery after all members were down: expired worker certificates and changed addresses."""
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+
+from raftd.security.certificates import read_validity
+from raftd.storage.key_files import read_certificate
+from tests.support.ports import free_ports
+from tests.support.process_cluster import ClusterFactory, ProcessCluster, wait_for_log
+from tests.support.waiting import wait_until
+
+
+def test_a_worker_rejoins_after_its_certificate_has_expired(cluster: ClusterFactory, tmp_path: Path) -> None:
+    (tmp_path / "short.toml").write_text("certificate_s = 10\n")
+    farm = cluster(1, "--workers", "1", "--config", str(tmp_path / "short.toml"))
+    farm.run("node", "cordon", "n1")
+    farm.run("kill", "n1")
+    data = str(farm.directory / "w1" / "data")
+    wait_until(lambda: read_validity(read_certificate(data)).expires < datetime.now(UTC), 30, "expiry")
+
+    farm.run("node", "start", "n1")
+    task = farm.submit("noop")
+    farm.run("task", "wait", task, "--timeout", "40s")
+    assert farm.task(task)["attempts"][-1]["node"] == "w1"
+
+
+@contextmanager
+def member(farm: ProcessCluster, name: str, *options: str) -> Iterator[Path]:
+    """Run a member from its join file, and yield the path of its log."""
+    log = farm.home / f"{name}.log"
+    argv = [sys.executable, "-m", "raftd", "run", f"--join-file={name}.join", f"--data-dir={name}", *options]
+    with (
+        log.open("w") as output,
+        subprocess.Popen(argv, stderr=output, cwd=farm.home, env=farm.environment) as process,
+    ):
+        try:
+            yield log
+        finally:
+            process.terminate()
+
+
+def test_members_at_new_addresses_recover_with_the_option_from_their_warning(cluster: ClusterFactory) -> None:
+    farm = cluster(0)
+    old1, old2, new1, new2 = (f"127.0.0.1:{port}" for port in free_ports(4))
+    run_task = ("--join-file", "n1.join", "submit", "noop", "--wait", "--timeout", "60s")
+    wait = ("--join-file", "n1.join", "cluster", "wait", "--for", "healthy", "--timeout", "60s")
+    farm.run("cluster", "prepare", "farm", old1, old2)
+    with member(farm, "n1"), member(farm, "n2"):
+        farm.run(*wait)
+    for file in farm.home.glob("*.join"):
+        file.write_text(file.read_text().replace(old1, new1).replace(old2, new2))
+
+    with member(farm, "n2"):
+        with member(farm, "n1") as log:
+            wait_for_log(log, "@HOST:PORT")
+        peer = re.findall(r"--peer (\S+)", log.read_text())[0].replace("HOST:PORT", new2)
+        with member(farm, "n1", "--peer", peer):
+            farm.run(*wait)
+            farm.run(*run_task)
