@@ -16,7 +16,6 @@ from collections.abc import Callable
 from typing import Any
 
 from raftctl.client.calls import futures
-from raftctl.client.calls.futures import Completer
 from raftctl.client.process.loop_thread import LoopThread
 from raftd.storage.writer_thread import StorageThread
 
@@ -104,7 +103,7 @@ def _replace_storage_threads(loop: asyncio.AbstractEventLoop) -> None:
 
 def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
     def use_shared_loop(thread: LoopThread) -> None:
-        thread.loop = loop
+        thread.loop, thread.ident = loop, 0
 
     def wait(condition: Any, timeout: float | None = None) -> bool:
         """Run the loop until the condition is notified. Futures, events and queues all wait in this method."""
@@ -124,7 +123,7 @@ def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
         )
 
     replace(LoopThread, __init__=use_shared_loop, run=lambda _, coroutine: loop.run_until_complete(coroutine))
-    replace(Completer, run=lambda _, step: loop.call_soon(step))
-    replace(futures, bind_to_thread=lambda _: None)
+    replace(futures._Worker, run=lambda _, step: loop.call_soon(step))
+    replace(futures, bind_to_thread=lambda *_: None)
     replace(threading.Condition, wait=wait)
     replace(threading.Thread, start=forbid_start)
