@@ -30,7 +30,7 @@ def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Cut]
         raise UsageError(f"{', '.join(duplicates)} cannot be in two groups", example)
     cuts = _cuts_between([*groups, [name for name in names if name not in grouped]])
     if not cuts:
-        raise UsageError("all nodes are in one group, so there is nothing to cut", example)
+        raise UsageError("all nodes are in one group, so there is nothing to partition", example)
     return cuts
 
 

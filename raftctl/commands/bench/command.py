@@ -136,7 +136,7 @@ def _check_failover(status: Status) -> None:
     if status.quorum.up - 1 <= status.quorum.voters // 2:
         raise CliError(
             f"killing the leader would lose the quorum: {status.quorum.up} of {status.quorum.voters} voters are up",
-            "raftctl cluster start, or raftctl node add (at least three nodes must be up)",
+            "bring up three nodes: raftctl cluster start, or raftctl node add",
             ExitCode.REJECTED,
         )
 

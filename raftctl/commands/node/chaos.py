@@ -167,6 +167,6 @@ async def _report_cuts(
     payload = {"cluster": record.name, "cuts": rows, "groups": groups, "nodes": nodes, "silent": unreachable}
     text = "healed; " if set(previous).difference(cuts) else ""
     kind = "partitioned" if groups else "cut"
-    text += f"{kind}: {partitions.format_cuts(cuts, record.names)}" if cuts else "no cuts"
+    text += f"{kind}: {partitions.format_cuts(cuts, record.names)}" if cuts else "no partitions"
     text += f"  (unreachable: {', '.join(unreachable)})" if unreachable else ""
     output.emit(options, payload, [f"{sender}->{receiver}" for sender, receiver in cuts], lambda: text)

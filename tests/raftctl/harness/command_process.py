@@ -49,6 +49,7 @@ class CommandProcess:
             stderr=err[1],
             env={**os.environ, "NO_COLOR": "1", "TERM": "xterm"},
         )
+        self._hint_prefix = f"raftctl --address {addresses} "  # the ports vary; see test_hints.py
         self.out: list[str] = []
         self.err: list[str] = []
         self._unread: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -65,7 +66,7 @@ class CommandProcess:
         # Reading from a pseudo-terminal raises once the program has exited.
         with open(descriptor) as stream, suppress(OSError):
             for line in islice(stream, limit):
-                lines.append(CONTROL.sub("", line))
+                lines.append(CONTROL.sub("", line).replace(self._hint_prefix, "raftctl "))
                 if lines is self.out:
                     self._unread.put(lines[-1])
 

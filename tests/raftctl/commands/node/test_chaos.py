@@ -100,8 +100,8 @@ def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
     assert ran.err.startswith("note: no group has a majority of the 3 members")
     assert raftctl("heal", "n2").out == "healed; cut: n1 <-> n3\n"
     assert raftctl("partition", "n3").out == "partitioned: n1 n2 | n3\n"
-    assert raftctl("heal").out == "healed; no cuts\n"
-    assert raftctl("heal").out == "no cuts\n"
+    assert raftctl("heal").out == "healed; no partitions\n"
+    assert raftctl("heal").out == "no partitions\n"
     raftctl("kill", "n2")
     assert raftctl("chaos", "cut", "leader", "n3").out == "cut: n1 -> n3  (unreachable: n2)\n"
 
@@ -130,14 +130,14 @@ def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirector
 def test_heal_replaces_a_damaged_file_of_cuts(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     directory.partitions_file.write_text("[[")
     assert "raftctl -c c heal" in raftctl("isolate", "n1").err
-    assert raftctl("heal").out == "no cuts\n"
+    assert raftctl("heal").out == "no partitions\n"
     assert not directory.partitions_file.exists()
 
 
 def test_cuts_need_fault_injection(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     directory.write(replace(directory.require(), options=ClusterOptions(fault_injection=False)))
     assert "was started without fault injection" in raftctl("isolate", "n1").err
-    assert raftctl("heal").out == "no cuts\n"
+    assert raftctl("heal").out == "no partitions\n"
 
 
 def test_logs_are_printed(raftctl: Raftctl, directory: ClusterDirectory) -> None:
