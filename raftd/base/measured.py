@@ -39,3 +39,6 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
 
 
 NOT_MEASURED = Measured()
+
+ALL_CALLS_FAILED = "every call in the chunk raised an exception"
+"""The reason on such a ``map`` chunk's attempt, which still succeeds. The leader matches this text."""

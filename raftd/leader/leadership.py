@@ -98,7 +98,7 @@ class Leadership:
         self._in_flight = InFlight()
         self._prefetcher = Prefetcher(self._member.state.nodes)
         self.last_plan = PlannerState()
-        self.sessions.results.missing = self.last_plan.missing
+        self.sessions.results.exclusions = self.last_plan.exclusions
         self._plan_soon()
         log.info("became leader in term %d", term)
 
@@ -239,7 +239,7 @@ class Leadership:
             self._in_flight.stopping,
             self._detached_nodes(),
             cluster_ms,
-            self.last_plan.missing,
+            self.last_plan.exclusions,
         )
         commands = list(islice(retractions, self._in_flight.stop_budget()))
         self._in_flight.add(commands)

@@ -28,7 +28,7 @@ import traceback
 from pathlib import Path
 from typing import Any, NoReturn
 
-from raftd.base.measured import Measured
+from raftd.base.measured import ALL_CALLS_FAILED, Measured
 from raftd.slot import interpreter_shutdown, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
@@ -271,7 +271,7 @@ class Interpreter:
             if isinstance(error, TaskFailed) and error.missing_module:
                 report.measured = Measured(missing_module=shorten(error.missing_module))
         else:
-            report.outcome = "succeeded"
+            report.outcome, report.reason = "succeeded", ALL_CALLS_FAILED if context._all_calls_failed else ""
         is_clean = self._finalize_report(report, kind.result, request, result)
         # A stop request or a limit can interrupt the task anywhere and leave its modules inconsistent. And if the task
         # will run again, this attempt's threads and children must not overlap with the next one.
@@ -325,6 +325,10 @@ class Interpreter:
                 self._has_program = True
                 if launch.runtime.main is not None:
                     call_warnings.collect()
+                    if (
+                        self._project_dir or not launch.runtime.path
+                    ):  # otherwise it uses the caller's packages
+                        call_warnings.IMPORTS.watch(self._report_packages)
                 if self._project_dir is None:  # otherwise `import_first` already did this
                     hide_node_packages()
             if launch.runtime.packages:
@@ -332,6 +336,19 @@ class Interpreter:
 
                 in_project = self._project_dir is not None
                 compare(launch.runtime.packages, os.environ["RAFTD_NODE"], in_project=in_project)
+
+    def _report_packages(self, modules: set[str]) -> call_warnings.PackageReport | None:
+        """Return the versions of the packages that provide these newly imported modules."""
+        try:
+            from raftd.tasks.package_versions import imported  # lazy: slow to import
+
+            packages = {module: package for module, package in imported().items() if module in modules}
+            return (packages, os.environ["RAFTD_NODE"], bool(self._project_dir)) if packages else None
+        except (
+            Exception
+        ) as error:  # the call may have broken the import system, but its result is still valid
+            print(f"raftd: cannot read package versions: {describe_error(error)}", file=sys.stderr)
+            return None
 
     def _describe_failure(self, error: BaseException, violation: str) -> tuple[str, bytes]:
         """Return the failure reason and result for an exception. Print the traceback unless it is ``TaskFailed``."""

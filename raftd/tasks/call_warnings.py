@@ -1,15 +1,18 @@
 """Forwarding of Python warnings from an interpreter to the submitting program.
 
 Warnings piggyback on the next result or exception, and the caller reissues them under its own filters. They are sent as
-plain strings, so forwarding cannot cause a pickling or import error.
+plain strings, so forwarding cannot cause a pickling or import error. The versions of newly imported packages follow
+in a second pickle, which 0.4.0 clients never read.
 """
 
 from __future__ import annotations
 
+import io
 import pickle
 import sys
 import traceback
 import warnings
+from collections.abc import Callable
 from typing import Any, TypeAlias
 
 MAX_WARNINGS = 100
@@ -21,11 +24,37 @@ MARK = pickle.PROTO + b"\x05" + pickle.NONE + pickle.POP + pickle.BINBYTES
 _Record: TypeAlias = tuple[str, tuple[tuple[str, str], ...], str, int]
 """(message, the category's MRO as (module, name) pairs, filename, line number)."""
 
+PackageReport: TypeAlias = tuple[dict[str, tuple[str, str]], str, bool]
+"""The arguments for ``package_versions.check_report``."""
+
+_NOT_REPORTED = {*sys.stdlib_module_names, "raftd", "raftctl", "blake3", "__mp_main__"}
+
 _ONCE = "raftctl.once"  # pseudo-module for `warn_once`, which uses the subject as the filename
 _issued_subjects: set[str] = set()  # `warn_once` subjects already issued in this process
 
 _pending: dict[_Record, str] = {}  # warning -> originating module
 _issued: dict[_Record, tuple[object, list[Any]]] = {}  # warning -> (filter list when issued, its copy)
+
+
+class _ImportWatcher:
+    """Detects new third-party imports, cheaply enough to run after every call."""
+
+    def __init__(self) -> None:
+        self._report: Callable[[set[str]], PackageReport | None] | None = None
+        self._seen: set[str] = set()
+
+    def watch(self, report: Callable[[set[str]], PackageReport | None]) -> None:
+        self._report, self._seen = report, set(sys.modules)
+
+    def poll(self) -> PackageReport | None:
+        if self._report is None or len(sys.modules) == len(self._seen):
+            return None
+        previous, self._seen = self._seen, set(sys.modules)
+        new = {name for name in self._seen - previous if str(name).partition(".")[0] not in _NOT_REPORTED}
+        return self._report(new) if new else None
+
+
+IMPORTS = _ImportWatcher()
 
 
 def collect() -> None:
@@ -57,25 +86,38 @@ def warn_once(subject: str, text: str) -> None:
 
 
 def add_to(result: bytes) -> bytes:
-    """Prepend the pending warnings to a pickled result or exception."""
-    if not _pending:
+    """Prepend the pending warnings and package versions to a pickled result or exception."""
+    report = IMPORTS.poll()
+    if not _pending and not report:
         return result
-    data = pickle.dumps({record: _pending.pop(record) for record in list(_pending)})
+    data = pickle.dumps({record: _pending.pop(record) for record in list(_pending)}) + pickle.dumps(report)
     # Invalidate Python's warning registries, since the caller's filters may differ for the next call.
     with warnings.catch_warnings():
         pass
     return b"".join((MARK, len(data).to_bytes(4, "little"), data, pickle.POP, result))
 
 
-def issue(result: bytes) -> None:
+def issue_once(subject: str, text: str) -> None:
+    """Like `warn_once`, but in the caller's process."""
+    if (filename := f"<{subject}>") not in _issued_subjects:
+        warnings.warn_explicit(text, UserWarning, filename, 1, _ONCE)
+        _issued_subjects.add(filename)
+
+
+def issue(result: bytes) -> PackageReport | None:
     """Reissue a result's warnings in this process, suppressing repeats until the filters change.
+
+    Returns:
+        The package versions that came with the result, if any.
 
     Raises:
         Warning: a filter has the action "error".
     """
     if not result.startswith(MARK):
-        return
-    for record, module in pickle.loads(memoryview(result)[len(MARK) + 4 :]).items():
+        return None
+    stream = io.BytesIO(result)
+    stream.seek(len(MARK) + 4)
+    for record, module in pickle.load(stream).items():
         # Python's registry is not enough: any ``catch_warnings`` in a library resets it.
         filters, snapshot = _issued.get(record, (None, []))
         text, mro, filename, lineno = record
@@ -86,6 +128,7 @@ def issue(result: bytes) -> None:
             _issued[record] = warnings.filters, list(warnings.filters)
             if module == _ONCE:
                 _issued_subjects.add(filename)
+    return None if result.startswith(pickle.POP, stream.tell()) else pickle.load(stream)  # 0.4.0 sends none
 
 
 def _resolve_category(mro: tuple[tuple[str, str], ...]) -> type[Warning]:

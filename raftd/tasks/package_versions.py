@@ -1,5 +1,6 @@
 """Detection of package version mismatches between a submitter and an interpreter.
 
+The interpreter checks the submitter's imports (`compare`); the submitter checks the calls' (`check_report`).
 Both sides read only distribution metadata, so the comparison imports none of the packages.
 """
 
@@ -8,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from importlib.machinery import PathFinder
 from importlib.metadata import Distribution, distributions
@@ -36,6 +37,7 @@ _MODULE = re.compile(r"^((?:\w+/){0,2}?\w+)(?:/__init__)?(?:\.py|\.[\w.-]*so),",
 
 _imported: dict[str, tuple[str, str]] = {}  # cached: an upgrade does not affect loaded modules
 _checked_modules: set[str] = set()
+_expected: dict[str, tuple[str, str]] = {}  # package -> (version, where it was found)
 
 
 def imported() -> dict[str, tuple[str, str]]:
@@ -55,15 +57,37 @@ def compare(packages: Mapping[str, tuple[str, str]], node: str, *, in_project: b
     for module in sorted(packages.keys() - _checked_modules):
         _checked_modules.add(module)
         name, version = packages[module]
-        local = [_field(dist, "Version") for dist in distributions(name=name) if _resolves_to(module, dist)]
+        local = _installed_versions(module, name)
         if any(local) and version not in local:
-            hint = f"install {name}=={version} there, or send your versions with RaftExecutor(project='.')"
-            if in_project:
-                hint = (
-                    f"pin {name}=={version} in the project, or run this program in the project's environment"
-                )
-            text = f"{name} is {version} in this program, but {local[0]} on the node {node}, so results may differ"
-            call_warnings.warn_once(f"{name} {local[0]}", f"{text}\ntry: {hint}")
+            call_warnings.warn_once(*_mismatch(name, version, "in this program", local[0], node, in_project))
+
+
+def check_report(
+    packages: Mapping[str, tuple[str, str]], node: str, in_project: bool
+) -> Iterator[tuple[str, str]]:
+    """Yield a warning for each package that differs from the caller's or, if it has none, from the first node's."""
+    for module, (name, version) in packages.items():
+        if name not in _expected:
+            local = _installed_versions(module, name)
+            own = version if version in local else max(local, default="")
+            _expected[name] = (own, "in this program") if own else (version, f"on the node {node}")
+        if version != _expected[name][0]:
+            yield _mismatch(name, *_expected[name], version, node, in_project)
+
+
+def _installed_versions(module: str, name: str) -> list[str]:
+    return [_field(dist, "Version") for dist in distributions(name=name) if _resolves_to(module, dist)]
+
+
+def _mismatch(
+    name: str, expected: str, where: str, actual: str, node: str, in_project: bool
+) -> tuple[str, str]:
+    """Return a warning's subject and text."""
+    hint = f"install {name}=={expected} there, or send your versions with RaftExecutor(project='.')"
+    if in_project:
+        hint = f"pin {name}=={expected} in the project, or run this program in the project's environment"
+    text = f"{name} is {expected} {where}, but {actual} on the node {node}, so results may differ"
+    return f"{name} {actual}", f"{text}\ntry: {hint}"
 
 
 @lru_cache(maxsize=64)

@@ -343,7 +343,11 @@ def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
         return
     with contextlib.suppress(concurrent.futures.InvalidStateError):
         try:
-            call_warnings.issue(data)
+            if report := call_warnings.issue(data):
+                from raftd.tasks.package_versions import check_report  # lazy: slow to import
+
+                for subject, text in check_report(*report):
+                    call_warnings.issue_once(subject, text)
         except Exception as warning:  # an "error" filter, or a failing ``showwarning``
             future.set_exception(warning)
             return

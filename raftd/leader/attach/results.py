@@ -11,7 +11,7 @@ from raftd.blobs.ref import SMALL_BLOB_BYTES
 from raftd.errors import InvalidArguments, RaftdError
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, MAX_PER_MESSAGE, MESSAGE_BYTES, Session
 from raftd.node.member_context import MemberContext
-from raftd.scheduler.planning.missing_modules import MissingModules
+from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_result
 from raftd.scheduler.state.attach import AttachDown, AttachUp, AttemptEnded, Waiting
 from raftd.scheduler.state.commands import SetWaiting, Vacate
@@ -28,7 +28,7 @@ class ResultRecorder:
 
     def __init__(self, member: MemberContext) -> None:
         self._member = member
-        self.missing = MissingModules()  # shared with the planner
+        self.exclusions = Exclusions()  # shared with the planner
 
     def accept(self, session: Session, message: AttachUp) -> list[AttemptEnded]:
         """Return the reports for attempts that the applied state assigns to this node, and drop the rest.
@@ -56,10 +56,7 @@ class ResultRecorder:
         """
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
         settings = state.settings
-        ended = [
-            self.missing.resolve_outcome(state, report, now_ms) if report.measured.missing_module else report
-            for report in ended
-        ]
+        ended = [self.exclusions.observe(state, report, now_ms) for report in ended]
         ended = await self._store_results(ended, settings.max_inline_result_bytes)
         for batch, size in split_vacates([vacate_command(report, settings) for report in ended]):
             replies = await self._member.node.propose(

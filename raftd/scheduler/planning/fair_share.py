@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from heapq import heapify, heappop, heapreplace
 from itertools import chain, islice
 
-from raftd.scheduler.planning.missing_modules import MissingModules
+from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.planning.placement import Ranking, bottleneck
 from raftd.scheduler.state.indexes import TaskClass, classify, key_task_id
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
@@ -52,7 +52,7 @@ class PlannerState:
         deferred: unplaceable classes of owners who exhausted ``MAX_PROBES``. The next plan skips them in order to reach
             those owners' other classes.
         wasted_probes: an estimate of the last plan's class and node checks that led to no placement.
-        missing: nodes known to be missing Python modules.
+        exclusions: the nodes on which jobs and programs keep failing.
     """
 
     pinned: Sequence[int] = ()
@@ -61,7 +61,7 @@ class PlannerState:
     plan_count: int = 0
     deferred: frozenset[TaskClass] = frozenset()
     wasted_probes: int = 0
-    missing: MissingModules = field(default_factory=MissingModules)
+    exclusions: Exclusions = field(default_factory=Exclusions)
 
 
 def queues_to_plan(state: State, memo: PlannerState) -> dict[TaskClass, Iterable[int]]:

@@ -44,7 +44,6 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.indexes import TaskClass, classify, key_order, key_task_id
 from raftd.scheduler.state.model import (
     MAX_TIME_MS,
-    AttemptOutcome,
     FencingToken,
     Health,
     StopReason,
@@ -383,11 +382,11 @@ def _plan_placements(
     for task, task_class in queue:
         if wasted[task_class.owner] > MAX_PROBES:
             continue
-        restricted = memo.missing.restrict(state, task_class, now_ms)
-        command = None if task_class in prefetching else _place(view, ranking, task, restricted)
+        restricted, prefetchable = memo.exclusions.restrict(state, task, task_class, ranking.excluded, now_ms)
+        command = None if restricted in prefetching else _place(view, ranking, task, restricted)
         if command is None and prefetcher is not None and prefetcher.accepts(task):
-            prefetching.add(task_class)
-            if target := prefetcher.allocate(restricted):
+            prefetching.add(restricted)
+            if target := prefetcher.allocate(prefetchable):
                 command = Occupy(task.id, *target, reserve=True)
         elif command is None:
             if queue.top_owners:
@@ -420,9 +419,9 @@ def _plan_placements(
 
 def _place(view: PlanningView, ranking: Ranking, task: Task, task_class: TaskClass) -> Occupy | None:
     """Return the command that starts a task, or None if it fits nowhere."""
-    # A node that returned the task will probably do so again, for example because its version cannot decode it.
-    returned_by = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED}
-    target = ranking.allocate(task_class, returned_by, _max_nodes(view, task, task_class))
+    target = ranking.allocate(
+        task_class, view.memo.exclusions.last_resorts(task), _max_nodes(view, task, task_class)
+    )
     if target is None:
         return None
     if view.prefetcher is not None and task_class.slots == 1:
@@ -516,7 +515,9 @@ def place_new_tasks(
         return ()
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
-        array, task_class = command.array, view.memo.missing.restrict(state, classify(command.spec), now_ms)
+        array, spec = command.array, command.spec
+        # Leave suspect nodes to the next plan, which uses them last.
+        _, task_class = view.memo.exclusions.restrict(state, spec, classify(spec), ranking.excluded, now_ms)
         count = len(command.requests)
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.max_array)

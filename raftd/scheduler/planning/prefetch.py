@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 
-from raftd.scheduler.planning.missing_modules import MissingModules
+from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.commands import MarkStopping
 from raftd.scheduler.state.indexes import OrderedKeys, TaskClass, classify
@@ -310,12 +310,13 @@ def plan_retractions(
     stopping: AbstractSet[int],
     excluded: AbstractSet[str],
     now_ms: int,
-    missing: MissingModules,
+    exclusions: Exclusions,
 ) -> Iterator[MarkStopping]:
     """Yield commands that retract prefetched tasks that are better off elsewhere.
 
     A task is retracted if its slot's running task is overdue or stopping, or if it faces a long wait while a suitable
-    slot is idle and no queued task needs that slot. Cordoned and draining nodes are left to ``planner._plan_drains``.
+    slot is idle and no queued task needs that slot. It is also retracted from a node on which its workload keeps
+    failing. Cordoned and draining nodes are left to ``planner._plan_drains``.
 
     Args:
         stopping: tasks with in-flight stop requests.
@@ -331,7 +332,7 @@ def plan_retractions(
                 continue
             running = state.tasks[node.executing[slot] or 0]
             stalled = running.attempts[-1].stopping is not None or _is_overdue(state, node, slot, now_ms)
-            if not stalled and not state.indexes.free:
+            if not stalled and not state.indexes.free and name not in exclusions.last_resorts(running):
                 continue  # no other slot is idle
             # Assume that a late task will run as long again.
             elapsed_ms = now_ms - running.attempts[-1].occupied_at_ms
@@ -343,16 +344,15 @@ def plan_retractions(
                 if attempt.stopping is not None or task_id in stopping:
                     continue
                 task_class = classify(task.spec)
-                if not stalled:
+                restricted, prefetchable = exclusions.restrict(state, task, task_class, excluded, now_ms)
+                if not stalled and name not in prefetchable.avoided:
                     if wait_us <= MIN_RETRACT_WAIT_US or task_class in state.indexes.queue:
                         continue
-                    if task_class not in idle_slots:
-                        idle_slots[task_class] = _count_idle_slots(
-                            state, missing.restrict(state, task_class, now_ms), excluded, now_ms
-                        )
-                    if not idle_slots[task_class]:
+                    if restricted not in idle_slots:
+                        idle_slots[restricted] = _count_idle_slots(state, restricted, excluded, now_ms)
+                    if not idle_slots[restricted]:
                         continue
-                    idle_slots[task_class] -= 1
+                    idle_slots[restricted] -= 1
                 yield MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN)
 
 

@@ -165,7 +165,9 @@ def _explain_prefetched(state: State, task: Task) -> Explanation:
 def _explain_pending(
     state: State, task: Task, now_ms: int, disconnected: frozenset[str], memo: PlannerState | None
 ) -> Explanation:
-    cls = (memo or PlannerState()).missing.restrict(state, classify(task.spec), now_ms)
+    cls, _ = (memo or PlannerState()).exclusions.restrict(
+        state, task, classify(task.spec), disconnected, now_ms
+    )
     waits = _pause_waits(state, task) + [
         _dependency_wait(state, task, dep) for dep in task.after[:MAX_LISTED]
     ]

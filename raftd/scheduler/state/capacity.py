@@ -167,11 +167,10 @@ def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[st
         yield f"node is {node.eligibility.name.lower()}"
     if task_class.kind not in node.kinds:
         yield f"does not offer tasks of kind {task_class.kind}"
-    if task_class.python:
-        if python_version(node) not in (task_class.python, ""):
-            yield f"has Python {python_version(node)}, not {task_class.python}"
-        if node.name in task_class.avoided:
-            yield "a required module was missing in the last minute"
+    if task_class.python and python_version(node) not in (task_class.python, ""):
+        yield f"has Python {python_version(node)}, not {task_class.python}"
+    if node.name in task_class.avoided:
+        yield "temporarily excluded: this job or program failed there, or a module was missing"
     if task_class.require:
         yield from _label_mismatches(node, task_class)
     if node.slots < task_class.slots:

@@ -48,7 +48,7 @@ class TaskClass(Record):
         python: for Python calls, the version that pickled them.
         program: for Python calls, ``TaskSpec.program``, so that excluding a node for one program does not affect
             others.
-        avoided: names of excluded nodes. Set only by the planner (``planning.missing_modules``).
+        avoided: names of excluded nodes. Set only by the planner (``planning.exclusions``).
     """
 
     kind: str

@@ -1,6 +1,7 @@
 """Tests for the warning about package version mismatches."""
 
 import os
+import pickle
 import subprocess
 import sys
 import warnings
@@ -10,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.pickling import dump_call
+from raftctl.client.program.main_program import MAIN_TRACKER
 from raftd.tasks import call_warnings
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import Surroundings
@@ -97,3 +99,28 @@ async def test_the_warning_is_not_lost_with_a_call_that_the_node_gives_back(tmp_
             end = await rig.run(with_runtime_env(rig, replace(task, is_last=True), found))
             assert isinstance(end.result, bytes)
             assert b"old is 2" in end.result
+
+
+async def test_an_import_inside_a_call_is_reported_once_and_hidden_from_old_clients(tmp_path: Path) -> None:
+    install(tmp_path / "site-packages", inner="inner.py")
+    runtime = Surroundings(with_node_env=True, main=MAIN_TRACKER.refresh())
+    variables = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
+    payload = dump_call(exec, ("import inner", {}), {})
+    async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
+        tasks = [
+            assignment(number, "python", PYTHON_VERSION, payload=payload, program="a") for number in (1, 2)
+        ]
+        first, second = [(await rig.run(with_runtime_env(rig, task, runtime))).result for task in tasks]
+    assert isinstance(first, bytes)
+    assert isinstance(second, bytes)
+    report = call_warnings.issue(first)
+    assert report is not None
+    assert report[0]["inner"] == ("inner", "1")
+    assert call_warnings.issue(second) is None
+    assert pickle.loads(first[len(call_warnings.MARK) + 4 :]) == {}  # the warnings that 0.4.0 reads
+
+
+def test_a_result_from_an_old_node_has_no_report() -> None:
+    data = pickle.dumps({})
+    result = call_warnings.MARK + len(data).to_bytes(4, "little") + data + pickle.POP + pickle.dumps(1)
+    assert call_warnings.issue(result) is None

@@ -174,6 +174,8 @@ class SlotProcess(FakeProcess):
         duration_s = MAX_DURATION_S * self._random.random() ** 3
         if request.kind == "noop":
             duration_s = 0.0005
+        elif self._supervisor.fails(request):
+            duration_s = self._supervisor.failure_s
         elif request.kind == "sleep":
             duration_s = int(request.args[0]) / 1000
         self._supervisor.call_later(duration_s, self._finish, request)
@@ -194,6 +196,8 @@ class SlotProcess(FakeProcess):
             return
         random = self._random
         if request.kind == "fail" and outcome == "succeeded" and random.random() < 0.7:
+            outcome = "failed"
+        if outcome == "succeeded" and self._supervisor.fails(request):
             outcome = "failed"
         report = EndReport(request.token, outcome, has_output=random.random() < 0.1)
         report.started_at_ms, report.ended_at_ms = self._started_ms, self._supervisor.clock.boottime_ms()
@@ -247,6 +251,7 @@ class Supervisor:
         blobs: see ``Plan``.
         hung_until_s: when the disk stops hanging. Until then, attempts cannot finish and killed slots do not exit.
         missing_module: if set, every Python task fails because this module is missing.
+        fails: selects attempts that fail after ``failure_s``.
     """
 
     def __init__(
@@ -256,6 +261,8 @@ class Supervisor:
         self.blobs = 0.0
         self.hung_until_s = 0.0
         self.missing_module = ""
+        self.fails: Callable[[RunRequest], bool] = lambda _: False
+        self.failure_s = 0.001
         self.clock = clock
         self.random = random
         self.running = running

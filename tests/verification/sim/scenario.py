@@ -16,10 +16,10 @@ from tests.verification.sim.world import SimulatedWorld
 
 
 class Scenario(SimulatedWorld, ABC):
-    """Three nodes, each with four slots, 8G of memory and two GPUs. Subclasses implement ``play``."""
+    """Three nodes, by default each with four slots, 8G of memory and two GPUs. Subclasses implement ``play``."""
 
-    def __init__(self, seed: int) -> None:
-        super().__init__(Plan(seed=seed, faults=(), fault_s=0, clients=0, slots=4))
+    def __init__(self, seed: int, slots: int = 4) -> None:
+        super().__init__(Plan(seed=seed, faults=(), fault_s=0, clients=0, slots=slots))
         self._request_count = 0
 
     async def _run_phases(self) -> None:

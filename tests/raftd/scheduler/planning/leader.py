@@ -60,7 +60,7 @@ class Leader:
             self.in_flight.stopping,
             self.disconnected,
             self.world.now_ms,
-            self.world.last_plan.missing,
+            self.world.last_plan.exclusions,
         )
         commands = list(found)
         assert all(command.reason is StopReason.WITHDRAWN for command in commands)

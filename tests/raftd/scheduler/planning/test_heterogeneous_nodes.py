@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from raftd.base.measured import Measured
 from raftd.leader.attach.results import vacate_command
-from raftd.scheduler.planning.missing_modules import AVOID_MS, MAX_RETURNS
+from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_RETURNS
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.demand import WorkerOffer, estimate_demand
 from raftd.scheduler.reads.explain import explain
@@ -37,7 +37,7 @@ def fail_on_missing_module(world: SchedulerWorld, task_id: int, node: str, modul
     end = replace(end, measured=Measured(missing_module=module))
     world.do(
         vacate_command(
-            world.last_plan.missing.resolve_outcome(world.state, end, world.now_ms), world.state.settings
+            world.last_plan.exclusions.observe(world.state, end, world.now_ms), world.state.settings
         )
     )
     world.later(RETURN_BACKOFF_MAX_MS)
@@ -68,7 +68,7 @@ def test_a_program_avoids_a_node_without_its_module_for_a_minute() -> None:
     world.place()
     assert world.executing() == {("n1", 0): other, ("n2", 0): first.id}
     world.end(other)
-    world.later(AVOID_MS)
+    world.later(MAX_BACKOFF_MS)
     world.place()
     assert world.executing()["n1", 0] == second
 

@@ -1,0 +1,212 @@
+"""Steering a *workload* (a job, or one program's calls) away from the nodes on which it fails.
+
+Such a node is a black hole: it fails every task immediately, always has a free slot, and would drain the queue. Bad
+inputs fail too, so a node is judged by its *streak* of consecutive failures:
+
+- It is *suspect* once its streak is more than twice as long as any that has ended in a success. It becomes the last
+  choice for the workload, gets no prefetched tasks, and retries wait briefly for another node.
+- After ``MAX_FAILURES`` failures as a suspect, it is *excluded*, with exponential backoff.
+- A node that cannot load a call because a module is missing is excluded immediately.
+
+This state is not replicated; a new leader relearns it. All times are cluster times.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from raftd.base.measured import ALL_CALLS_FAILED
+from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.capacity import can_run
+from raftd.scheduler.state.indexes import TaskClass, classify
+from raftd.scheduler.state.model import AttemptOutcome, Node, Task, TaskSpec
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.resources import MISSING_ON
+
+MAX_FAILURES = 3
+MAX_TOLERANCE = 32
+FIRST_BACKOFF_MS = 2_000
+MAX_BACKOFF_MS = 60_000
+BACKOFF_FACTOR = 4
+RECENT_SUCCESS_MS = 10_000
+
+MAX_WORKLOADS = 1_000
+"""Beyond this, the workload with the oldest failure is evicted."""
+
+MAX_RETURNS = 10
+"""A call fails after this many missing-module errors, even if untried nodes remain."""
+
+MAX_MODULES = 16
+"""Maximum number of modules tracked per program. Tasks can report arbitrary names, and each slows down planning."""
+
+_MAX_NAME_CHARS = 100
+_MAX_NODES_CHARS = 300  # so that the hint fits in the attempt's reason
+_HINT = "try: install it there, or send your packages with RaftExecutor(project='.')"
+_FAILURES = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT, AttemptOutcome.CRASHED)
+
+
+@dataclass(slots=True)
+class _Streak:
+    """A workload's consecutive failures on one node, and its latest backoff."""
+
+    failures: int = 0
+    backoff_ms: int = FIRST_BACKOFF_MS
+    until_ms: int = 0
+
+
+@dataclass(slots=True)
+class _Workload:
+    """A workload's results since its first failure.
+
+    Attributes:
+        tolerance: the longest streak that is attributed to bad inputs.
+        succeeded_ms: the last success, by node.
+        missing: module -> node -> expiry. Modules are in LRU order.
+    """
+
+    tolerance: int = 0
+    streaks: dict[str, _Streak] = field(default_factory=dict)
+    succeeded_ms: dict[str, int] = field(default_factory=dict)
+    missing: dict[str, dict[str, int]] = field(default_factory=dict)
+
+    def record_success(self, node: str, now_ms: int) -> None:
+        self.succeeded_ms[node] = now_ms
+        if streak := self.streaks.pop(node, None):
+            self.tolerance = min(max(self.tolerance, 2 * streak.failures), MAX_TOLERANCE)
+
+    def record_failure(self, node: str, now_ms: int) -> None:
+        streak = self.streaks.setdefault(node, _Streak())
+        streak.failures += 1
+        if streak.failures >= self.tolerance + MAX_FAILURES and now_ms >= streak.until_ms:
+            if 0 < streak.until_ms - streak.backoff_ms < max(self.succeeded_ms.values(), default=0):
+                streak.backoff_ms = min(BACKOFF_FACTOR * streak.backoff_ms, MAX_BACKOFF_MS)
+            streak.until_ms = now_ms + streak.backoff_ms
+
+    def suspects(self) -> set[str]:
+        return {node for node, streak in self.streaks.items() if streak.failures > self.tolerance}
+
+    def excludes(self, suspect: str, task: Task | TaskSpec, now_ms: int) -> bool:
+        streak = self.streaks[suspect]
+        retry_wait_ms = min(streak.failures * FIRST_BACKOFF_MS, MAX_BACKOFF_MS)
+        if isinstance(task, Task) and task.failures and now_ms < task.not_before_ms + retry_wait_ms:
+            return True
+        return streak.failures >= self.tolerance + MAX_FAILURES and now_ms < streak.until_ms
+
+    def record_missing_module(
+        self, state: State, task: Task, report: AttemptEnded, now_ms: int
+    ) -> AttemptEnded:
+        """Rewrite a missing-module failure as NOT_STARTED if another node can try; otherwise add a hint to it."""
+        module = report.measured.missing_module
+        expiry_ms = self.missing[module] = self.missing.pop(module, {})
+        expiry_ms[task.attempts[-1].node] = now_ms + MAX_BACKOFF_MS
+        if len(self.missing) > MAX_MODULES:
+            del self.missing[next(iter(self.missing))]
+        missing_on = _unexpired(expiry_ms, now_ms)
+        # Earlier attempts may have failed on a different module.
+        tried = {attempt.node for attempt in task.attempts if attempt.measured.missing_module} | missing_on
+        # The attempt history is truncated, so subtract unrelated returns from the total instead of counting.
+        returns = task.returns - sum(
+            attempt.outcome is AttemptOutcome.NOT_STARTED and not attempt.measured.missing_module
+            for attempt in task.attempts
+        )
+        if returns + 1 < MAX_RETURNS and any(_other_nodes(state, classify(task.spec), tried, now_ms)):
+            return replace(report, outcome=AttemptOutcome.NOT_STARTED, result=None, blob_holders=())
+        missing_on |= {attempt.node for attempt in task.attempts if attempt.measured.missing_module == module}
+        nodes = ", ".join(sorted(missing_on))
+        if other_nodes := sorted(tried - missing_on):
+            nodes += f", and another one on {', '.join(other_nodes)}"
+        return replace(report, reason=f"{report.reason}{MISSING_ON}{nodes[:_MAX_NODES_CHARS]}; {_HINT}")
+
+
+class Exclusions:
+    """The leader's exclusion table. Only workloads that have had a failure are tracked."""
+
+    def __init__(self) -> None:
+        self._workloads: dict[tuple[str, int | str], _Workload] = {}
+
+    def observe(self, state: State, report: AttemptEnded, now_ms: int) -> AttemptEnded:
+        """Record an attempt's result, and return the report to commit."""
+        if module := report.measured.missing_module:
+            report = replace(
+                report, measured=replace(report.measured, missing_module=module[:_MAX_NAME_CHARS])
+            )
+        has_failed = report.outcome in _FAILURES or report.reason == ALL_CALLS_FAILED
+        task = state.tasks.get(report.task_id) if has_failed or self._workloads else None
+        if task is None or (attempt := task.current) is None or attempt.token != report.token:
+            return report
+        key, workloads = _key(task), self._workloads
+        if has_failed:
+            workload = workloads[key] = workloads.pop(key, _Workload())
+            if len(workloads) > MAX_WORKLOADS:
+                del workloads[next(iter(workloads))]
+            if module and report.outcome is AttemptOutcome.FAILED and task.spec.kind == "python":
+                return workload.record_missing_module(state, task, report, now_ms)
+            workload.record_failure(attempt.node, now_ms)
+        elif key in workloads and report.outcome is AttemptOutcome.SUCCEEDED:
+            workloads[key].record_success(attempt.node, now_ms)
+        return report
+
+    def last_resorts(self, task: Task) -> set[str]:
+        """Return the nodes that a task should use only if no other has capacity."""
+        # A node that returned the task will probably do so again, for example because its version cannot decode it.
+        nodes = {a.node for a in task.attempts if a.outcome in (*_FAILURES, AttemptOutcome.NOT_STARTED)}
+        workload = self._workloads and self._workloads.get(_key(task))
+        return nodes | workload.suspects() if workload else nodes
+
+    def restrict(
+        self,
+        state: State,
+        task: Task | TaskSpec,
+        task_class: TaskClass,
+        unusable: AbstractSet[str],
+        now_ms: int,
+    ) -> tuple[TaskClass, TaskClass]:
+        """Set ``avoided`` in a task's class to the nodes to skip. At least one feasible node always remains.
+
+        Args:
+            task: a task, or the spec of one that is being submitted.
+            unusable: names of nodes that must receive no tasks.
+
+        Returns:
+            The class without the excluded nodes, and a stricter one that also skips the suspect nodes.
+        """
+        if not self._workloads or (workload := self._workloads.get(key := _key(task))) is None:
+            return task_class, task_class
+        missing: frozenset[str] = frozenset()
+        for expiry_ms in workload.missing.values():
+            # Ignore a module that is missing everywhere: it cannot help to place the program's other calls.
+            names = missing | _unexpired(expiry_ms, now_ms)
+            if any(_other_nodes(state, task_class, names | unusable, now_ms)):
+                missing = names
+        suspects = workload.suspects()
+        # A node that is busy with other work is no alternative: it may stay busy for hours.
+        if suspects and not any(
+            now_ms < workload.succeeded_ms.get(node.name, 0) + RECENT_SUCCESS_MS
+            or not node.occupants
+            or any(_key(state.tasks[task_id]) == key for task_id in node.occupants)
+            for node in _other_nodes(state, task_class, missing | suspects | unusable, now_ms)
+        ):
+            suspects.clear()
+        excluded = {name for name in suspects if workload.excludes(name, task, now_ms)}
+        return replace(task_class, avoided=missing | excluded), replace(
+            task_class, avoided=missing | suspects
+        )
+
+
+def _key(task: Task | TaskSpec) -> tuple[str, int | str]:
+    spec, job_id = (task.spec, task.job_id) if isinstance(task, Task) else (task, None)
+    return spec.owner, job_id if job_id and spec.kind != "python" else spec.program
+
+
+def _unexpired(expiry_ms: dict[str, int], now_ms: int) -> set[str]:
+    return {name for name in expiry_ms if expiry_ms[name] > now_ms}
+
+
+def _other_nodes(state: State, task_class: TaskClass, skip: AbstractSet[str], now_ms: int) -> Iterator[Node]:
+    return (
+        node for name, node in state.nodes.items() if name not in skip and can_run(node, task_class, now_ms)
+    )

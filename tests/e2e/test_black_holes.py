@@ -1,0 +1,82 @@
+"""Three workers: one is missing a package that a function imports, and the others have different versions of it."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, chdir
+
+import pytest
+
+from tests.raftd.slot.projects import write_files
+from tests.support.process_cluster import ProcessCluster, new_home
+from tests.support.waiting import wait_until
+
+PROGRAM = """
+import json, sys, threading
+from raftctl import RaftExecutor
+
+def compute():
+    import abacus
+    threading.Event().wait(0.5)  # the simulated work
+
+with RaftExecutor(address="@client.join", retries=int(sys.argv[1])) as executor:
+    futures = [executor.submit(compute) for _ in range(60)]
+    print(json.dumps([type(future.exception()).__name__ for future in futures if future.exception()]))
+"""
+
+
+def install(cluster: ProcessCluster, name: str, version: str) -> dict[str, str]:
+    """Return an environment with this version of the package, or without it if the version is empty."""
+    directory = cluster.home / name / "site-packages"
+    if version:
+        write_files(directory, {"abacus.py": ""})
+        metadata = {"METADATA": f"Name: abacus\nVersion: {version}\n", "RECORD": "abacus.py,,\n"}
+        write_files(directory / f"abacus-{version}.dist-info", metadata)
+    return {**cluster.environment, "PYTHONPATH": str(directory), "TMPDIR": str(cluster.home)}
+
+
+@pytest.fixture(scope="module")
+def workers() -> Iterator[ProcessCluster]:
+    with new_home() as home, ExitStack() as stack:
+        cluster = ProcessCluster("test", home)
+        cluster.run("cluster", "up", "-n", "1")
+        cluster.run("node", "cordon", "n1")
+        with chdir(home):
+            cluster.run("cluster", "invite", "workers", "--role", "worker")
+            cluster.run("cluster", "invite", "client", "--role", "submitter")
+        command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--slots", "1"]
+        for name, version in (("w1", ""), ("w2", "1"), ("w3", "2")):
+            worker = subprocess.Popen(
+                [*command, "--name", name], env=install(cluster, name, version), cwd=home
+            )
+            stack.enter_context(worker)
+            stack.callback(worker.terminate)
+        wait_until(lambda: len(cluster.nodes()) == 4, 90, "the workers have joined")
+        yield cluster
+
+
+def run(cluster: ProcessCluster, *, retries: int, version: str) -> tuple[list[str], str]:
+    """Run the program with its own version of the package. Return the calls' errors and its stderr."""
+    command = [sys.executable, "-c", PROGRAM, str(retries)]
+    env = install(cluster, f"client{version}", version)
+    done = subprocess.run(command, env=env, cwd=cluster.home, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout), done.stderr
+
+
+def test_few_calls_fail_and_the_client_warns_that_the_nodes_differ(workers: ProcessCluster) -> None:
+    errors, stderr = run(workers, retries=0, version="")
+    assert set(errors) == {"ModuleNotFoundError"}
+    assert len(errors) <= 6
+    [warning] = [line for line in stderr.splitlines() if "abacus is" in line]
+    assert "w2" in warning
+    assert "w3" in warning
+
+
+def test_one_retry_is_enough_and_the_client_compares_its_own_version(workers: ProcessCluster) -> None:
+    errors, stderr = run(workers, retries=1, version="2")
+    assert not errors
+    [warning] = [line for line in stderr.splitlines() if "abacus is" in line]
+    assert "2 in this program" in warning
+    assert "w2" in warning

@@ -1,0 +1,123 @@
+"""Tests for backing off from nodes on which a job keeps failing."""
+
+import pytest
+
+from raftd.base.measured import ALL_CALLS_FAILED
+from raftd.scheduler.planning import exclusions
+from raftd.scheduler.planning.exclusions import MAX_FAILURES
+from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome, Eligibility
+from tests.raftd.scheduler.planning.leader import Leader
+from tests.raftd.scheduler.world import SchedulerWorld
+
+LAST = 40
+
+
+class Job(SchedulerWorld):
+    """Two nodes and a job array."""
+
+    def __init__(self, retries: int = 0) -> None:
+        super().__init__(("n1", "n2"))
+        self.submit_array(LAST, retries=retries)
+
+    def finish(
+        self, node: str, outcome: AttemptOutcome = AttemptOutcome.FAILED, reason: str = "", task_id: int = 0
+    ) -> None:
+        task_id = task_id or self.queue()[0]
+        placed = self.occupy(task_id, node)
+        report = AttemptEnded(task_id, placed.attempt, placed.token, outcome, reason, None, (), 0, 0)
+        self.last_plan.exclusions.observe(self.state, report, self.now_ms)
+        self.end(task_id, outcome)
+
+    def exclude_n1(self, outcome: AttemptOutcome = AttemptOutcome.FAILED, reason: str = "") -> None:
+        for _ in range(MAX_FAILURES):
+            assert not self.is_excluded()
+            self.finish("n1", outcome, reason)
+        assert self.is_excluded()
+
+    def is_excluded(self, task_id: int = LAST, *detached: str) -> bool:
+        found = explain(self.state, self.task(task_id), self.now_ms, frozenset(detached), memo=self.last_plan)
+        return any("excluded" in reason for reason in found.nodes[0].reasons)
+
+    def wait_out(self, task_id: int = LAST) -> int:
+        """Advance the clock until n1 is usable, and return the elapsed seconds."""
+        for seconds in range(100):
+            if not self.is_excluded(task_id):
+                return seconds
+            self.later(1_000)
+        raise AssertionError("the exclusion never expires")
+
+
+def test_backoff_grows_only_while_the_job_succeeds_elsewhere_and_ends_with_a_success() -> None:
+    job, waits = Job(), []
+    job.exclude_n1()
+    for succeeds in (False, True, False, True, True, True):
+        waits.append(job.wait_out())
+        if succeeds:
+            job.finish("n2", AttemptOutcome.SUCCEEDED)
+        job.finish("n1")
+    assert waits == [2, 2, 8, 8, 32, 60]
+    job.finish("n1", AttemptOutcome.SUCCEEDED)
+    assert not job.is_excluded()
+
+
+@pytest.mark.parametrize(
+    ("outcome", "reason"),
+    [
+        (AttemptOutcome.CRASHED, ""),
+        (AttemptOutcome.TIMED_OUT, ""),
+        (AttemptOutcome.SUCCEEDED, ALL_CALLS_FAILED),
+    ],
+)
+def test_any_kind_of_failure_excludes_the_node_for_that_job_only(
+    outcome: AttemptOutcome, reason: str
+) -> None:
+    job = Job()
+    job.exclude_n1(outcome, reason)
+    assert not job.is_excluded(job.submit_array(2).first_task_id)
+
+
+@pytest.mark.parametrize("other", ["cordoned", "busy", "failing", "detached"])
+def test_a_job_keeps_its_only_usable_node(other: str) -> None:
+    job = Job()
+    job.exclude_n1()
+    if other == "cordoned":
+        job.set_eligibility("n2", Eligibility.CORDONED)
+    elif other == "busy":
+        job.occupy(job.submit(), "n2")
+    elif other == "failing":
+        job.finish("n2")
+    assert not job.is_excluded(LAST, *["n2"] * (other == "detached"))
+
+
+def test_a_retry_prefers_another_node_even_under_a_new_leader() -> None:
+    world = SchedulerWorld(("n1", "n2"))
+    world.run(task_id := world.submit(retries=1), AttemptOutcome.FAILED)
+    world.later(1_000)
+    world.place()
+    assert world.executing() == {("n2", 0): task_id}
+
+
+def test_a_retry_waits_only_briefly_for_another_node() -> None:
+    job = Job(retries=1)
+    job.occupy(2, "n2")
+    job.finish("n1")
+    assert job.wait_out(1) == 3
+
+
+def test_prefetched_tasks_are_retracted_from_a_failing_node() -> None:
+    job = Job()
+    job.exclude_n1()
+    for node, task_id in (("n1", 10), ("n2", 20)):
+        job.occupy(task_id, node)
+        job.reserve(task_id + 1, node)
+    assert Leader(job).retractions() == [11]
+
+
+def test_the_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exclusions, "MAX_WORKLOADS", 1)
+    job = Job()
+    job.exclude_n1()
+    job.finish("n2", task_id=job.submit())
+    assert not job.is_excluded()
