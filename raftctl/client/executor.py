@@ -50,10 +50,11 @@ INTERRUPT_TIMEOUT_S = 0.8  # how long Ctrl-C waits for the cluster to confirm ca
 
 
 class ExecutorOptions(TypedDict, total=False):
-    """Keyword options of `RaftExecutor`, for type checkers. All but the first two are `Submission` fields."""
+    """Keyword options of `RaftExecutor`, for type checkers. All but the first three are `Submission` fields."""
 
     project: str | os.PathLike[str] | None
     send_modules: bool
+    forward_output: bool
     name: str
     priority: int
     retries: int
@@ -138,7 +139,7 @@ class RaftExecutor(concurrent.futures.Executor):
                 cluster detects a dead client after ``client_timeout_ms``, one minute by default.
             **options: `Submission` fields for every call, such as ``priority`` and ``retries``. In addition,
                 ``project`` names a Python project directory: calls run in a copy of it, with its dependencies (see
-                `Client.upload_project`).
+                `Client.upload_project`). ``forward_output=False`` leaves the calls' output only in ``raftctl logs``.
 
         Raises:
             ValueError: `max_workers` is not positive, or `max_tasks_per_child` is set.

@@ -23,7 +23,7 @@ from raftd.executor.slot_states import AttemptState
 from raftd.executor.stall_monitor import StallMonitor
 from raftd.executor.supervisor import ExitCause
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.output.store import STDERR, STDOUT, AttemptOutput, OutputStore, last_line, last_lines
+from raftd.output.store import STDERR, STDOUT, STREAMS, AttemptOutput, OutputStore, last_line, last_lines
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.file_names import SURROUNDINGS
 from raftd.scheduler.state.model import AttemptOutcome
@@ -47,6 +47,7 @@ from raftd.slot.resource_limits import describe_status, is_sigkill, limit_error
 from raftd.slot.shared_memory import remove_leaked
 from raftd.slot.syscalls import ProcessId, is_running, stop_interpreters
 from raftd.slot.work_dirs import remove_slot_files
+from raftd.tasks import call_output
 
 log = logging.getLogger(__name__)
 
@@ -236,7 +237,9 @@ class SlotPool(SlotPort):
             output = self.current_output(link)
             tail = b"" if output is None else output.tail(STDOUT)
             report.result, report.data = "inline", tail[-self._config.inline_result_bytes :]
-        if report.traceback_bytes is not None and report.result == "inline":
+        if report.forwarded is not None:
+            self._forward_output(link, report, report.forwarded)
+        elif report.traceback_bytes is not None and report.result == "inline":
             output = self.current_output(link)
             free_bytes = min(_OUTPUT_EXCERPT_BYTES, self._config.inline_result_bytes - len(report.data))
             if output is not None and free_bytes > 0:
@@ -250,6 +253,16 @@ class SlotPool(SlotPort):
         # Must come last, so that the reason quotes the program's final line rather than this one.
         if report.killed and (output := self.current_output(link)) is not None:
             output.write(STDERR, f"raftd: {report.killed}\n".encode())
+
+    def _forward_output(self, link: SlotLink, report: EndReport, forwarded: call_output.CallOutput) -> None:
+        """Prepend a call's output to its result."""
+        output = self.current_output(link)
+        if output is None or (output.is_empty and not forwarded.records) or report.result == "none":
+            return
+        forwarded.streams = [output.head(stream, call_output.MAX_STREAM_BYTES) for stream in STREAMS]
+        report.data = call_output.encode(forwarded) + report.data
+        if len(report.data) > self._config.reported_result_bytes:
+            report.result = "file"
 
     def _append_stderr_line(self, link: SlotLink, reason: str) -> str:
         """Append the last line of stderr, which usually explains a failure, to the reason."""

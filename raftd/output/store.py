@@ -292,6 +292,13 @@ class AttemptOutput:
         """Return whether this stream exceeds the retention limit and is being truncated."""
         return stream in self._writers and self._writers[stream].position > self._limit
 
+    def head(self, stream: str, limit_bytes: int) -> tuple[bytes, int]:
+        """Return a stream's first bytes and its total length. After a disk error, fewer bytes may be available."""
+        size = self._writer(stream).position
+        with suppress(OSError), self._store.path(self.key, stream, 0).open("rb") as file:
+            return file.read(min(size, limit_bytes)), size
+        return b"", size
+
     def tail(self, stream: str) -> bytes:
         """Return a stream's last 4 KiB, from memory, so that disk errors do not affect it."""
         return self._tails.get(stream, b"")

@@ -25,6 +25,7 @@ from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUND
 from raftd.slot.resource_limits import NO_LIMITS, ResourceLimits
 from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
+from raftd.tasks.call_output import CallOutput
 
 MAGIC = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")
@@ -278,8 +279,8 @@ class EndReport(Frame, tag=21):
 
     Attributes:
         reason: a one-line failure reason.
-        result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (at ``path``, which raftd deletes)
-            or ``stdout`` (the tail of the output that raftd captured).
+        result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (``data``, then the file at
+            ``path``, if any, which raftd deletes) or ``stdout`` (the tail of the output that raftd captured).
         started_at_ms, ended_at_ms: in ``syscalls.boottime_ms``; both 0 if the attempt never started.
         sigterm: the attempt received SIGTERM, from raftd or elsewhere.
         sigkill: the process, or the program that its shell ran, died of a SIGKILL unrelated to a limit.
@@ -294,6 +295,7 @@ class EndReport(Frame, tag=21):
         interpreter: the interpreter that ran the attempt, if it has released the queue and stays alive.
         disk_error: the attempt failed because the slot's own I/O did, or because its directory was deleted.
         in_setup: the attempt failed before any task code ran.
+        forwarded: set if the caller wants the output. raftd adds the streams and prepends it to the result.
     """
 
     token: str
@@ -315,6 +317,7 @@ class EndReport(Frame, tag=21):
     interpreter: ProcessId | None = None
     disk_error: bool = False
     in_setup: bool = False
+    forwarded: CallOutput | None = None
 
     @property
     def times(self) -> tuple[int, int]:

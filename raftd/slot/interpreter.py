@@ -66,7 +66,7 @@ from raftd.slot.stdio import (
 )
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
-from raftd.tasks import call_warnings, registry, surroundings
+from raftd.tasks import call_output, call_warnings, registry, surroundings
 from raftd.tasks.context import (
     LimitExceeded,
     NotStarted,
@@ -272,6 +272,7 @@ class Interpreter:
                 report.measured = Measured(missing_module=shorten(error.missing_module))
         else:
             report.outcome, report.reason = "succeeded", ALL_CALLS_FAILED if context._all_calls_failed else ""
+        report.forwarded = call_output.active.pop() if call_output.active else None
         is_clean = self._finalize_report(report, kind.result, request, result)
         # A stop request or a limit can interrupt the task anywhere and leave its modules inconsistent. And if the task
         # will run again, this attempt's threads and children must not overlap with the next one.

@@ -27,7 +27,7 @@ from typing import Any
 from raftd import __version__
 from raftd.errors import InvalidArguments
 from raftd.scheduler.state.file_names import from_utf8
-from raftd.tasks import call_warnings, render
+from raftd.tasks import call_output, call_warnings, render
 from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, TaskContext, TaskFailed
 from raftd.tasks.kind import Args, TaskKind, task
 from raftd.tasks.render import frame
@@ -208,7 +208,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
 
     Raises:
         TaskFailed: the function raised an exception, or its result cannot be pickled. Contains the pickled exception.
-            The node appends the tail of the function's output.
+            Unless the output is forwarded, the node appends its tail.
     """
     pid = os.getpid()
     _check_python(args)
@@ -218,12 +218,20 @@ def python(ctx: TaskContext, args: Args) -> bytes:
             hint=f"submit it from Python {PYTHON_VERSION}",
         )
     # Lazy: servers import this module to validate submissions.
+    from raftd.tasks import call_logging
     from raftd.tasks.main_program import load, missing_module, set_up
     from raftd.tasks.pickles import dump_result
+    from raftd.tasks.surroundings import entered
 
+    main = entered()[1]
+    forwarding = main.forwarding if main else None
+    if forwarding is not None:
+        call_output.active.append(call_output.CallOutput())
     function: Any = None
     try:
+        call_logging.set_levels(forwarding)
         set_up()
+        call_logging.set_handler(forwarding)
         function, positional, keywords = load(ctx.payload)
         return call_warnings.add_to(dump_result(function(*positional, **keywords)))
     except (NotStarted, TaskCancelled, LimitExceeded):
@@ -252,6 +260,7 @@ def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str
     trace = error.__traceback__.tb_next if error.__traceback__ is not None else None
     traceback_text = "".join(traceback.format_exception(type(error), error, trace))
     pickled = call_warnings.add_to(_pickle_error(error, traceback_text + hint))
+    call_output.mark_echo(traceback_text)
     _write_stderr(traceback_text)  # last, so that the node can separate it from the function's output
     return pickled, traceback_text
 

@@ -15,6 +15,8 @@ import warnings
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
+from raftd.tasks import call_output
+
 MAX_WARNINGS = 100
 """The maximum number forwarded per call. The rest appear only in the task output."""
 
@@ -75,6 +77,7 @@ def collect() -> None:
             _pending[record] = stack.get(filename, {}).get("__name__") or filename
         if record not in printed:
             printed.add(record)
+            call_output.mark_echo(warnings.formatwarning(message, category, filename, lineno))
             show(message, category, filename, lineno, *args, **kwargs)
 
     warnings.showwarning = capture

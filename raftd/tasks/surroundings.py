@@ -43,6 +43,13 @@ class Setup(Struct, frozen=True):
     blobs: tuple[str, ...] = ()
 
 
+class Forwarding(Struct, frozen=True):
+    """The logging configuration of a submitter that wants its calls' output. `levels` is keyed by logger name."""
+
+    levels: dict[str, int] = {}
+    has_root_handler: bool = False
+
+
 class MainProgram(Struct):
     """A snapshot of the submitter's ``__main__`` module and Python settings.
 
@@ -61,6 +68,7 @@ class MainProgram(Struct):
         stamps: each definition's fingerprint (``raftd.tasks.pickles.stamp``).
         authkey: the key for connecting to the program's ``multiprocessing`` managers, if any.
         setup: the executor's per-interpreter initialization.
+        forwarding: None unless the submitter asks for output (``raftd.tasks.call_output``).
     """
 
     argv: tuple[bytes, ...] = (b"",)
@@ -76,6 +84,7 @@ class MainProgram(Struct):
     stamps: dict[str, str] = {}
     authkey: bytes = b""
     setup: Setup = Setup()
+    forwarding: Forwarding | None = None
 
 
 class Surroundings(Struct):

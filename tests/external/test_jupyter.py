@@ -1,4 +1,4 @@
-"""A named ``map`` in real Jupyter kernels. Only ``scripts/nightly`` runs this file, because it installs Jupyter."""
+"""The SDK in real Jupyter kernels. Only ``scripts/nightly`` runs this file, because it installs Jupyter."""
 
 from typing import Any
 
@@ -23,3 +23,15 @@ def test_a_new_kernel_gets_all_results(cluster: ClusterFactory) -> None:
         reply = second.execute_interactive(SECOND, timeout=DEADLINE_S, output_hook=shown.append)
     assert reply["content"]["status"] == "ok", reply["content"]
     assert "20/20, 0 running, 0 failed" in str(shown)
+
+
+def test_output_appears_in_the_submitting_cell(cluster: ClusterFactory) -> None:
+    cells = {
+        "a\n": "import raftctl; executor = raftctl.RaftExecutor(); executor.submit(print, 'a').result()",
+        "b\n" * 200: "results = list(executor.map(print, 'b' * 200, progress=True))",
+    }
+    with kernel(cluster(1)) as notebook:
+        for expected, cell in cells.items():
+            shown: list[Any] = []
+            notebook.execute_interactive(cell, timeout=DEADLINE_S, output_hook=shown.append)
+            assert "".join(message["content"].get("text", "") for message in shown) == expected

@@ -72,7 +72,8 @@ class Caller:
 
         Args:
             **options: `Submission` fields such as ``retries``. In addition, ``send_modules=False`` skips uploading this
-                program's modules to remote nodes that already have them installed.
+                program's modules to remote nodes that already have them installed, and ``forward_output=False``
+                keeps the calls' stdout, stderr and log records out of this program's.
 
         Raises:
             TypeError: an option is unknown, or is a field that `call` sets itself, such as ``args``.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import contextvars
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -68,6 +69,7 @@ class ChunkDriver:
         self.is_cancelled = False
         self._driver = driver
         self._function = function
+        self._context = contextvars.copy_context()  # the caller's, for the futures to capture
         self._core = ChunkCore[ChunkedFuture](max_in_flight)
         self._wakeup_pending = False  # whether `_send` is scheduled
         self._timer: asyncio.TimerHandle | None = None
@@ -114,7 +116,7 @@ class ChunkDriver:
             self._timer = loop.call_at(self._core.due_s, self._send)
 
     def _start(self, futures: list[ChunkedFuture]) -> None:
-        task = self._last_task = Future[Any](self._driver)
+        task = self._last_task = self._context.run(Future[Any], self._driver)
         for future in futures:
             future.task = task
         add_inline_callback(

@@ -33,7 +33,7 @@ from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import ALL_UNHEALTHY, WAITS_FOR_PYTHON
-from raftd.tasks import call_warnings
+from raftd.tasks import call_output, call_warnings
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -46,6 +46,7 @@ CANCEL_BATCH_SIZE = 10_000  # the server's limit
 MIN_EXPIRY_INTERVAL_S = 0.02  # between scans for timed-out requests
 HEALTH_POLL_S = 10.0
 FLUSH_TIMEOUT_S = 5.0  # how long `close` waits for outstanding cancellations
+_PREFIX_MARKS = call_output.MARK, call_warnings.MARK
 
 
 class CallDriver:
@@ -461,7 +462,7 @@ class CallDriver:
 
     def complete(self, future: Future[Any], end: pb.TaskEnd, data: bytes) -> None:
         """Complete a future with a pickled result or exception. Call this on the event loop."""
-        if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(call_warnings.MARK):
+        if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(_PREFIX_MARKS):
             # Fast path for built-in types. `load_plain` rejects anything that could run user code, which falls through
             # to the result thread.
             with contextlib.suppress(Exception):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import contextvars
 import logging
 import queue
 import sys
@@ -21,9 +22,10 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.base.arguments import Duration, to_s
 from raftctl.client import errors, pickling
+from raftctl.client.calls import forwarding
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import MISSING_ON
-from raftd.tasks import call_warnings
+from raftd.tasks import call_output, call_warnings
 from raftd.tasks.surroundings import own_modules
 
 T = TypeVar("T")
@@ -64,6 +66,7 @@ class Future(concurrent.futures.Future[T]):
         self._cancel_was_notified = False  # whether `concurrent.futures.wait` has been notified
         self._owner = owner
         self._loop_thread = 0
+        self._context = contextvars.copy_context()  # routes forwarded output to the submitting notebook cell
 
     def __repr__(self) -> str:
         text = super().__repr__()
@@ -341,6 +344,8 @@ def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
     """
     if task.state == pb.TASK_STATE_CANCELLED and future.cancel():
         return
+    if data.startswith(call_output.MARK):
+        data = future._context.run(forwarding.replay, task.task_id, data)
     with contextlib.suppress(concurrent.futures.InvalidStateError):
         try:
             if report := call_warnings.issue(data):

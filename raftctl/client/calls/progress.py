@@ -23,6 +23,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftctl.base.text import pluralize
+from raftctl.client.calls.forwarding import display_guards
 from raftctl.client.calls.futures import Future, add_inline_callback
 from raftctl.client.errors import ClusterLost
 from raftctl.client.pickling import RemoteTraceback
@@ -61,6 +62,7 @@ class TaskProgress:
 
     def __init__(self, name: str, total: int, now_s: Callable[[], float] = time.monotonic) -> None:
         self.is_disconnected = False  # the remaining outcomes will not be reported
+        self.is_hidden = False
         self._name = name
         self._total = total
         self._now_s = now_s
@@ -91,6 +93,8 @@ class TaskProgress:
     def __rich__(self) -> Text:
         from rich.text import Text
 
+        if self.is_hidden:
+            return Text()
         line = Text(f"{self._name} ", no_wrap=True, overflow="ellipsis")
         line.append_text(render_bar(self._finished / self._total if self._total else 1.0, BAR_WIDTH))
         line.append(f" {self._finished}/{self._total}, ")
@@ -148,13 +152,28 @@ def show_progress(progress: CallProgress) -> Iterator[None]:
         with _show_in_notebook(progress, display):
             yield
         return
+    from rich.control import Control
     from rich.errors import LiveError
     from rich.live import Live
 
     live = Live(get_renderable=progress.refresh, refresh_per_second=REFRESH_HZ, transient=True)
+    line = progress.refresh()
+
+    @contextlib.contextmanager
+    def hide() -> Iterator[None]:
+        line.is_hidden = True
+        live.console.print(Control())  # redraws the bar without recounting the futures
+        try:
+            yield
+        finally:
+            line.is_hidden = False
+            live.console.print(Control())
+
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(LiveError):  # another live display is already active
             stack.enter_context(live)
+            display_guards.append(hide)
+            stack.callback(display_guards.remove, hide)
         yield
 
 

@@ -119,7 +119,7 @@ class CallSubmitter:
             {field.name for field in fields(Submission)} - _RESERVED_FIELDS - DEPRECATED_NAMES.keys()
         )
         rename_deprecated("call options", options, valid_names)
-        for name in options.keys() - valid_names - {"send_modules", "setup"}:
+        for name in options.keys() - valid_names - {"send_modules", "forward_output", "setup"}:
             raise TypeError(f"unknown call option {name!r}; try: {', '.join(sorted(valid_names))}")
         parsed = Submission("python", **{name: options[name] for name in valid_names & options.keys()})
         wire.encode_submission(parsed)  # validate once instead of failing every call
@@ -127,7 +127,7 @@ class CallSubmitter:
             hint = f"after=client.task({name!r}), or client.job({name!r})"
             raise InvalidRequest(f"invalid dependency {name!r} for a call: expected an id or object", hint)
         options = {name: getattr(parsed, name, value) for name, value in options.items()}
-        env_names = {"cwd", "inherit_env", "env", "send_modules", "setup"}
+        env_names = {"cwd", "inherit_env", "env", "send_modules", "forward_output", "setup"}
         env_options: dict[str, Any] = {name: options.pop(name) for name in env_names & options.keys()}
         if PROJECT in options.get("files", {}):
             env_options["send_modules"] = False  # the project already contains them

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from raftctl.client.parts import pickle_call
 from raftctl.client.process.identity import new_program_id
-from raftd.tasks.surroundings import MainProgram, Setup, entered
+from raftd.tasks.surroundings import Forwarding, MainProgram, Setup, entered
 
 log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
 
@@ -34,13 +34,16 @@ _EXTENSIONS = ("raftctl.joblib",)
 
 _FLAGS = {"debug": "d", "optimize": "O", "dont_write_bytecode": "B", "verbose": "v", "bytes_warning": "b"}
 
+_LEVEL_PROBE = logging.getLogger(f"{__name__}.probe")
+"""Detects level changes without scanning all loggers: any ``setLevel`` clears every logger's private cache."""
+
 
 class MainTracker:
     """Maintains a snapshot of the main program, picking up new definitions such as those from notebook cells."""
 
     def __init__(self) -> None:
-        # The number of names in ``__main__``, the recursion limit, the authkey, and ``sys.argv``.
-        self._cache_key: tuple[int, int, bytes, list[str]] | None = None
+        # The number of names in ``__main__``, the recursion limit, the authkey, root handlers, and ``sys.argv``.
+        self._cache_key: tuple[int, int, bytes, bool, list[str]] | None = None
         self._program = MainProgram()
         # The functions and classes in `_program.definitions`. Other values can be large and must not be kept alive.
         self._code: dict[str, object] = {}
@@ -52,10 +55,13 @@ class MainTracker:
         detected with the next new name; IPython adds one for every cell.
         """
         variables = vars(sys.modules["__main__"])
-        key = len(variables), sys.getrecursionlimit(), _authkey(), sys.argv
-        if key != self._cache_key:
-            key = (*key[:3], [*sys.argv])  # copied, because the program can mutate the list
-            program = replace(entered()[1] or self._describe(variables), authkey=key[2])
+        key = len(variables), sys.getrecursionlimit(), _authkey(), bool(logging.root.handlers), sys.argv
+        if key != self._cache_key or not getattr(_LEVEL_PROBE, "_cache", True):
+            _LEVEL_PROBE.disabled = False  # ``dictConfig`` disables existing loggers
+            _LEVEL_PROBE.isEnabledFor(logging.INFO)  # refills its cache
+            key = (*key[:4], [*sys.argv])  # copied, because the program can mutate the list
+            program = entered()[1] or self._describe(variables)
+            program = replace(program, authkey=key[2], forwarding=Forwarding(_log_levels(), key[3]))
             if program != self._program:
                 self._program = program
             self._cache_key = key
@@ -152,6 +158,14 @@ def _read_main_source() -> bytes:
         return Path(file).read_bytes()
     log.warning(_NO_MAIN_FILE)
     return b""
+
+
+def _log_levels() -> dict[str, int]:
+    """Return the levels that are set. Skip custom logger classes, whose libraries must create the logger first."""
+    loggers = [
+        item for item in logging.root.manager.loggerDict.copy().values() if type(item) is logging.Logger
+    ]
+    return {"": logging.root.level} | {logger.name: logger.level for logger in loggers if logger.level}
 
 
 def _authkey() -> bytes:

@@ -102,6 +102,7 @@ class _Options(Record):
         inherit_env: names and patterns of variables that remote tasks inherit besides `FORWARDED_VARIABLES`.
         env: ``(name, value)`` pairs that override the inherited variables.
         send_modules: whether to send local modules to remote machines.
+        forward_output: whether calls return their output and log records.
         further_env: the distinct `env` values of a batch whose tasks have different variables.
         setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
     """
@@ -111,11 +112,12 @@ class _Options(Record):
     inherit_env: tuple[str, ...] = ()
     env: _Variables = ()
     send_modules: bool = True
+    forward_output: bool = False
     further_env: tuple[_Variables, ...] = ()
     setup: ExecutorSetup | None = None
 
 
-_DEFAULTS = _Options()
+_DEFAULTS = _Options(forward_output=True)
 
 
 def _normalize(name: str, value: Any) -> Any:
@@ -258,7 +260,7 @@ class RuntimeEnv:
         return self._options.cwd == PRIVATE
 
     def with_options(self, **changes: Any) -> RuntimeEnv:
-        """Return a copy with a different `cwd`, `inherit_env`, `env`, `send_modules` or `setup`.
+        """Return a copy with a different `cwd`, `inherit_env`, `env`, `send_modules`, `forward_output` or `setup`.
 
         Raises:
             InvalidRequest: the directory does not exist, or an environment variable is invalid.
@@ -365,6 +367,8 @@ class RuntimeEnv:
         cache_key = (MODULE_TRACKER.refresh() if is_function else 0, main, cwd, variables, limits)
         if cache_key != self._cache_key:
             spec = self.capture()
+            if main and not options.forward_output:
+                main = replace(main, forwarding=None)
             spec.main = options.setup.add_to(main) if main and options.setup else main
             if limits is not None:
                 spec.umask, spec.limits = limits

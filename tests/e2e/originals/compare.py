@@ -77,9 +77,11 @@ class ReferenceTool:
 
     def run_both(self, cluster: ProcessCluster, program: str) -> tuple[Observation, Observation]:
         """Run a program on the reference tool, then on the cluster."""
-        return self._run(cluster, self.reference_prelude, program), self._run(
-            cluster, self.cluster_prelude, program
-        )
+        return self._run(cluster, self.reference_prelude, program), self.run_on_cluster(cluster, program)
+
+    def run_on_cluster(self, cluster: ProcessCluster, program: str) -> Observation:
+        """Run a program only on the cluster."""
+        return self._run(cluster, self.cluster_prelude, program)
 
     def assert_same(self, cluster: ProcessCluster, program: str, exit_code: int = 0) -> None:
         """Assert that both runs behave alike. Also check the exit code, since a broken program fails on both."""

@@ -211,7 +211,6 @@ DIFFERENT = {
         "True",
         "TypeError",
     ),
-    "print": ("def main(): Executor(1).submit(print, 1, flush=True).result()", "1", ""),
     "crash": (
         """
         def work():

@@ -32,7 +32,7 @@ future.taskid  # type: ignore[attr-defined]  # wrong on purpose
 
 def test_each_option_of_a_call_has_a_type() -> None:
     options = set(Submission.__struct_fields__) - _RESERVED_FIELDS
-    assert set(ExecutorOptions.__annotations__) == options | {"project", "send_modules"}
+    assert set(ExecutorOptions.__annotations__) == options | {"project", "send_modules", "forward_output"}
 
 
 @pytest.mark.ci

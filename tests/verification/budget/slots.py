@@ -20,6 +20,7 @@ from raftd.executor.supervisor_client import SlotPipes
 from raftd.slot.frames import EndReport, RunRequest, SlotReady, add_result, encode
 from raftd.slot.syscalls import boottime_ms
 from raftd.tasks import builtin
+from raftd.tasks.call_output import CallOutput
 from raftd.tasks.context import TaskContext, set_current_context
 from tests.raftd.tasks.fake_link import FakeLink
 from tests.verification.budget.counter import ROLE
@@ -84,6 +85,7 @@ class FakeSupervisor:
 
 def _run(request: RunRequest, directory: Path) -> EndReport:
     report = EndReport(request.token, "succeeded")
+    report.forwarded = CallOutput() if request.kind == "python" else None
     report.started_at_ms = report.ended_at_ms = boottime_ms()
     if request.kind == "python":
         context = TaskContext(
