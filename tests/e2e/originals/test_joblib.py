@@ -145,6 +145,7 @@ SAME = {
         each(seen.append, [2], require="sharedmem")
         print(seen)
     """,
+    "print": "each(lambda text: print(text, flush=True), ['text'])",
     "batches": "print(each(abs, range(20), batch_size=3, pre_dispatch='1.5*n_jobs'))",
     "nested loops": "print(each(lambda n: each(lambda _: os.getpid(), range(n)) == [os.getpid()] * n, [2, 3]))",
     "initializer": """
@@ -176,7 +177,6 @@ LISTED = {
         "[[1, 1], [0, 0]]",
         "[[1, 0], [1, 0]]",
     ),
-    "print": ("each(lambda text: print(text, flush=True), ['text'])", "text", ""),
     "no n_jobs": ("print(Parallel()([delayed(os.getpid)()]) == [os.getpid()])", "True", "False"),
     "prefer threads": ("seen = []; each(seen.append, [1], prefer='threads'); print(seen)", "[1]", "[]"),
     "crash": ("print(type(error_of(each, os._exit, [1])).__name__)", "TerminatedWorkerError", "TaskFailed"),

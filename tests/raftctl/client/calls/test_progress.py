@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import io
+import json
+import logging
 import sys
 from types import SimpleNamespace
 
 import pytest
+import rich.console
 
+from raftctl.client.calls.forwarding import replay
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.progress import (
     CallProgress,
@@ -16,6 +21,7 @@ from raftctl.client.calls.progress import (
     show_progress,
 )
 from raftctl.client.errors import ClusterLost
+from raftd.tasks import call_output
 from tests.support.waiting import wait_until
 
 
@@ -90,6 +96,21 @@ def test_a_notebook_shows_one_line_that_is_updated(monkeypatch: pytest.MonkeyPat
         wait_until(lambda: " 1/2, " in lines[-1], 20, "the line to change while the calls run")
         futures[1].set_exception(ValueError())
     assert lines[-1].endswith("2/2, 0 running, 1 failed")
+
+
+def test_forwarded_output_does_not_share_a_line_with_the_bar(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = io.StringIO()
+    monkeypatch.setattr(sys, "stdout", terminal)
+    monkeypatch.setattr(rich, "_console", rich.console.Console(force_terminal=True, _environ={}))
+    monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler(terminal)])
+    record = json.dumps({"name": "app", "levelno": logging.ERROR, "msg": "record"}).encode()
+    output = call_output.CallOutput(bytearray(record), streams=[(b"[/markup]", 9), (b"", 0)])
+    with show_progress(CallProgress([Future()])):
+        wait_until(lambda: "1 call" in terminal.getvalue(), 20, "the bar")
+        assert replay("t1", call_output.encode(output) + b"result") == b"result"
+    first, second, bar, *_ = (line.rpartition("\x1b[2K")[2] for line in terminal.getvalue().split("\n"))
+    assert (first, second) == ("[/markup]", "record")
+    assert "1 call" in bar
 
 
 def test_calls_do_not_count_as_failed_when_the_client_gives_up() -> None:
