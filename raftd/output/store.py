@@ -252,7 +252,7 @@ class AttemptOutput:
     @property
     def is_empty(self) -> bool:
         """Whether nothing has been written."""
-        return not any(writer.position for writer in self._writers.values())
+        return not self._writers or not any(writer.position for writer in self._writers.values())
 
     @property
     def is_full(self) -> bool:

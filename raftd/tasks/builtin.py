@@ -218,20 +218,13 @@ def python(ctx: TaskContext, args: Args) -> bytes:
             hint=f"submit it from Python {PYTHON_VERSION}",
         )
     # Lazy: servers import this module to validate submissions.
-    from raftd.tasks import call_logging
+    from raftd.tasks.call_logging import begin_call
     from raftd.tasks.main_program import load, missing_module, set_up
     from raftd.tasks.pickles import dump_result
-    from raftd.tasks.surroundings import entered
 
-    main = entered()[1]
-    forwarding = main.forwarding if main else None
-    if forwarding is not None:
-        call_output.active.append(call_output.CallOutput())
     function: Any = None
     try:
-        call_logging.set_levels(forwarding)
-        set_up()
-        call_logging.set_handler(forwarding)
+        begin_call(set_up)
         function, positional, keywords = load(ctx.payload)
         return call_warnings.add_to(dump_result(function(*positional, **keywords)))
     except (NotStarted, TaskCancelled, LimitExceeded):

@@ -20,6 +20,7 @@ from raftd.executor.supervisor_client import SlotPipes
 from raftd.slot.frames import EndReport, RunRequest, SlotReady, add_result, encode
 from raftd.slot.syscalls import boottime_ms
 from raftd.tasks import builtin
+from raftd.tasks.call_logging import begin_call  # noqa: F401  # a later import makes the client rescan its modules
 from raftd.tasks.call_output import CallOutput
 from raftd.tasks.context import TaskContext, set_current_context
 from tests.raftd.tasks.fake_link import FakeLink
