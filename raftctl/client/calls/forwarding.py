@@ -12,6 +12,8 @@ from typing import TextIO
 
 from raftd.tasks import call_output
 
+log = logging.getLogger(__name__)  # warnings go to stderr by default
+
 display_guards: list[Callable[[], contextlib.AbstractContextManager[None]]] = []
 """Each hides a progress bar while output is written."""
 
@@ -36,9 +38,7 @@ def replay(task_id: str, result: bytes) -> bytes:
                 with best_effort:
                     logger.handle(record)
         if omitted_bytes:
-            sys.stderr.write(
-                f"note: {omitted_bytes:,} bytes of output omitted; try: raftctl logs {task_id}\n"
-            )
+            log.warning("note: %d bytes of output omitted; try: raftctl logs %s", omitted_bytes, task_id)
     return result
 
 

@@ -80,4 +80,4 @@ def test_options_nesting_and_limits(shared_pair: ProcessCluster) -> None:
     assert actual.stdout.split() == ["named", "nested", "None", "x" * 256 * 1024]
     *records, note = actual.stderr.splitlines()
     assert len(records) == actual.stderr.count("many") == 3000
-    assert re.search(r"2,737,857 bytes.*raftctl logs t\d+", note)
+    assert re.search(r"2737857 bytes.*raftctl logs t\d+", note)
