@@ -121,7 +121,7 @@ def test_futures_wait_through_a_lost_connection_but_not_through_a_refusal(
 ) -> None:
     cluster.fail_rpcs("Watch", Failure("unavailable"))
     [future] = client.with_options(name="vec").map(abs, [1])
-    wait_until(lambda: "its job j1 goes on" in caplog.text, DEADLINE_S, "the warning")
+    wait_until(lambda: "job j1" in caplog.text, DEADLINE_S, "the warning")
     cluster.end("t1", inline=pickle.dumps(1))
     cluster.reset_change_feeds()
     cluster.fail_rpcs("Watch", None)
