@@ -25,7 +25,7 @@ from raftd.scheduler.rules.request_ids import (
     strip_owner,
 )
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
-from raftd.scheduler.state.file_names import SHELL_VARIABLE, SURROUNDINGS_VARIABLE, USER_SHELLS, files_for
+from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE, USER_SHELLS, files_for
 from raftd.scheduler.state.model import (
     ArraySpec,
     Attempt,
@@ -374,7 +374,7 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
 
 def encode_shell(spec: TaskSpec) -> list[str]:
     """Return the shell and options that replace ``sh`` in the task's command, if any."""
-    name = dict(spec.env).get(SHELL_VARIABLE, "").rpartition("/")[2]
+    name = spec.program.rpartition(":")[2]
     return [name, USER_SHELLS[name]] if name in USER_SHELLS and spec.args[-3:-1] == ("sh", "-c") else []
 
 

@@ -145,12 +145,6 @@ def _encode_variable(name: Any, value: Any) -> tuple[str, bytes]:
     return name, os.fsencode(value)
 
 
-def _redact(env: _Variables) -> dict[str, str]:
-    """Blank the values for the task record, since they may be secret. `task info` needs the shell's name."""
-    shell = os.path.basename(os.fsdecode(dict(env).get(SHELL_VARIABLE, b"")))
-    return {name: shell if name == SHELL_VARIABLE and shell in USER_SHELLS else "" for name, _ in env}
-
-
 def _extract_options(submission: Submission) -> _Options:
     """Return a submission's options. Raises InvalidRequest if they do not apply to this task."""
     kind, cwd = submission.kind, submission.cwd
@@ -309,8 +303,11 @@ class RuntimeEnv:
                 packed.add_to(messages[position])
                 if common.kind == "shell" and (submission := submissions[position]).name:
                     messages[position].surroundings_digest = runtime_env_digest(submission, packed.directory)
+                shell = os.path.basename(submissions[position].env.get(SHELL_VARIABLE, "")) if env else ""
+                if shell in USER_SHELLS and common.kind == "shell":
+                    messages[position].program += f":{shell}"  # see `SHELL_VARIABLE`
                 if options.further_env:
-                    messages[position].env.update(_redact(env))
+                    messages[position].env.update({name: "" for name, _ in env})
                     messages[position].env[SURROUNDINGS_VARIABLE] += f":{indexes[env]}"
         return blobs, errors
 
@@ -398,7 +395,7 @@ class RuntimeEnv:
 
     def _encode(self, spec: Surroundings, modules: bytes) -> PackedEnv:
         """Encrypt `spec` and package it with `modules`, the archive whose digest is ``spec.modules``."""
-        names = _redact(self._options.env)
+        names = {name: "" for name, _ in self._options.env}
         if self._options.kind != "python" and spec == Surroundings(with_node_env=True):
             return PackedEnv()  # nothing to send
         # Nested calls inherit their parent's reload counter.

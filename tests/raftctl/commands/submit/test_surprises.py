@@ -114,3 +114,12 @@ def test_info_shows_the_shell(
     shell("run", "-d", "--array", "1-1", line := "cat <(date)")
     for noun, ident in (("task", "t1"), ("job", "j1")):
         assert f" {expected} -c {shlex.quote(line)}\n" in shell(noun, "info", ident).out
+
+
+def test_the_shell_does_not_affect_deduplication(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for login in ("/bin/sh", "/bin/bash", "/bin/zsh"):  # with sh, the request equals that of 0.4.0
+        monkeypatch.setenv("SHELL", login)
+        assert shell("run", "-d", "--request-id", "once", "date | cat").code == 0
+    assert list(cluster.tasks) == ["t1"]
