@@ -40,7 +40,12 @@ def _record_flags(command: Any) -> None:
     parse_args = command.parse_args
 
     def parse_and_record(ctx: Any, args: list[str]) -> Any:
-        extra_args = parse_args(ctx, list(args))
+        try:
+            extra_args = parse_args(ctx, list(args))
+        except Exception as error:  # typer does not export NoSuchOption
+            if suggestions := getattr(error, "possibilities", None):
+                suggestions[:] = [flag for flag in suggestions if flag not in RENAMED]
+            raise
         _, _, params = command.make_parser(ctx).parse_args(args)
         ctx.meta[__name__] = [param.opts[0] for param in params]
         return extra_args

@@ -4,6 +4,7 @@ The equivalents are static examples with upper-case placeholders. The user's arg
 semantics differ between tools, so a translated command could look right but behave differently.
 """
 
+import re
 from collections.abc import Sequence
 
 _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
@@ -11,8 +12,10 @@ _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
 
 _EQUIVALENTS = {
     "exec, salloc, time, run -i, run -it, run --rm, run --pty": "raftctl run PROGRAM",
-    "sbatch, bsub, qsub, nohup, job submit, submit -d, submit --detach": "raftctl run -d PROGRAM",
-    "parallel, xargs, run -P": "raftctl run --each-line FILE --max-running 4 PROGRAM {}",
+    "sbatch, bsub, qsub, nohup, job submit, submit -d, submit --detach, run --wrap": "raftctl run -d PROGRAM",
+    "parallel, xargs, map, run -P": "raftctl run --each-line FILE --max-running 4 PROGRAM {}",
+    "run -n, run --ntasks": "raftctl run --array 1-4 PROGRAM",
+    "run --halt": "raftctl run --each-line FILE --max-failures 1 PROGRAM {}",
     "run --cpus-per-task": "raftctl run --cpus 4 PROGRAM",
     "run --memory, run --mem-per-cpu": "raftctl run --mem 8G PROGRAM",
     "run --gres, run --gpu, run --gpus-per-task": "raftctl run --gpus 1 PROGRAM",
@@ -25,11 +28,12 @@ _EQUIVALENTS = {
     "apply, create -f": "raftctl submit --file FILE",
     "ps, ls, queue, history, sacct, qstat, container ls, get pods": "raftctl task list",
     "squeue": "raftctl task list --state pending,running",
-    "task list --failed": "raftctl task list --state failed",
+    "task list --failed, job list --state, job list --status": "raftctl task list --state failed",
     "scontrol show job, describe pod": "raftctl task info ID",
     "scancel, qdel, delete pod": "raftctl cancel ID",
+    "cancel --name": "raftctl cancel NAME",
     "attach, job cat": "raftctl logs -f ID",
-    "job progress": "raftctl wait ID",
+    "job progress, wait --for": "raftctl wait ID",
     "cluster-info, server info": "raftctl status",
     "stats": "raftctl status --watch",
     "get events": "raftctl events",
@@ -41,7 +45,7 @@ _EQUIVALENTS = {
     "config": "raftctl cluster use NAME",
     "cron, crontab, scrontab, create cronjob, run --schedule": "raftctl run -d --cron '30 2 * * *' PROGRAM",
     "crontab -l, get cronjobs": "raftctl task list --state scheduled",
-    "at, run --at, run --begin, submit --at, submit --begin": "raftctl run -d --delay 2h PROGRAM",
+    "at, run --at, run --begin": "raftctl run -d --delay 2h PROGRAM",
 }
 """Each key is a comma-separated list of command prefixes, or of commands with an unsupported option."""
 
@@ -51,4 +55,9 @@ _BY_PREFIX = {prefix: example for row, example in _EQUIVALENTS.items() for prefi
 def find_equivalent(argv: Sequence[str]) -> str:
     """Return the equivalent for the longest matching prefix of `argv`, or an empty string."""
     args = argv[1:] if argv and argv[0] in _TOOLS else argv
-    return next(filter(None, (_BY_PREFIX.get(" ".join(args[:length])) for length in (3, 2, 1))), "")
+    example = next(filter(None, (_BY_PREFIX.get(" ".join(args[:length])) for length in (3, 2, 1))), "")
+    if (
+        not example and args and args[0] == "submit"
+    ):  # like sbatch and srun, submit and run share their options
+        return re.sub(r"^raftctl run( -d)?", "raftctl run -d", find_equivalent(["run", *args[1:]]))
+    return example

@@ -37,12 +37,12 @@ async def recover(
         bool, typer.Option("--force", help="Continue even if a quorum seems able to start.")
     ] = False,
 ) -> None:
-    """Save what is left after a majority of the disks is lost.
+    """Salvage a backup after losing a majority of the disks.
 
-    Stop all nodes first. The command reads their files, also damaged ones, and writes a backup. Tasks that only the
-    lost disks know are missing in it.
+    Stop all nodes first. The command reads their files, even corrupt ones, and writes a backup. Tasks recorded only on
+    the lost disks are not recovered.
 
-    This also helps if the members are unable to apply an entry of the log. With --accept-loss, the backup contains
+    This also helps if the members cannot apply a log entry. With --accept-loss, the backup contains
     everything before this entry.
 
     `raftctl cluster up NAME --from FILE` makes a new cluster from it.

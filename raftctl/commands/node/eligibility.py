@@ -117,10 +117,10 @@ async def declare_dead(
     client: AsyncClient,
     nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="An unreachable node like n1.")],
 ) -> None:
-    """Start the tasks of unreachable nodes elsewhere at once.
+    """Requeue the tasks of unreachable nodes immediately.
 
-    Tasks that have run for long wait up to 10 minutes for their node. Use this only if the machine is off or `raftd`
-    has ended there. Otherwise, these tasks run twice at the same time.
+    Long-running tasks wait up to 10 minutes for their node. Use this only if the machine is off or `raftd`
+    has exited. Otherwise, two copies of each task run concurrently.
 
     Examples:
       raftctl node declare-dead n3

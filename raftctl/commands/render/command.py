@@ -85,7 +85,7 @@ async def render(
         typer.Option("--assemble", metavar="FILE", help="Assemble the image from this tile file."),
     ] = None,
 ) -> None:
-    """Render a picture, with one task per tile, and write it to -o FILE (.png or .exr).
+    """Render an image, with one task per tile, and write it to -o FILE (.png or .exr).
 
     After Ctrl-C the cluster continues to render; the same command with --request-id waits for it again.
 

@@ -39,7 +39,7 @@ def parse_array(text: str | None, max_failures: int, max_running: int = 0) -> Ar
     if text is None:
         for option, value in (("--max-failures", max_failures), ("--max-running", max_running)):
             if value:
-                raise UsageError(f"{option} requires a job array", f"--array 0-63 {option} {value}")
+                raise UsageError(f"{option} requires a job array", "add --array 0-63, or --each NAME=A,B,C")
         return None
     indexes, percent, limit = text.partition("%")
     ranges = [_parse_indexes(text, part) for part in indexes.split(",")]

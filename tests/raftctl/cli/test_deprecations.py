@@ -68,3 +68,7 @@ def test_the_repository_uses_no_old_spelling() -> None:
         and pattern.search(path.read_bytes())
     }
     assert users == {"deprecations.py", "test_deprecations.py"}
+
+
+def test_old_spellings_are_not_suggested(shell: Shell) -> None:
+    assert "--zone" not in shell("run", "--zome", "UTC", "true").err

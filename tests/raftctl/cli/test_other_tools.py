@@ -13,6 +13,8 @@ EXAMPLES = {
     "sbatch job.sh": "run -d PROGRAM",
     "sbatch -p gpu --wrap 'python train.py'": "run -d PROGRAM",
     "cron '0 3 * * *' ./prog": "run -d --cron '30 2 * * *' PROGRAM",
+    "submit --job-name=x job.sh": "run -d --name NAME PROGRAM",
+    "submit --dependency=afterok:1 job.sh": "run -d --after ID PROGRAM",
     "crontab -l": "task list --state scheduled",
     "nohup ./prog": "run -d PROGRAM",
     "srun --time=01:30:00 ./prog": "run --run-timeout 1h30m PROGRAM",
