@@ -71,7 +71,7 @@ else:
         for module in _MODULES if name in __all__ else ():
             if name in (found := vars(importlib.import_module(f"raftctl.{module}"))):
                 return globals().setdefault(name, found[name])
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}; try: Client().call(fn, *args)")
 
 
 def __dir__() -> list[str]:

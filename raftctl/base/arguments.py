@@ -107,6 +107,13 @@ def rename_deprecated(function: str, kwargs: dict[str, Any], parameters: Collect
         warnings.warn(message, DeprecationWarning, stacklevel=_find_stacklevel())
 
 
+def attribute_error(owner: object, name: str, default_hint: str) -> AttributeError:
+    """Return the error for an unknown attribute, suggesting related ones: ``jobs`` for ``list_jobs``."""
+    related = [other for other in dir(type(owner)) if other in name.split("_") or other.endswith(f"_{name}")]
+    hint = ", or ".join(other for other in related if not other.startswith("_")) or default_hint
+    return AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}; try: {hint}")
+
+
 def _find_stacklevel() -> int:
     """Return the ``stacklevel`` that attributes the calling function's warning to user code."""
     frame, level = sys._getframe(1), 1  # noqa: SLF001  # a documented function

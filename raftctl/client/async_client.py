@@ -17,7 +17,7 @@ from typing import Any, Never, Self, TypeVar
 from msgspec.structs import replace
 
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_call, validate_methods
-from raftctl.base.identifiers import is_id, is_job, is_task_id
+from raftctl.base.identifiers import is_job, is_task_id
 from raftctl.client import errors, wire
 from raftctl.client import models as m
 from raftctl.client.administration import Administration
@@ -101,7 +101,9 @@ class AsyncClient(Caller, FileTransfers):
 
     # --- submit and cancel --------------------------------------------------------------------------------------------
 
-    async def submit(self, submission: m.Submission, *extra_args: Never) -> m.Accepted:
+    async def submit(
+        self, /, submission: m.Submission, *extra_args: Never, **extra_kwargs: Never
+    ) -> m.Accepted:
         """Submit a task or job array and return the assigned ids.
 
         Concurrent submissions are batched into one request and one log entry. Logs a warning (`Accepted.note`) if an
@@ -112,10 +114,10 @@ class AsyncClient(Caller, FileTransfers):
             Unavailable: the request timed out, but may still be accepted. Resubmit with the same `request_id` to avoid
                 a duplicate.
         """
-        if extra_args:  # mistaken for `RaftExecutor.submit(fn, *args)`
+        if extra_args or extra_kwargs:  # mistaken for `RaftExecutor.submit(fn, *args, **kwargs)`
             raise wire.submission_type_error(submission, *extra_args)
         if getattr(submission, "after", None):
-            submission = await self._resolve_after(submission)
+            submission = await selectors.resolve_after(self, submission)
         [accepted] = await self._submit_many([submission], None)
         if isinstance(accepted, Exception):
             raise accepted
@@ -139,17 +141,8 @@ class AsyncClient(Caller, FileTransfers):
             Unavailable: see `submit`.
             UnknownName: a name in `Submission.after` matches nothing. No task is submitted.
         """
-        resolved = [await self._resolve_after(item) if item.after else item for item in submissions]
+        resolved = [await selectors.resolve_after(self, item) for item in submissions]
         return await self._submit_many(resolved, timeout)
-
-    async def _resolve_after(self, submission: m.Submission) -> m.Submission:
-        if all(is_id(dependency.id) for dependency in submission.after):
-            return submission
-        after = []
-        for dependency in submission.after:
-            for resolution in await selectors.resolve(self, [dependency.id]):
-                after += resolution.dependencies(dependency.condition)
-        return replace(submission, after=after)
 
     async def _submit_many(
         self, submissions: Sequence[m.Submission], timeout: Duration | None
@@ -187,7 +180,8 @@ class AsyncClient(Caller, FileTransfers):
 
     async def submit_graph(self, graph: m.Graph, *, timeout: Duration | None = None) -> m.Accepted:
         """Atomically submit a task graph (DAG) as one job, and return the assigned ids. Raises like `submit`."""
-        tasks = [replace(task, submission=await self._resolve_after(task.submission)) for task in graph.tasks]
+        resolve = partial(selectors.resolve_after, self)
+        tasks = [replace(task, submission=await resolve(task.submission)) for task in graph.tasks]
         graph = replace(graph, tasks=tasks, request_id=graph.request_id or new_request_id())
         request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph))
         submissions = [task.submission for task in graph.tasks]
@@ -552,6 +546,7 @@ class AsyncClient(Caller, FileTransfers):
         newest_first: bool = False,
         stale: bool = False,
         source: FollowerReads | None = None,
+        missing_ok: bool = False,
     ) -> AsyncGenerator[m.Task, None]:
         """Yield the tasks that match all filters, fetching pages lazily.
 
@@ -569,14 +564,10 @@ class AsyncClient(Caller, FileTransfers):
             newest_first: reverse the default oldest-first order.
             stale: see `task`.
             source: read from this follower (see `from_follower`). Implies `stale`.
+            missing_ok: yield nothing for an unknown `job_id`, instead of raising `JobNotFound`.
         """
         stale = stale or source is not None
-        ids: list[str] = []
-        for item in await selectors.resolve(
-            self, () if task_ids is None else selectors.as_list(task_ids), stale=stale
-        ):
-            for ident in item.ids:
-                ids += await self.current_task_ids(ident, stale=stale) if is_job(ident) else [ident]
+        ids = [] if task_ids is None else await selectors.resolve_tasks(self, task_ids, stale=stale)
         if task_ids is not None and not ids:
             return  # an empty filter would match all tasks
         request = pb.ListRequest(
@@ -593,10 +584,13 @@ class AsyncClient(Caller, FileTransfers):
             options=pb.ReadOptions(stale=stale),
         )
         pages = paginate(source or self._sender, lambda s: s.scheduler.List, request, limit)
+        task = None
         async with aclosing(pages):
             async for page in pages:
                 for task in wire.decode_tasks(page):
                     yield task
+        if task is None and job_id and not missing_ok:
+            await self._read_job(request.job_id, stale=stale)  # raises if the job is unknown
 
     async def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> m.Status:
         """Return the cluster status: nodes, running tasks and the queue.
@@ -652,9 +646,15 @@ class AsyncClient(Caller, FileTransfers):
             to_index: the last log index, inclusive. 0 watches forever.
             job_id: only changes to this job's tasks.
             task_id: only changes to this task.
+
+        Raises:
+            TaskNotFound, JobNotFound: an id is unknown. Not checked with `from_index`, which can replay evicted work.
         """
         job_id = await selectors.resolve_job(self, job_id) if job_id else ""
         task_ids = [await selectors.resolve_task(self, task_id)] if task_id else []
+        if not from_index and (job_id or task_ids):  # an unknown id would block forever
+            _, index = await (self._read_task(task_ids[0]) if task_ids else self._read_job(job_id))
+            from_index = index + 1
         async with aclosing(
             self._watcher.watch(from_index, WatchFilter(job_id, task_ids, to_index))
         ) as batches:

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import threading
 import warnings
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -34,7 +35,7 @@ from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import CallSubmitter
-from raftctl.client.models import Accepted
+from raftctl.client.models import Accepted, Submission
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.program.runtime_env import RuntimeEnv
@@ -70,9 +71,12 @@ class Connection:
         self._target = endpoints.place
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
 
-    def attach(self, thread: LoopThread) -> None:
+    def attach(
+        self, thread: LoopThread, resolve_after: Callable[[Submission], Coroutine[Any, Any, Submission]]
+    ) -> None:
         """Use a blocking client's event loop."""
         self.thread, self.driver.loop, self.driver.thread_id = thread, thread.loop, thread.ident
+        self.maps.resolve_after = lambda submission: thread.run(resolve_after(submission))
 
     def create_submitter(self, **options: Any) -> CallSubmitter:
         """Return a submitter for function calls. See `Caller.with_options` for the options."""
@@ -108,11 +112,11 @@ class Connection:
 
     def abandon(self) -> None:
         """Close a garbage-collected client once its futures are done. Runs on any thread, so it must not block."""
-        if self.fork_guard.is_owner:
+        if not self.fork_guard.is_owner:
+            _inherited.append(self)
+        elif not self.thread.loop.is_closed():  # Ctrl-C during `close` leaves the finalizer attached
             self.driver.call_soon(self._close_when_idle)
             warnings.warn(f"unclosed <Client {self.driver}>", ResourceWarning, stacklevel=3)
-        else:
-            _inherited.append(self)
 
     def _close_when_idle(self) -> None:
         if self.driver.pending_count or self.maps.runners:

@@ -55,7 +55,7 @@ class TaskCancelled(TaskFailed, CancelledError):
 
 
 class ClusterLost(Unavailable, BrokenExecutor):
-    """The cluster was unreachable for `unreachable_timeout_s`, so all futures failed. Tasks may still be running."""
+    """The cluster was unreachable for `unreachable_timeout`, so all futures failed. Tasks may still be running."""
 
     code = ""
 

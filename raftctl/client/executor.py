@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 
-from raftctl.base.arguments import Duration, to_s, validate_call
+from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
 from raftctl.client.calls.chunks import ChunkDriver
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, add_inline_callback
@@ -175,6 +175,13 @@ class RaftExecutor(concurrent.futures.Executor):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._pool}>"
+
+    if not TYPE_CHECKING:  # type checkers would accept misspelled names
+
+        def __getattr__(self, name: str) -> object:
+            raise attribute_error(
+                self, name, "submit or map; set options with RaftExecutor(cpus=2, retries=3)"
+            )
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)`` on the cluster and return its future immediately.

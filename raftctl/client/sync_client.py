@@ -22,6 +22,7 @@ from raftctl.client.calls.futures import Future, collect_results, wait_all
 from raftctl.client.calls.progress import CallProgress, show_progress
 from raftctl.client.connection import get_connection
 from raftctl.client.process.loop_thread import LoopThread, guard_callback
+from raftctl.client.reads.selectors import resolve_after
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 
@@ -169,7 +170,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         self._thread = LoopThread()
         self._async = self._thread.run(connect())
         self._connection = get_connection(self._async)
-        self._connection.attach(self._thread)
+        self._connection.attach(self._thread, functools.partial(resolve_after, weakref.proxy(self._async)))
         super().__init__(self._connection.maps, self._connection.runtime_env)
         self.admin = BlockingAdministration(self._async.admin, self._thread)
         # Track `admin`, which lives at least as long as the client, and remains usable without it.

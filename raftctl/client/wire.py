@@ -153,10 +153,17 @@ def submission_type_error(value: object, *args: object) -> TypeError:
     if callable(value):
         arguments = (getattr(value, "__name__", reprlib.repr(value)), *map(reprlib.repr, args))
         return TypeError(f"submit does not call functions; try: call({', '.join(arguments)})")
+    if isinstance(value, str) and " " in value:
+        value = ["sh", "-c", value]
+    if isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):
+        example = f"Submission('shell', {value!r})"
+        return TypeError(
+            f"submit requires a Submission, which also takes the options; try: submit({example})"
+        )
     if isinstance(value, str):
         example = f"Submission({value!r}{f', {reprlib.repr(args)}' if args else ''})"
         return TypeError(f"submit requires a Submission, not a kind name; try: submit({example})")
-    return TypeError("submit requires one Submission; try: submit(Submission('shell', ('echo', 'hello')))")
+    return TypeError("submit requires one Submission; try: submit(Submission('shell', ['ls'], cpus=2))")
 
 
 def task_count(message: pb.Submission) -> int:

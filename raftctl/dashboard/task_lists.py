@@ -67,6 +67,7 @@ class TaskQueries:
             limit=limit,
             newest_first=True,
             source=None if limit is None else self._follower,
+            missing_ok=True,
         )
 
     async def list_rows(self, query: TaskFilter) -> Data:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from raftctl.base.arguments import attribute_error
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.named_map import MapRegistry, NamedMap
 from raftctl.client.calls.submitter import DEFAULT_TEMPLATE, CallSubmitter
@@ -27,6 +28,13 @@ class Caller:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._submitter.maps.driver}>"
+
+    if not TYPE_CHECKING:  # type checkers would accept misspelled names
+
+        def __getattr__(self, name: str) -> object:
+            raise attribute_error(
+                self, name, "call(fn), client.submit(submission), or client.status() for nodes"
+            )
 
     def call(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)`` on the cluster and return its future immediately.

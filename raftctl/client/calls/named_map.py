@@ -22,7 +22,7 @@ from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.map_input import MapInput
-from raftctl.client.models import Accepted, BlobRef, Task, TaskState
+from raftctl.client.models import Accepted, BlobRef, Submission, Task, TaskState
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.program.runtime_env import PackedEnv
 from raftctl.client.reads.pagination import paginate
@@ -42,6 +42,7 @@ class MapRegistry:
     Attributes:
         on_accepted: called when the cluster accepts a map.
         runners: the background task for each unfinished map.
+        resolve_after: resolves the names in `Submission.after`. Only a blocking client can wait for that.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class MapRegistry:
         self.watcher = Watcher(sender.router, sender.timeout_s, driver.notifier)
         self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
         self.runners: dict[NamedMap, asyncio.Task[None]] = {}
+        self.resolve_after: Callable[[Submission], Submission] | None = None
         self.is_closed = False
 
     async def list_tasks(self, request: pb.ListRequest) -> AsyncGenerator[Task, None]:

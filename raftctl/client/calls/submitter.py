@@ -123,9 +123,11 @@ class CallSubmitter:
             raise TypeError(f"unknown call option {name!r}; try: {', '.join(sorted(valid_names))}")
         parsed = Submission("python", **{name: options[name] for name in valid_names & options.keys()})
         wire.encode_submission(parsed)  # validate once instead of failing every call
-        for name in (dep.id for dep in parsed.after if not is_id(dep.id)):  # a lookup would block
-            hint = f"after=client.task({name!r}), or client.job({name!r})"
-            raise InvalidRequest(f"invalid dependency {name!r} for a call: expected an id or object", hint)
+        if names := [dep.id for dep in parsed.after if not is_id(dep.id)]:
+            if self.maps.resolve_after is None:
+                hint = f"after=await client.task({names[0]!r}), or await client.job({names[0]!r})"
+                raise InvalidRequest(f"cannot look up {names[0]!r} without blocking the event loop", hint)
+            parsed = self.maps.resolve_after(parsed)
         options = {name: getattr(parsed, name, value) for name, value in options.items()}
         env_names = {"cwd", "inherit_env", "env", "send_modules", "forward_output", "setup"}
         env_options: dict[str, Any] = {name: options.pop(name) for name in env_names & options.keys()}

@@ -17,8 +17,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from contextlib import aclosing, suppress
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from raftctl.base.durations import format_age
-from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_job, parse_id
+from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_id, is_job, parse_id
 from raftctl.base.record import Record
 from raftctl.client.errors import InvalidRequest, NotFound, Rejected, TaskNotFound, Unavailable, UnknownName
 from raftctl.client.models import (
@@ -28,6 +30,7 @@ from raftctl.client.models import (
     Dependency,
     Job,
     Selector,
+    Submission,
     Task,
     TaskState,
     WhoAmI,
@@ -186,6 +189,28 @@ async def resolve_job(client: TaskReader, selector: Selector, *, stale: bool = F
     if job_id := ident if is_job(ident) else (await client.task(ident, stale=stale)).job_id:
         return job_id
     raise InvalidRequest(f"{ident} is a task that belongs to no job", f"raftctl task info {ident}")
+
+
+async def resolve_tasks(
+    client: TaskReader, items: Selector | Iterable[Selector], *, stale: bool
+) -> list[str]:
+    """Resolve selectors to task ids. A job selects its tasks."""
+    ids: list[str] = []
+    for resolution in await resolve(client, as_list(items), stale=stale):
+        for ident in resolution.ids:
+            ids += await client.current_task_ids(ident, stale=stale) if is_job(ident) else [ident]
+    return ids
+
+
+async def resolve_after(client: TaskReader, submission: Submission) -> Submission:
+    """Resolve the selectors in `Submission.after` to ids."""
+    if all(is_id(dependency.id) for dependency in submission.after):
+        return submission
+    after = []
+    for dependency in submission.after:
+        for resolution in await resolve(client, [dependency.id]):
+            after += resolution.dependencies(dependency.condition)
+    return replace(submission, after=after)
 
 
 def as_list(items: Selector | Iterable[Selector]) -> list[Selector]:

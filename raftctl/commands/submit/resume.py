@@ -247,7 +247,8 @@ async def _find_lost_results(client: AsyncClient, tasks: Sequence[Task]) -> set[
 
 async def _count_unfinished(client: AsyncClient, job_id: str) -> int:
     """Count the job's unfinished tasks that have a record."""
-    return len([1 async for _ in client.tasks(job_id=job_id, states=[TaskState.PENDING, TaskState.RUNNING])])
+    tasks = client.tasks(job_id=job_id, states=[TaskState.PENDING, TaskState.RUNNING], missing_ok=True)
+    return len([1 async for _ in tasks])
 
 
 async def _fetch_upstream(client: AsyncClient, job_id: str) -> dict[int | None, str]:

@@ -141,7 +141,7 @@ async def print_outputs(
     is_empty = True
     for ident in ids:
         if is_job(ident):
-            tasks = [task async for task in client.tasks(states=states, job_id=ident)]
+            tasks = [task async for task in client.tasks(states=states, job_id=ident, missing_ok=True)]
             warn_evicted(await client.job(ident))
         else:
             tasks = [await client.task(ident)]

@@ -235,7 +235,7 @@ async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
     """Fetch a job's failed tasks, grouped by failure reason."""
     if not job.failed:
         return []
-    failed = client.tasks(states=[TaskState.FAILED], job_id=job.job_id, limit=MAX_FAILURES)
+    failed = client.tasks(states=[TaskState.FAILED], job_id=job.job_id, limit=MAX_FAILURES, missing_ok=True)
     return group_failures([task async for task in failed])
 
 
@@ -251,7 +251,9 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequ
     incomplete: list[str] = []
     for item in finished:
         records = (
-            [item] if isinstance(item, Task) else [task async for task in client.tasks(job_id=item.job_id)]
+            [item]
+            if isinstance(item, Task)
+            else [task async for task in client.tasks(job_id=item.job_id, missing_ok=True)]
         )
         if isinstance(item, Job) and len(records) < item.total:
             incomplete.append(item.job_id)

@@ -19,7 +19,6 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
-FILTERS = ("tasks", "watch")  # here an unknown id matches nothing
 REQUIRED = {"priority": 1, "name": "INT", "attempt": 1, "directory": "unused", "task_ids": "t1", "ids": "t1"}
 
 
@@ -40,7 +39,7 @@ def invoke(client: Client, method: str, name: str, value: object) -> Any:
     function = getattr(client, method)
     parameters = inspect.signature(function).parameters
     kwargs = {key: REQUIRED.get(key) for key, item in parameters.items() if item.default is item.empty}
-    kwargs |= {name: value} | ({"from_index": 1, "to_index": 1} if method == "watch" else {})
+    kwargs |= {name: value} | ({"to_index": 1} if method == "watch" else {})
     args = [kwargs.pop(key) for key, item in parameters.items() if item.kind is item.VAR_POSITIONAL]
     result = function(*args, **kwargs)
     return list(result) if isinstance(result, Iterator) else result
@@ -77,7 +76,7 @@ def test_all_selectors_have_the_same_outcome(
         assert outcome(selector) == expected
 
 
-@pytest.mark.parametrize(("method", "name"), [case for case in SELECTORS if case[0] not in FILTERS])
+@pytest.mark.parametrize(("method", "name"), [case for case in SELECTORS if case != ("tasks", "task_ids")])
 def test_unknown_ids_raise(client: Client, method: str, name: str) -> None:
     with pytest.raises(errors.NotFound):
         invoke(client, method, name, "j99" if name == "job_id" else "t99")
@@ -88,9 +87,7 @@ def test_known_ids_are_processed_before_raising(client: Client) -> None:
     with pytest.raises(errors.TaskNotFound):
         client.cancel("t99", accepted)
     assert client.task(accepted).state is TaskState.CANCELLED
-    assert [method for method, _ in find_parameters("missing_ok")] == [
-        *dict(find_parameters(r"^\*.*Selector"))
-    ]
+    assert dict(find_parameters("missing_ok")).keys() >= dict(find_parameters(r"^\*.*Selector")).keys()
 
 
 def test_dependencies_and_futures_are_selectors(client: Client) -> None:
@@ -101,8 +98,12 @@ def test_dependencies_and_futures_are_selectors(client: Client) -> None:
     submitted.append(client.submit_graph(Graph([GraphTask(submission)])))
     expected = (Dependency("t2", Condition.ANY), Dependency("t3"))
     assert [task.waiting_for for task in client.tasks(task_ids=submitted)] == [expected] * 3
-    with pytest.raises(errors.InvalidRequest, match="'x'"):
-        client.with_options(after="x")
+
+
+async def test_async_calls_cannot_look_up_names(cluster: ThreadedCluster) -> None:
+    async with make_client(cluster) as client:
+        with pytest.raises(errors.InvalidRequest, match="'x'"):
+            client.with_options(after="x")
 
 
 def test_a_wait_timeout_is_a_picklable_timeout_error(client: Client) -> None:

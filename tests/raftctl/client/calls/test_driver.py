@@ -155,6 +155,18 @@ def test_an_option_that_cannot_be_sent_is_refused_at_once(client: Client, option
         client.with_options(**option)
 
 
+@pytest.mark.parametrize(("guess", "hint"), [("list_jobs", "jobs"), ("options", "with_options")])
+def test_an_unknown_method_suggests_a_related_one(client: Client, guess: str, hint: str) -> None:
+    with pytest.raises(AttributeError, match=f"try: {hint}$"):
+        getattr(client, guess)
+
+
+def test_a_call_can_depend_on_a_name(client: Client) -> None:
+    first = client.submit(Submission("noop", name="first", delay=3600))
+    future = client.with_options(after="first").call(add, 1, 2)
+    assert [dependency.id for dependency in client.task(future).waiting_for] == [first.task_id]
+
+
 def test_only_callables_can_be_called(client: Client) -> None:
     with pytest.raises(TypeError, match="not callable"):
         client.call(3)  # type: ignore[arg-type]  # invalid on purpose
@@ -168,6 +180,8 @@ def test_an_argument_of_a_wrong_type_is_refused_with_the_right_call(client: Clie
         (lambda: untyped.submit_many(["noop"]), "must be a list of Submission, but it contains str"),
         (lambda: untyped.submit(pow, 2, 3), "try: call(pow, 2, 3)"),
         (lambda: untyped.submit(Submission("noop"), 1), "submit requires one Submission"),
+        (lambda: untyped.submit("ls -l"), "Submission('shell', ['sh', '-c', 'ls -l'])"),
+        (lambda: untyped.submit(["ls"], cpus=2), "Submission('shell', ['ls'])"),
         (lambda: untyped.call("noop"), "try: Client().submit(Submission("),
     )
     for call, advice in mistakes:
