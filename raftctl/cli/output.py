@@ -182,9 +182,12 @@ class _ProgressLine:
 
     def __init__(self) -> None:
         self._live: Live | None = None
+        self.is_suspended = False
 
     def show(self, renderable: RenderableType) -> None:
         """Update the line, creating it if necessary."""
+        if self.is_suspended:
+            return
         if self._live is not None:
             self._live.update(renderable)
             return
@@ -211,6 +214,16 @@ _REFRESHES_PER_S = 12.5
 """Fast enough to animate a spinner."""
 
 _progress_line = _ProgressLine()
+
+
+@contextlib.contextmanager
+def suspend_progress() -> Iterator[None]:
+    """Stop updating the progress line while another thread prints, since it would overwrite a partial line."""
+    _progress_line.is_suspended = True
+    try:
+        yield
+    finally:
+        _progress_line.is_suspended = False
 
 
 @contextlib.contextmanager

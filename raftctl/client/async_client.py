@@ -655,9 +655,8 @@ class AsyncClient(Caller, FileTransfers):
         if not from_index and (job_id or task_ids):  # an unknown id would block forever
             _, index = await (self._read_task(task_ids[0]) if task_ids else self._read_job(job_id))
             from_index = index + 1
-        async with aclosing(
-            self._watcher.watch(from_index, WatchFilter(job_id, task_ids, to_index))
-        ) as batches:
+        scope = WatchFilter(job_id, task_ids, to_index)
+        async with aclosing(self._watcher.watch(from_index, scope)) as batches:
             async for batch in batches:
                 yield batch
 
@@ -669,6 +668,7 @@ class AsyncClient(Caller, FileTransfers):
         timeout: Duration | None = None,
         on_ended: Callable[[m.Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
+        on_update: Callable[[m.Task], None] | None = None,
     ) -> list[m.Task]:
         """Wait for tasks to finish.
 
@@ -679,6 +679,7 @@ class AsyncClient(Caller, FileTransfers):
             timeout: seconds to wait. None waits forever.
             on_ended: called with each task as it finishes or, for a job in `task_ids`, when the whole job does.
             on_interruption: called with the reason if the connection is lost. The client reconnects and keeps waiting.
+            on_update: called with each observed state of a task, before `on_ended`. Not called for a job in `task_ids`.
 
         Returns:
             The tasks, in the order of `task_ids`. With `job_id`, tasks that were cancelled before their record was
@@ -692,7 +693,7 @@ class AsyncClient(Caller, FileTransfers):
 
         async def wait_tasks(ids: Sequence[str], job: str = "") -> list[m.Task]:
             read = partial(self._read_tasks, job)
-            finished = await self._watcher.wait_tasks(ids, job, read, on_ended, on_interruption)
+            finished = await self._watcher.wait_tasks(ids, job, read, on_ended, on_interruption, on_update)
             return [finished[task_id] for task_id in ids if task_id in finished]
 
         async with wait_timeout(to_s(timeout), targets):

@@ -330,7 +330,12 @@ class SlotPool(SlotPort):
         if attempt in self._outputs:
             return
         assignment = attempt.assignment
-        output = self._logs.begin(assignment.task_id, assignment.attempt, complete=assignment.complete_output)
+        output = self._logs.begin(
+            assignment.task_id,
+            assignment.attempt,
+            complete=assignment.complete_output,
+            job_id=assignment.job_id,
+        )
         self._outputs[attempt] = output
         if limit_bytes := self._config.node.task_output_bytes:
             reason = limit_error(limit_bytes, "bytes of output", "task_output_bytes")

@@ -21,6 +21,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from raftd.errors import InvalidRequest, LogsGone
+from raftd.output.segments import Segment
 from raftd.output.store import (
     MAX_ATTEMPTS,
     MAX_BYTES,
@@ -28,7 +29,6 @@ from raftd.output.store import (
     Locator,
     OutputReader,
     OutputStore,
-    Segment,
     SegmentMap,
 )
 

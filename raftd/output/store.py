@@ -20,7 +20,6 @@ Attempts that were still running at a crash are marked finished at the next star
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import math
 import os
@@ -31,13 +30,13 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
 from raftd.errors import LogsGone
+from raftd.output.segments import TAIL_SEGMENTS, Segment, SegmentWriter
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 
 log = logging.getLogger(__name__)
@@ -48,8 +47,7 @@ STREAMS = (STDOUT, STDERR)
 
 _ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|.)?")
 _MAX_LINE = 200
-_TAIL_SEGMENTS = 2
-_MAX_LINE_BYTES = 4096
+_RECHECK_S = 0.25  # how often a blocked ArrayOutput checks its job's backlog and stall timeout
 MAX_ATTEMPTS = 10_000
 MAX_BYTES = 256 * 1024 * 1024
 CLIENT_TIMEOUT_S = 600.0
@@ -58,6 +56,9 @@ CLIENT_TIMEOUT_S = 600.0
 The timeout is generous because gRPC drops a client that was suspended with Ctrl-Z after about 80 s of missed pings, and
 a client machine may be asleep or offline for several minutes.
 """
+
+ARRAY_STALL_S = 60.0
+"""How long a job's tasks may be blocked on this node while their client reads none of them. See ``ArrayOutput``."""
 
 MAX_UNREAD_OUTPUTS = 1_000
 UNREAD_FACTOR = 4
@@ -70,133 +71,6 @@ _NAME = re.compile(r"t([0-9]+)\.([0-9]+)\.(stdout|stderr)(?:\.([0-9]+))?")
 
 AttemptKey = tuple[int, int]
 """Task id and attempt number."""
-
-
-@dataclass(slots=True)
-class Segment:
-    """A contiguous byte range of a stream.
-
-    Attributes:
-        start: the offset in the stream.
-        size: the length in bytes; 0 only for the end-of-stream marker that follows a failed final write.
-    """
-
-    start: int
-    size: int = 0
-
-    @property
-    def end(self) -> int:
-        """The exclusive end offset."""
-        return self.start + self.size
-
-
-SegmentPath = Callable[[int], Path]
-"""Maps a segment's start offset to its file."""
-
-
-class SegmentWriter:
-    """Writes a stream to rotating segment files, retaining only the head and tail.
-
-    Args:
-        limit_bytes: the maximum total size on disk.
-        segments: segments recovered from a previous run.
-
-    Attributes:
-        segments: the segments on disk, in order. Readers share this list.
-        position: the stream length so far, including dropped bytes.
-    """
-
-    __slots__ = ("_fd", "_limit", "_path", "_retain_from", "position", "segments")
-
-    def __init__(self, path: SegmentPath, limit_bytes: int, segments: list[Segment] | None = None) -> None:
-        self.segments = segments or []
-        self.position = self.segments[-1].end if self.segments else 0
-        self._path = path
-        self._limit = limit_bytes
-        self._retain_from = math.inf
-        self._fd = -1
-
-    def retain_from(self, position: float) -> None:
-        """Retain everything from ``position`` on, even beyond ``limit_bytes``. Infinity restores normal rotation."""
-        self._retain_from = position
-        self._rotate()
-
-    def write(self, data: bytes) -> None:
-        """Append to the stream.
-
-        Raises:
-            OSError: some data was dropped. Later writes may succeed, for example once disk space is freed.
-        """
-        start = 0
-        while start < len(data):
-            try:
-                size, is_full = self._append(data, start)
-            except OSError:
-                self.position += len(data) - start
-                self._close_segment()
-                raise
-            self.position += size
-            start += size
-            if is_full:
-                self._close_segment()
-            self._rotate()
-
-    def close(self) -> None:
-        """Close the stream.
-
-        If the last write failed, the files are shorter than the stream. An empty marker segment then records the true
-        length in its file name.
-
-        Raises:
-            OSError: the marker cannot be created.
-        """
-        self._close_segment()
-        if self.position > (self.segments[-1].end if self.segments else 0):
-            self._path(self.position).touch(0o600)
-            self.segments.append(Segment(self.position))
-
-    def _rotate(self) -> None:
-        while len(self.segments) > 1 + _TAIL_SEGMENTS and self.segments[1].end <= self._retain_from:
-            self._path(self.segments.pop(1).start).unlink(missing_ok=True)
-
-    def _append(self, data: bytes, start: int) -> tuple[int, bool]:
-        """Write as much of ``data[start:]`` as fits in the current segment. Returns the same as ``_split``."""
-        if self._fd < 0:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
-            self._fd = os.open(self._path(self.position), flags, 0o600)
-            self.segments.append(Segment(self.position))
-        size, is_full = self._split(data, start)
-        written = os.write(self._fd, memoryview(data)[start : start + size])
-        self.segments[-1].size += written
-        if written < size:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        return size, is_full
-
-    def _close_segment(self) -> None:
-        """Close the current segment, deleting it if it is empty."""
-        if self._fd < 0:
-            return
-        os.close(self._fd)
-        self._fd = -1
-        if not self.segments[-1].size:
-            self._path(self.segments.pop().start).unlink(missing_ok=True)
-
-    def _split(self, data: bytes, start: int) -> tuple[int, bool]:
-        """Return how many bytes fit in the current segment, and whether they fill it.
-
-        A full segment is extended to the next line break, so that rotation drops only whole lines.
-        """
-        slack = min(_MAX_LINE_BYTES, self._limit // 16)
-        capacity = self._limit // (2 if len(self.segments) == 1 else 2 * _TAIL_SEGMENTS) - slack
-        free = capacity - self.segments[-1].size
-        if len(data) - start <= free:
-            return len(data) - start, False
-        low, high = start + max(free - 1, 0), start + free + slack
-        for separator in (b"\n", b"\r"):  # a progress bar may contain only "\r"
-            index = data.find(separator, low, high)
-            if index >= 0:
-                return index + 1 - start, True
-        return min(high, len(data)) - start, high <= len(data)
 
 
 SegmentMap = Mapping[str, list[Segment]]
@@ -386,6 +260,10 @@ class CompleteOutput(AttemptOutput):
         )
 
     @property
+    def _needs_buffer(self) -> bool:
+        return self._has_client and self.unread_bytes > 0
+
+    @property
     def has_reader(self) -> bool:
         """Whether a client is currently connected."""
         return self._reader_count > 0
@@ -465,7 +343,7 @@ class CompleteOutput(AttemptOutput):
             callback()
         if not self.ended or self._finalized:
             return
-        if self._has_client and self.unread_bytes:
+        if self._needs_buffer:
             self._store.enforce_unread_limits()
             return
         self._finalized = True
@@ -485,6 +363,55 @@ class CompleteOutput(AttemptOutput):
         if is_new and self._has_client:
             writer.retain_from(0)
         return writer
+
+
+class ArrayOutput(CompleteOutput):
+    """Lossless output for one task of a job, whose tasks all share one client.
+
+    The job's finished, unread output also counts towards backpressure, or a series of short tasks would outrun a slow
+    client. The tasks share one stall timeout, so a dead client delays the job once, not once per task.
+    """
+
+    __slots__ = ("_recheck", "job_id")
+
+    def __init__(self, store: OutputStore, key: AttemptKey, limit_bytes: int, job_id: int) -> None:
+        super().__init__(store, key, limit_bytes)
+        self.job_id = job_id
+        self._recheck: asyncio.TimerHandle | None = None
+
+    @property
+    def _needs_buffer(self) -> bool:
+        # Normal retention holds thousands of short outputs, and replicates them without waiting for the client.
+        return self._has_client and self.unread_bytes > self._limit // 64
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the program must block until the client catches up with this task or its job."""
+        return super().is_full or (self._needs_buffer and self._store.is_backlogged(self.job_id))
+
+    def pause_if_full(self, callback: Callable[[], None]) -> bool:
+        """See ``AttemptOutput.pause_if_full``."""
+        if not self.is_full:
+            return False
+        loop = asyncio.get_running_loop()
+        if loop.time() >= self._store.stall_deadlines.setdefault(self.job_id, loop.time() + ARRAY_STALL_S):
+            self.drop_client()
+            return False
+        if self._recheck is not None:
+            self._recheck.cancel()
+        self._recheck = loop.call_later(_RECHECK_S, self._finalize)
+        self._waiters.append(callback)
+        return True
+
+    def confirm(self, positions: Mapping[str, int]) -> None:
+        """Record the client's progress, which also resets the job's stall timeout."""
+        self._store.stall_deadlines.pop(self.job_id, None)
+        super().confirm(positions)
+
+    def release(self) -> None:
+        """Disable backpressure for the whole job, until a client acknowledges output again."""
+        self._store.stall_deadlines[self.job_id] = -math.inf
+        super().release()
 
 
 Locator = Callable[[str, int], tuple[Path, int]]
@@ -579,6 +506,7 @@ class OutputStore:
         self.directory = directory
         self.unread_limit_bytes = unread_limit_bytes
         self.client_timeout_s = client_timeout_s
+        self.stall_deadlines: dict[int, float] = {}  # by job id, in event loop time; see ArrayOutput
         self._free_bytes = free_bytes
         self._limit = limit_bytes
         self._max_attempts = max_attempts
@@ -611,19 +539,23 @@ class OutputStore:
             if key in finished:
                 self._finished[key] = FinishedOutput(recovered[key], mtimes[key])
                 self._total_bytes += _total_size(recovered[key])
-            elif any(len(segments) > 1 + _TAIL_SEGMENTS for segments in recovered[key].values()):
+            elif any(len(segments) > 1 + TAIL_SEGMENTS for segments in recovered[key].values()):
                 self._running[key] = CompleteOutput(self, key, self._limit, recovered[key])
             else:
                 self._add(key, recovered[key])
         self._evict_oldest()
 
-    def begin(self, task_id: int, attempt: int, *, complete: bool = False) -> AttemptOutput:
+    def begin(
+        self, task_id: int, attempt: int, *, complete: bool = False, job_id: int | None = None
+    ) -> AttemptOutput:
         """Create the output sink for an attempt that is about to start."""
         key = (task_id, attempt)
         self._remove(key)
-        output = (CompleteOutput if complete else AttemptOutput)(self, key, self._limit)
-        self._running[key] = output
-        return output
+        if complete and job_id is not None:
+            self._running[key] = ArrayOutput(self, key, self._limit, job_id)
+        else:
+            self._running[key] = (CompleteOutput if complete else AttemptOutput)(self, key, self._limit)
+        return self._running[key]
 
     def open(self, task_id: int, attempt: int) -> OutputReader:
         """Return a reader for a local attempt's output.
@@ -667,6 +599,12 @@ class OutputStore:
     def unread(self) -> list[CompleteOutput]:
         """Finished outputs that are still buffered for their clients. They are not replicated until consumed."""
         return [item for item in self._running.values() if isinstance(item, CompleteOutput) and item.ended]
+
+    def is_backlogged(self, job_id: int) -> bool:
+        """Return whether a job's finished, unread output is approaching the limits at which it would be dropped."""
+        outputs = [item for item in self.unread if isinstance(item, ArrayOutput) and item.job_id == job_id]
+        total_bytes = sum(output.unread_bytes for output in outputs)
+        return total_bytes >= self.unread_limit_bytes or len(outputs) * UNREAD_FACTOR >= MAX_UNREAD_OUTPUTS
 
     def disk_is_nearly_full(self) -> bool:
         """Return whether the remaining disk space is reserved for other data, such as the Raft log."""

@@ -133,7 +133,7 @@ async def _read_from(
                 confirmed_bytes = read_bytes
     if request.consume and sum(cursor.offsets()) > confirmed_bytes:
         # Best effort: the caller already has all output, and the node eventually times out.
-        with contextlib.suppress(errors.Unavailable):
+        with contextlib.suppress(errors.RaftdError):
             await _confirm(router, address, request, cursor)
 
 

@@ -137,6 +137,7 @@ class Watcher:
         read_tasks: Callable[[Sequence[str]], Awaitable[tuple[list[Task], int]]],
         on_ended: Callable[[Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
+        on_update: Callable[[Task], None] | None = None,
     ) -> dict[str, Task]:
         """Wait indefinitely for the tasks to finish, and return them by id.
 
@@ -147,6 +148,7 @@ class Watcher:
             read_tasks: returns the tasks and the applied index of that read.
             on_ended: called with each task as it finishes.
             on_interruption: called with the reason when the connection is lost. The wait continues.
+            on_update: called with each observed state of a task, up to its final one.
         """
         unfinished_ids = set(task_ids)
         finished: dict[str, Task] = {}
@@ -156,6 +158,8 @@ class Watcher:
         def observe(task: Task) -> None:
             if task.task_id in unfinished_ids:
                 wire.reject_schedule(task)
+                if on_update is not None:
+                    on_update(task)
             if task.state.terminal and task.task_id in unfinished_ids:
                 unfinished_ids.discard(task.task_id)
                 finished[task.task_id] = task

@@ -31,6 +31,7 @@ from raftctl.client.models import (
     MAX_REUSED,
     Accepted,
     Condition,
+    Job,
     ReusedTask,
     Submission,
     Task,
@@ -42,7 +43,7 @@ from raftctl.client.program.runtime_env import runtime_env_digest
 from raftctl.client.reads import selectors
 from raftctl.commands.submit.send import RESUME_ID_PREFIX, prepare_for_wait, print_ids, send
 from raftctl.commands.submit.shell_values import build_comparable_argv
-from raftctl.commands.waiting.downloads import Downloader
+from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.messages import (
     format_submitted,
     report_detached,
@@ -51,7 +52,6 @@ from raftctl.commands.waiting.messages import (
     warn_unschedulable,
 )
 from raftctl.commands.waiting.progress import watch_for_pause
-from raftctl.commands.waiting.task_output import print_as_completed, raise_if_incomplete
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.discovery import last
 from raftctl.errors import CliError
@@ -294,19 +294,16 @@ async def _submit_missing(
 
 
 async def resume(
-    options: GlobalOptions,
-    client: AsyncClient,
-    submission: Submission,
-    line: str,
-    downloader: Downloader | None,
+    options: GlobalOptions, client: AsyncClient, submission: Submission, line: str, printer: ArrayPrinter
 ) -> None:
-    """Submit the missing tasks. Unless `downloader` is None, also wait for all tasks and download their files.
+    """Submit the missing tasks. If `printer` has a downloader, also wait for all tasks and download their files.
 
     Raises:
         typer.Exit: a task did not succeed.
     """
+    downloader = printer.downloader
     if downloader is not None:
-        submission = prepare_for_wait(client, submission, follow=False)
+        submission = prepare_for_wait(client, submission, follow=submission.array is not None)
     plan, accepted = await _submit_missing(options, client, submission, line)
     output.notify(options, format_plan(plan))
     if accepted is None:
@@ -326,37 +323,23 @@ async def resume(
         return
     downloader.reused_indexes = plan.indexes
     downloader.succeeded_ids = {task.task_id for task in plan.succeeded}
-    task_ids = [task.task_id for task in plan.active]
+    printer.reused_ids = [task.task_id for task in plan.active]
+    printer.indexes = dict(plan.indexes)
     if any(task.result and task.result.inline and not task.stdout for task in plan.succeeded):
         hint = f"raftctl result {shlex.quote(submission.name)}"
         output.suggest(options, f"note: skipped tasks' output is not repeated; for all output: {hint}")
     # A new job reports its own paused tasks, including reused ones.
     watched = set() if accepted and accepted.job_id else {task.job_id or task.task_id for task in plan.active}
-    cancel = accepted is not None and not accepted.duplicate  # a duplicate's job belongs to another command
     async with background_task(watch_for_pause(options, client, sorted(watched), {})), task_group() as group:
-        job_wait = None
         if accepted is not None:
             output.notify(options, format_submitted(accepted))
-            if accepted.job_id:
-                follow = partial(wait_for, options, client, follow=True, should_cancel=lambda: cancel)
-                job_wait = group.create_task(
-                    follow([accepted.job_id], downloader=downloader, submitted=submitted)
-                )
-            else:
-                task_ids.append(accepted.task_id)
-        try:
-            async with task_group() as reused:
-                task_wait = reused.create_task(_follow(options, client, task_ids, downloader))
-                for task in plan.succeeded:
-                    await downloader.fetch(task)
-        except Exception as error:
-            # The group now cancels `job_wait`, which must not mistake a timeout or other error for Ctrl-C.
-            cancel = cancel and isinstance(error, BrokenPipeError)
-            raise
+            printer.indexes.update(zip(accepted.task_ids, plan.missing, strict=False))
+        finished = group.create_task(_follow(printer, accepted, submitted))
+        for task in plan.succeeded:
+            await downloader.fetch(task)
     downloader.finish()
-    tasks, incomplete = task_wait.result()
-    raise_if_incomplete(incomplete)
-    exit_if_failed([*tasks, *(job_wait.result() if job_wait else ())])
+    printer.check_complete()
+    exit_if_failed(finished.result())
 
 
 async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, plan: ResumePlan) -> None:
@@ -383,14 +366,18 @@ async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, p
 
 
 async def _follow(
-    options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], downloader: Downloader
-) -> tuple[list[Task], list[str]]:
-    """Run `print_as_completed` for tasks that Ctrl-C should leave running."""
-    if not task_ids:
-        return [], []
+    printer: ArrayPrinter, accepted: Accepted | None, submitted: Sequence[tuple[Submission, str]]
+) -> Sequence[Task | Job]:
+    """Print the new and reused tasks until they finish. Ctrl-C cancels only a job that this command created."""
+    options = printer.options
+    new_ids = [accepted.task_id] if accepted and not accepted.job_id else []
+    task_ids = [*printer.reused_ids, *new_ids]
     try:
+        if accepted is not None and accepted.job_id:
+            follow = partial(wait_for, options, printer.client, follow=True, printer=printer)
+            return await follow([accepted.job_id], cancel=not accepted.duplicate, submitted=submitted)
         async with asyncio.timeout(options.explicit_timeout_s):
-            return await print_as_completed(options, client, task_ids, "", downloader)
+            return await printer.run(new_ids) if task_ids else []
     except TimeoutError:
         raise timeout_error(
             task_ids[0], options.explicit_timeout_s, other_count=len(task_ids) - 1, follow=False

@@ -26,6 +26,7 @@ from raftctl.commands.submit.send import submit_and_wait, submit_detached
 from raftctl.commands.submit.shell_values import build_shell_argv, format_shell_line
 from raftctl.commands.submit.submission import build_submission
 from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, path_option, with_task_options
+from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
@@ -51,6 +52,8 @@ Resume = Annotated[
         "tasks are evicted after tasks_kept_ms.",
     ),
 ]
+KeepOrder = Annotated[bool, typer.Option("--keep-order", "-k", help="Print task output in input order.")]
+Tag = Annotated[bool, typer.Option("--tag", help="Prefix each output line with the task's values.")]
 Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
 """Accepted for symmetry with `submit`. Without -d, `run` always waits and follows."""
 
@@ -89,6 +92,8 @@ async def run(
     into: Into = "",
     resumes: Resume = False,
     dry_run: DryRun = False,
+    keep_order: KeepOrder = False,
+    tag: Tag = False,
     wait: Wait = False,
     task_options: TaskOptions,
 ) -> None:
@@ -126,34 +131,40 @@ async def run(
     stdin = "-" if takes_stdin else task_options.stdin
     task_options = replace(task_options, stdin=stdin, into=into, upload_files=resumes or not dry_run)
     submission = await _build_program_submission(options, client, task_options, program, args or [])
+    if (keep_order or tag) and (detach or submission.array is None):
+        raise UsageError(
+            f"{'--tag' if tag else '--keep-order'} requires a job array and cannot be used with -d",
+            "raftctl run -k --tag --array 1-5 echo {}",
+        )
     downloader = None if detach else Downloader(options, client, into, submission)
+    printer = ArrayPrinter(options, client, downloader, keep_order=keep_order, tag=tag)
     line = program if looks_unsplit(program) else ""
     if resumes and dry_run:
         plan = plan_resume(submission, line, await fetch_history(client, submission))
         notify(options, format_plan(plan))
         _print_commands(options, submission, line, plan.missing)
     elif resumes:
-        await resume(options, client, submission, line, downloader)
+        await resume(options, client, submission, line, printer)
     elif dry_run:
         validate_submission(submission)
         _print_commands(options, submission, line, submission.array.indexes if submission.array else [None])
     else:
-        await _run(options, client, submission, downloader, task_options, takes_stdin=takes_stdin)
+        await _run(options, client, submission, printer, task_options, takes_stdin=takes_stdin)
 
 
 async def _run(
     options: GlobalOptions,
     client: AsyncClient,
     submission: Submission,
-    downloader: Downloader | None,
+    printer: ArrayPrinter,
     task_options: TaskOptions,
     *,
     takes_stdin: bool,
 ) -> None:
-    """Submit a program. Unless `downloader` is None, also wait for it and download its files."""
+    """Submit a program. If `printer` has a downloader, also wait for it and download its files."""
     if task_options.stdin is None and submission.array is None:
         warn_interactive(options, submission.args)
-    if downloader is None:
+    if printer.downloader is None:
         [ident] = await submit_detached(options, client, submission)
         warn_detached(options, submission, ident)
         if takes_stdin and (submission.payload or STDIN in submission.files):
@@ -162,10 +173,10 @@ async def _run(
         if submission.outputs:
             suggest(options, f"to download its files when it finishes: raftctl result {ident} --into DIR")
     elif submission.array is not None:
-        await submit_and_wait(options, client, submission, follow=True, cancel=True, downloader=downloader)
+        await submit_and_wait(options, client, submission, follow=True, cancel=True, printer=printer)
     else:
         warn_literal_placeholder(options, submission.args)
-        raise typer.Exit(await AttachedProgram(options, client).run(submission, downloader))
+        raise typer.Exit(await AttachedProgram(options, client).run(submission, printer.downloader))
 
 
 def _print_commands(

@@ -15,7 +15,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import is_generated_id, split_batches
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Graph, Job, Submission
-from raftctl.commands.waiting.downloads import Downloader
+from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.messages import (
     format_submitted,
     report_schedules,
@@ -53,7 +53,7 @@ async def submit_and_wait(
     *,
     follow: bool = False,
     cancel: bool = False,
-    downloader: Downloader | None = None,
+    printer: ArrayPrinter | None = None,
 ) -> None:
     """Submit a workload and wait for it to finish. Raises ``typer.Exit`` if a task fails.
 
@@ -73,13 +73,7 @@ async def submit_and_wait(
     try:
         submitted = _pair_with_task_ids(workload, accepted)
         finished = await wait_for(
-            options,
-            client,
-            ids,
-            follow=follow,
-            should_cancel=lambda: cancel,
-            submitted=submitted,
-            downloader=downloader,
+            options, client, ids, follow=follow, cancel=cancel, submitted=submitted, printer=printer
         )
     finally:  # the caller needs the id even if waiting failed
         if options.for_scripts and not isinstance(workload, list):
@@ -89,8 +83,8 @@ async def submit_and_wait(
             output.emit(options, document, ids, lambda: f"submitted {ids[0]}")
     if isinstance(workload, list):
         await emit_tasks(options, client, finished)
-    if downloader is not None:
-        downloader.finish()
+    if printer is not None and printer.downloader is not None:
+        printer.downloader.finish()
     exit_if_failed(finished)
 
 
@@ -101,7 +95,8 @@ def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: boo
     """
     _reject_schedules(submission)
     priority = submission.priority + get_connection(client).driver.notifier.priority
-    return replace(submission, priority=priority, complete_output=follow and submission.array is None)
+    is_redirected_array = submission.array is not None and bool(submission.stdout)
+    return replace(submission, priority=priority, complete_output=follow and not is_redirected_array)
 
 
 def _reject_schedules(*submissions: Submission) -> None:
@@ -146,6 +141,11 @@ async def send(
         else:
             for batch in split_batches(workload if isinstance(workload, list) else [workload]):
                 replies += await client.submit_many(batch)
+        is_conflict = any(isinstance(reply, errors.RequestIdConflict) for reply in replies)
+        if is_conflict and isinstance(workload, Submission) and workload.array is not None:
+            # The same array may have been submitted with or without -d, or by 0.4.0, which never set this flag.
+            variant = replace(workload, complete_output=not workload.complete_output)
+            replies = [*await client.submit_many([variant])]
     except asyncio.CancelledError:
         warning = describe_unconfirmed() if is_batch else "the cluster may have accepted the submission"
         output.notify(options, f"{warning}; to be sure, {hint}")

@@ -21,7 +21,7 @@ _HELP_GROUPS = {
     "Common options": "--detach --wait --follow --name --retries --dry-run",
     "Job arrays": "--each --each-row --each-line --null --array --file --max-running --max-failures --resume "
     "--literal-braces",
-    "Files": "--in --out --into --stdin --stdout --stderr",
+    "Files and output": "--in --out --into --stdin --stdout --stderr --keep-order --tag",
     "Resources": "--cpus --mem --gpus --require --limit",
     "Time": "--run-timeout --queue-timeout --grace --backoff --delay --cron --timezone --replace",
     "Dependencies and priority": "--after --after-each --priority",

@@ -150,7 +150,8 @@ async def result(
     """Print task results, or download output files.
 
     If some tasks have not succeeded, print the results of the others, and exit with code 5.
-    With -o FILE, write the result of one task to a file.
+    With -o FILE, write the result of one task to a file. With --into on a running job, download the files of its
+    finished tasks, and exit with code 1.
 
     Examples:
       raftctl result last
@@ -162,7 +163,7 @@ async def result(
     reject_hidden(*tasks)
     for task in tasks:
         reject_schedule(task)
-        if not task.state.terminal:
+        if not task.state.terminal and not into:
             raise CliError(
                 f"{task.task_id} has no result yet: it is {task.state}", f"raftctl wait {task.task_id}"
             )
@@ -171,7 +172,7 @@ async def result(
             await save_outputs(options, client, tasks, into)
         else:
             await print_results(options, client, tasks)
-    except TaskFailed:
+    except (TaskFailed, CliError):
         if missing := describe_missing(task_ids, tasks):
             output.print_error(f"warning: {missing}")
         raise

@@ -82,11 +82,12 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
 
     Raises:
         TaskFailed: a task did not succeed. The other tasks' files are written first.
-        CliError: there are no output files, or two tasks' file names collide.
+        CliError: there are no output files, two tasks' file names collide, or a task has not finished yet.
     """
     succeeded = [task for task in tasks if task.state is TaskState.SUCCEEDED]
+    unfinished = [task for task in tasks if not task.state.terminal]
     if succeeded:
-        if not any(task.output_files for task in succeeded):
+        if not any(task.output_files for task in succeeded) and not any(task.outputs for task in unfinished):
             raise CliError(f"{succeeded[0].task_id} has no output files", "resubmit it with --out FILE")
         downloader = Downloader(options, client, into, None)
         for task in succeeded:  # validate before writing anything
@@ -95,6 +96,14 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
         documents = [{"task_id": task_id, "files": paths} for task_id, paths in files.items()]
         all_paths = [path for paths in files.values() for path in paths]
         output.emit(options, output.unwrap_single(documents), all_paths, downloader.format_summary)
+    if unfinished:
+        message = f"{format_subject([task.task_id for task in unfinished])} not finished yet"
+        if failed := [
+            task.task_id for task in tasks if task.state in (TaskState.FAILED, TaskState.CANCELLED)
+        ]:
+            message += f"; {format_subject(failed)} failed or been cancelled"
+        hint = f"raftctl wait {unfinished[0].job_id or unfinished[0].task_id}, then repeat this command"
+        raise CliError(f"output files are missing: {message}", hint)
     _raise_if_failed(tasks, "no output files, because only successful tasks return files")
 
 

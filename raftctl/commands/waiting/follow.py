@@ -4,10 +4,10 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import aclosing, asynccontextmanager, closing
 from functools import partial
+from typing import Any
 
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
@@ -18,7 +18,7 @@ from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.task_output import OutputCursor
 from raftctl.client.wire import reject_hidden
 from raftctl.commands.waiting.messages import report_pending
-from raftctl.commands.waiting.task_output import LogWriter, last_lines
+from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd.base.backoff import ExponentialBackoff
 
@@ -34,12 +34,8 @@ _RELEASE_TIMEOUT_S = 1.0
 _OUTAGE_NOTICE_DELAY_S = 2.0
 """How long a connection may be down before we report it. Failover from a single lost node is faster."""
 
-_LOST_NODE_TIMEOUT_S = 60.0
+LOST_NODE_TIMEOUT_S = 60.0
 """How long to wait for a finished attempt's remaining output, in case its node is restarting."""
-
-
-_OUTPUT_THREAD = ThreadPoolExecutor(1, "output")
-"""A single thread keeps attempts in order, even while a lost attempt's output is blocked on a slow reader."""
 
 
 class Printer:
@@ -55,7 +51,7 @@ class Printer:
 
     async def write(self, chunk: LogChunk) -> None:
         """Print a chunk and wait until it is written."""
-        await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, self._write, chunk)
+        await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, self._write, chunk)
 
     def _write(self, chunk: LogChunk) -> None:
         unseen = chunk if self.transcript is None else self.transcript.feed(chunk)
@@ -101,6 +97,24 @@ class TaskWatch:
     async def wait_lost(self, number: int) -> None:
         """Wait until an attempt's node is lost."""
         await self.wait_until(lambda _: self.outcome(number) is AttemptOutcome.LOST)
+
+    async def wait_for_attempt(self, after: int) -> Task:
+        """Wait until an attempt later than `after` (0 for none) starts or the task finishes, and return the task."""
+        return await self.wait_until(lambda task: task.state.terminal or bool(next_attempt(task, after)))
+
+    async def run_until_lost(self, number: int, read: Coroutine[Any, Any, None]) -> None:
+        """Run `read`, but cancel it if the attempt's node is lost, which it would keep retrying for a long time."""
+        waiters = [asyncio.create_task(read)]
+        if self.outcome(number) is AttemptOutcome.RUNNING:
+            waiters.append(asyncio.create_task(self.wait_lost(number)))
+        try:
+            done, _ = await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+            for waiter in done:
+                waiter.result()
+        finally:
+            for waiter in waiters:
+                waiter.cancel()
+            await asyncio.gather(*waiters, return_exceptions=True)
 
 
 @asynccontextmanager
@@ -149,7 +163,8 @@ async def follow_tasks(
         async with watch_task(options, client, task_id) as watch:
             reject_hidden(watch.task)
             if attempt:
-                await _follow_attempt(options, client, watch, attempt, tail, Printer(None))
+                printing = _print_attempt(options, client, watch, attempt, tail, Printer(None))
+                await watch.run_until_lost(attempt, printing)
             else:
                 await follow_task(options, client, watch, tail=tail)
 
@@ -178,32 +193,33 @@ async def follow_task(
         )
     while True:
         task = await _wait_for_attempt(options, client, watch, last_printed)
-        attempt = _next_attempt(task, last_printed)
+        attempt = next_attempt(task, last_printed)
         if attempt is None:
             return task
         if notice := _describe_rerun(watch.attempt(last_printed), attempt):
             notify(options, f"{task.task_id}: {notice}")
         if transcript is not None:
             # The output thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
-            await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, transcript.begin_attempt)
+            await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, transcript.begin_attempt)
         last_printed = attempt.number
         try:
-            await _follow_attempt(options, client, watch, last_printed, tail, Printer(transcript))
+            printing = _print_attempt(options, client, watch, last_printed, tail, Printer(transcript))
+            await watch.run_until_lost(last_printed, printing)
         except BaseException:  # includes cancellation by a signal or a closed pipe
             if transcript is not None:
-                await _release_output(client, task.task_id, last_printed)
+                await release_output(client, task.task_id, last_printed)
             raise
         tail = None
 
 
-async def _release_output(client: AsyncClient, task_id: str, attempt: int) -> None:
+async def release_output(client: AsyncClient, task_id: str, attempt: int) -> None:
     """Let the program continue without a consumer. This is best effort: the node eventually notices anyway."""
     with contextlib.suppress(errors.RaftdError, TimeoutError):
         async with asyncio.timeout(_RELEASE_TIMEOUT_S):
             await client.release_output(task_id, attempt)
 
 
-def _next_attempt(task: Task, last_printed: int) -> Attempt | None:
+def next_attempt(task: Task, last_printed: int) -> Attempt | None:
     started = (attempt for attempt in task.attempts if not attempt.reserved)
     return next((attempt for attempt in started if attempt.number > last_printed), None)
 
@@ -220,43 +236,16 @@ def _describe_rerun(previous: Attempt | None, attempt: Attempt) -> str:
 async def _wait_for_attempt(
     options: GlobalOptions, client: AsyncClient, watch: TaskWatch, last_printed: int
 ) -> Task:
-    """Wait until an attempt after `last_printed` (0 for none) starts or the task finishes, and return the task."""
-
-    def is_ready(task: Task) -> bool:
-        return task.state.terminal or _next_attempt(task, last_printed) is not None
-
+    """Like `TaskWatch.wait_for_attempt`, but explain a long wait."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_PENDING_NOTICE_DELAY_S):
-            return await watch.wait_until(is_ready)
+            return await watch.wait_for_attempt(last_printed)
     task_id = watch.task.task_id
     with contextlib.suppress(errors.Unavailable):  # `watch_task` reports connection loss
         explanation = await client.explain(task_id)
-        if not is_ready(explanation.task):
+        if not explanation.task.state.terminal and next_attempt(explanation.task, last_printed) is None:
             await report_pending(options, client, explanation)
-    return await watch.wait_until(is_ready)
-
-
-async def _follow_attempt(
-    options: GlobalOptions,
-    client: AsyncClient,
-    watch: TaskWatch,
-    attempt_no: int,
-    tail: int | None,
-    printer: Printer,
-) -> None:
-    """Stream an attempt's output until it finishes or its node is lost."""
-    waiters = [asyncio.create_task(_print_attempt(options, client, watch, attempt_no, tail, printer))]
-    if watch.outcome(attempt_no) is AttemptOutcome.RUNNING:
-        # Otherwise the client would keep retrying the lost node for a long time.
-        waiters.append(asyncio.create_task(watch.wait_lost(attempt_no)))
-    try:
-        done, _ = await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
-        for waiter in done:
-            waiter.result()
-    finally:
-        for waiter in waiters:
-            waiter.cancel()
-        await asyncio.gather(*waiters, return_exceptions=True)
+    return await watch.wait_for_attempt(last_printed)
 
 
 async def _print_attempt(
@@ -285,7 +274,7 @@ async def _print_attempt(
             lost_at_s = time.monotonic()
             notify(options, f"{task_id}: waiting for {node}, which has the output but is not responding")
         is_finished = watch.outcome(attempt_no) is not AttemptOutcome.RUNNING
-        if is_finished and time.monotonic() - lost_at_s >= _LOST_NODE_TIMEOUT_S:
+        if is_finished and time.monotonic() - lost_at_s >= LOST_NODE_TIMEOUT_S:
             raise errors.LogsGone(f"{node} has the rest but is not responding")
 
     while True:

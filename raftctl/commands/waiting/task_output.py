@@ -6,7 +6,10 @@ A task's stdout and stderr go to raftctl's corresponding streams. Messages about
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -15,24 +18,28 @@ from raftctl.base.identifiers import is_job
 from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.selectors import last_run_id
 from raftctl.client.reads.task_output import inline_stdout
 from raftctl.client.wire import reject_hidden
 from raftctl.commands.waiting.bulk_read import read_each
-from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.messages import warn_evicted
-from raftctl.commands.waiting.transcript import redirected_streams
-from raftctl.errors import CliError
-from raftd.errors import LogsGone, RaftdError
+from raftd.errors import RaftdError
+
+OUTPUT_THREAD = ThreadPoolExecutor(1, "output")
+"""A single thread keeps attempts in order, even while a lost attempt's output is blocked on a slow reader."""
+
+_TAG_SLICE_BYTES = 4096
+"""Output is tagged in slices, because a long tag on short lines multiplies its size."""
 
 
 class LogWriter:
-    """Writes task output to stdout and stderr, and reports gaps on stderr."""
+    """Writes task output to stdout and stderr, and reports gaps on stderr. Each line is prefixed with `tag`."""
 
-    def __init__(self) -> None:
+    def __init__(self, tag: bytes = b"") -> None:
+        self._tag = tag
+        self._next_prefix = dict.fromkeys(OutputStream, tag)
         self._mid_line = False
 
     def write(self, chunk: LogChunk) -> None:
@@ -44,8 +51,15 @@ class LogWriter:
             output.print_error(f"{line_end}... {size} of {chunk.stream} missing here ...")
             self._mid_line = False
             return
-        output.write_output(chunk.data, stderr=chunk.stream is OutputStream.STDERR)
+        for data in self._add_tags(chunk) if self._tag else [chunk.data]:
+            output.write_output(data, stderr=chunk.stream is OutputStream.STDERR)
         self._mid_line = not chunk.data.endswith(b"\n")
+
+    def _add_tags(self, chunk: LogChunk) -> Iterable[bytes]:
+        for start in range(0, len(chunk.data), _TAG_SLICE_BYTES):
+            data = chunk.data[start : start + _TAG_SLICE_BYTES]
+            yield self._next_prefix[chunk.stream] + data[:-1].replace(b"\n", b"\n" + self._tag) + data[-1:]
+            self._next_prefix[chunk.stream] = self._tag if data.endswith(b"\n") else b""
 
     def end_line(self) -> None:
         """Terminate a partial line if stdout is a terminal."""
@@ -90,41 +104,38 @@ async def print_output(
         tail: the number of trailing lines to print; None for all.
     """
     # Fetch everything first, so that other messages are not interleaved with the output.
-    _print_chunks(options, last_lines([chunk async for chunk in client.logs(task_id, attempt=attempt)], tail))
+    chunks = [chunk async for chunk in client.logs(task_id, attempt=attempt)]
+    await _print_chunks(options, last_lines(chunks, tail))
 
 
-def _print_chunks(options: GlobalOptions, chunks: Sequence[LogChunk], heading: str = "") -> bool:
+async def _print_chunks(
+    options: GlobalOptions, chunks: Iterable[LogChunk], heading: str = "", tag: bytes = b""
+) -> bool:
     """Print chunks, under an optional heading on stderr. Return whether stdout was complete."""
-    if chunks and heading:
-        output.notify(options, heading)
-    writer = LogWriter()
-    for chunk in chunks:
-        writer.write(chunk)
-    writer.end_line()
-    if superseded := max((chunk.attempt for chunk in chunks if chunk.superseded), default=0):
+    writer, is_complete, superseded = LogWriter(tag), True, 0
+    with output.suspend_progress():
+        for position, chunk in enumerate(chunks):
+            if heading and position == 0:
+                output.notify(options, heading)
+            await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, writer.write, chunk)
+            if chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT:
+                is_complete = False
+            if chunk.superseded:
+                superseded = chunk.attempt
+        writer.end_line()
+    if superseded:
         output.notify(options, f"note: attempt {superseded} was superseded: the task has restarted")
-    return not any(chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT for chunk in chunks)
+    return is_complete
 
 
-def _read_outputs(
-    client: AsyncClient, tasks: Sequence[Task], attempt: int = 0, *, skip_redirected: bool = False
-) -> AsyncIterator[tuple[Task, list[LogChunk] | RaftdError]]:
-    """Yield each task, in order, with its output or the error from reading it.
-
-    `skip_redirected` omits streams that the task redirects to files.
-    """
-
-    async def read(task: Task) -> list[LogChunk] | RaftdError:
-        skipped = redirected_streams(task) if skip_redirected else set()
-        if not task.attempts or (not attempt and task.attempts[-1].silent) or skipped == set(OutputStream):
-            return []
-        try:
-            logs = client.logs(task.task_id, attempt=attempt)
-            return [chunk async for chunk in logs if chunk.stream not in skipped]
-        except RaftdError as error:
-            return error
-
-    return read_each(tasks, read)
+async def _read_output(client: AsyncClient, attempt: int, task: Task) -> tuple[list[LogChunk], str]:
+    """Return a task's output and, if it cannot be read, the reason."""
+    if not task.attempts or (not attempt and task.attempts[-1].silent):
+        return [], ""
+    try:
+        return [chunk async for chunk in client.logs(task.task_id, attempt=attempt)], ""
+    except RaftdError as error:
+        return [], error.message
 
 
 async def print_outputs(
@@ -148,10 +159,11 @@ async def print_outputs(
         reject_hidden(*tasks)
         reasons = Counter[tuple[TaskState, str]]()
         matches = (task for task in tasks if not failed_only or task.state is TaskState.FAILED)
-        distinct = [task for task in matches if not _is_repeated(task, reasons)]
-        async for task, logs in _read_outputs(client, distinct, attempt):
+        distinct = [task for task in matches if not is_repeated(task, reasons)]
+        async for task, (chunks, error) in read_each(distinct, partial(_read_output, client, attempt)):
             is_empty = False
-            _print_task(options, task, logs, attempt, tail)
+            stdout = None if attempt or tail is not None else inline_stdout(task)
+            await print_task(options, task, last_lines(chunks, tail), error, stdout)
         if omitted := reasons.total() - len(reasons):
             text = f"{pluralize(omitted, 'more task')} finished the same way without running"
             output.suggest(options, f"{text}; to see all: raftctl task list --job {ident}")
@@ -159,7 +171,7 @@ async def print_outputs(
         output.notify(options, "no failed tasks")
 
 
-def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
+def is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
     """Count a task that finished without running in `reasons`, and return whether its reason was already seen.
 
     A cancelled job can have thousands of such tasks; one line per reason is enough.
@@ -170,80 +182,34 @@ def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
     return reasons[task.state, task.reason] > 1
 
 
-def _print_task(
+async def print_task(
     options: GlobalOptions,
     task: Task,
-    logs: Sequence[LogChunk] | RaftdError,
-    attempt: int = 0,
-    tail: int | None = None,
-    skipped: Collection[OutputStream] = (),
+    chunks: Iterable[LogChunk],
+    error: str,
+    stdout: bytes | None,
+    tag: bytes = b"",
 ) -> bool:
-    """Print a task's heading, output and failure reason. Return whether stdout was complete."""
-    if isinstance(logs, RaftdError):
-        stdout = None if attempt or tail is not None else inline_stdout(task)
-        stdout = b"" if OutputStream.STDOUT in skipped else stdout
+    """Print a task's heading, output and failure reason. Return whether stdout was complete.
+
+    Args:
+        error: why `chunks` is incomplete, if it is.
+        stdout: the complete stdout to fall back on after an error, if known.
+        tag: a line prefix, which replaces the heading.
+    """
+    if error and stdout:
+        stderr = (chunk for chunk in chunks if chunk.stream is OutputStream.STDERR)
+        chunks = chain([LogChunk(OutputStream.STDOUT, stdout, node="", attempt=0, offset=0)], stderr)
+    # With stdout redirected, the terminal would show nothing but headings.
+    omit_heading = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
+    heading = "" if tag or omit_heading else f"==> {task.task_id} {sanitize(task.title)} <=="
+    is_complete = await _print_chunks(options, chunks, heading, tag)
+    # A task that was cancelled between assignment and start has no output to miss.
+    has_started = any(run.started_at_ms is not None for run in task.attempts)
+    if error and (has_started or task.state is not TaskState.CANCELLED):
         is_complete = stdout is not None
         missing = "stderr" if is_complete else "output"
-        # A task that was cancelled between assignment and start has no output to miss.
-        has_started = any(run.started_at_ms is not None for run in task.attempts)
-        if has_started or not (task.state is TaskState.CANCELLED and isinstance(logs, LogsGone)):
-            output.notify(options, f"cannot read the {missing} of {task.task_id}: {logs.message}")
-        output.write_output(stdout or b"")
-    else:
-        # With stdout redirected, the terminal would show nothing but headings.
-        omit_heading = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
-        heading = "" if omit_heading else f"==> {task.task_id} {sanitize(task.title)} <=="
-        is_complete = _print_chunks(options, last_lines(logs, tail), heading)
+        output.notify(options, f"cannot read the {missing} of {task.task_id}: {error}")
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
         output.notify(options, views.tasks.format_outcome(task))
     return is_complete
-
-
-async def print_as_completed(
-    options: GlobalOptions,
-    client: AsyncClient,
-    task_ids: Sequence[str],
-    job_id: str,
-    downloader: Downloader | None,
-) -> tuple[list[Task], list[str]]:
-    """Print each task's output and download its files as it finishes.
-
-    Args:
-        job_id: the job that contains all the tasks; empty if there is none.
-
-    Returns:
-        The finished tasks, and the ids of successful ones whose stdout was incomplete.
-    """
-    finished: asyncio.Queue[Task | None] = asyncio.Queue()
-    incomplete: list[str] = []
-
-    async def print_all() -> None:
-        reasons = Counter[tuple[TaskState, str]]()  # the final summary reports the counts
-        is_done = False
-        while not is_done:
-            batch = [await finished.get(), *(finished.get_nowait() for _ in range(finished.qsize()))]
-            is_done = batch[-1] is None
-            distinct = [task for task in batch if task is not None and not _is_repeated(task, reasons)]
-            async for task, logs in _read_outputs(client, distinct, skip_redirected=True):
-                if downloader is not None:
-                    await downloader.fetch(task)
-                is_complete = _print_task(options, task, logs, skipped=redirected_streams(task))
-                if not is_complete and task.state is TaskState.SUCCEEDED:
-                    incomplete.append(task.task_id)
-
-    async with task_group() as group:
-        group.create_task(print_all())
-        tasks = await client.wait(task_ids, job_id=job_id, on_ended=finished.put_nowait)
-        finished.put_nowait(None)
-    return tasks, incomplete
-
-
-def raise_if_incomplete(task_ids: Sequence[str]) -> None:
-    """Raise CliError if `task_ids`, the tasks with incomplete stdout, is not empty."""
-    if task_ids:
-        first, *rest = task_ids
-        tasks = f"{first} and {pluralize(len(rest), 'other task')}" if rest else first
-        raise CliError(
-            f"the stdout of {tasks} is incomplete",
-            "--stdout 'logs/{}.log', because a node keeps only 1 MiB per array task",
-        )

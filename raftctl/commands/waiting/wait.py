@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 import typer
@@ -17,8 +18,8 @@ from raftctl.cli.selectors import warn_ambiguous
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
 from raftctl.client.reads import selectors
-from raftctl.commands.waiting.bulk_read import raise_if_missing
-from raftctl.commands.waiting.downloads import Downloader
+from raftctl.commands.waiting.array_printer import ArrayPrinter
+from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing
 from raftctl.commands.waiting.follow import follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import (
     post_submit_error,
@@ -29,7 +30,6 @@ from raftctl.commands.waiting.messages import (
     warn_unschedulable,
 )
 from raftctl.commands.waiting.progress import show_progress
-from raftctl.commands.waiting.task_output import print_as_completed, raise_if_incomplete
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.errors import ExitCode, RaftdError, TaskNotFound
 
@@ -51,7 +51,23 @@ async def wait_for_selectors(
     tracker = selectors.WaitSet(client, resolutions)
     items = await wait_for(options, client, await tracker.next(), next_ids=tracker.next)
     finished = {selectors.get_id(item): item for item in items}
-    return [finished[ident] for ident in tracker.counted]
+    counted = [finished[ident] for ident in tracker.counted]
+    if not (options.for_scripts or options.quiet):
+        with suppress(RaftdError):  # a hint must not change the outcome
+            await _suggest_download(options, client, counted)
+    return counted
+
+
+async def _suggest_download(options: GlobalOptions, client: AsyncClient, items: Sequence[Task | Job]) -> None:
+    """Explain how to download the ``--out`` files of finished tasks and jobs, if they have any."""
+    ids = [item.task_id for item in items if isinstance(item, Task) and item.output_files]
+    for job in (item for item in items if isinstance(item, Job)):
+        limit = None if job.graph else 1  # an array's tasks all have the same --out
+        tasks = client.tasks(job_id=job.job_id, states=[TaskState.SUCCEEDED], limit=limit)
+        if [task async for task in tasks if task.output_files]:
+            ids.append(job.job_id)
+    if ids:
+        output.suggest(options, f"to download the output files: raftctl result {' '.join(ids)} --into DIR")
 
 
 async def _warn_older_failure(
@@ -81,20 +97,20 @@ async def wait_for(
     ids: Sequence[str],
     *,
     follow: bool = False,
-    should_cancel: Callable[[], bool] = lambda: False,
+    cancel: bool = False,
     submitted: Sequence[tuple[Submission, str]] = (),
-    downloader: Downloader | None = None,
+    printer: ArrayPrinter | None = None,
     next_ids: Callable[[], Awaitable[list[str]]] | None = None,
 ) -> list[Task | Job]:
     """Wait for tasks and jobs to finish, and return them. Shows progress and prints a summary of each.
 
     Args:
-        follow: stream task output, and print the summary to stderr. Requires a single id; a task must have been
+        follow: stream task output, and print the summary to stderr. Requires a single id; the work must have been
             submitted with `complete_output`.
-        should_cancel: returns whether to cancel the work if this coroutine is cancelled (Ctrl-C) or stdout closes.
+        cancel: cancel the work on Ctrl-C or a broken pipe, instead of leaving it running.
         submitted: the tasks that this command submitted, as for `warn_unschedulable`. Errors then mention that the
             submission succeeded.
-        downloader: with `follow`, downloads the files of a job's tasks as they finish.
+        printer: with `follow`, replaces the default printer for a job's tasks.
         next_ids: returns additional ids to wait for. Called whenever everything has finished, until it returns none.
 
     Raises:
@@ -112,7 +128,7 @@ async def wait_for(
             await warn_unschedulable(options, client, submitted, will_wait=True)
         async with asyncio.timeout(timeout_s), background_task(warn_unhealthy(options, client, unfinished)):
             if follow:
-                await _follow(options, client, ids, finished, downloader)
+                await _follow(options, client, ids, finished, printer or ArrayPrinter(options, client))
             else:
                 await _watch(options, client, ids, finished)
             while next_ids is not None and (new_ids := await next_ids()):
@@ -123,7 +139,7 @@ async def wait_for(
         raise timeout_error(first, timeout_s, other_count=len(rest), follow=follow) from None
     # `head` closes the pipe when it has read enough.
     except (asyncio.CancelledError, BrokenPipeError) as reason:
-        if should_cancel():
+        if cancel:
             await _cancel(options, client, unfinished())
         elif isinstance(reason, asyncio.CancelledError):
             report_detached(options, unfinished())
@@ -174,7 +190,7 @@ async def _follow(
     client: AsyncClient,
     ids: Sequence[str],
     finished: dict[str, Task | Job],
-    downloader: Downloader | None,
+    printer: ArrayPrinter,
 ) -> None:
     """Like `_watch` for a single task or job, but stream its output and print the summary to stderr."""
     [ident] = ids
@@ -187,13 +203,13 @@ async def _follow(
         return
     async with show_progress(options, client, ids, finished):
         task_ids = (await client.job(ident)).task_ids
-        printed, incomplete = await print_as_completed(options, client, task_ids, ident, downloader)
+        printed = await printer.run(task_ids, ident)
         finished[ident] = job = await client.wait_job(ident)  # reused tasks may finish later
     await _summarize(options, client, job, partial(notify, options))
-    raise_if_incomplete(incomplete)
+    printer.check_complete()
     if job.succeeded == job.total:
         raise_if_missing(task_ids, printed)
-    elif len(printed) < len(task_ids):  # the task failure determines the exit code
+    elif describe_missing(task_ids, printed):  # the task failure determines the exit code
         warn_evicted(job)
 
 

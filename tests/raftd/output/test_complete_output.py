@@ -289,3 +289,44 @@ async def test_only_programs_get_signals(tmp_path: Path) -> None:
             rig.executor.signal(1, "INT")
         with pytest.raises(InvalidRequest, match="invalid signal 'KILL': expected one of INT, TERM"):
             rig.executor.signal(1, "KILL")
+
+
+def begin_array_task(store: OutputStore, task_id: int, size: int, job_id: int = 1) -> AttemptOutput:
+    output = store.begin(task_id, 1, complete=True, job_id=job_id)
+    output.write("stdout", size * b"x")
+    return output
+
+
+async def test_unread_finished_tasks_block_only_their_own_job(disk: Disk) -> None:
+    store = disk.store()
+    for task_id in (1, 2):
+        begin_array_task(store, task_id, UNREAD // 2).end()
+    blocked = begin_array_task(store, 3, LIMIT)
+    assert disk.must_wait(blocked)
+    assert not disk.must_wait(begin_array_task(store, 4, LIMIT, job_id=2))
+    confirm(store, UNREAD)
+    await eventually(lambda: disk.wakeups, 30, "the task is woken")
+    assert not disk.must_wait(blocked)
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_an_absent_client_stalls_its_job_only_once(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch, is_released: bool
+) -> None:
+    store = disk.store(client_timeout_s=3600)
+    monkeypatch.setattr(logs_module, "ARRAY_STALL_S", 3600 if is_released else 0.01)
+    first = begin_array_task(store, 1, UNREAD)
+    if is_released:
+        store.release(1, 1)
+    disk.must_wait(first)  # starts the timeout
+    monkeypatch.setattr(logs_module, "ARRAY_STALL_S", 3600)
+    second = begin_array_task(store, 2, UNREAD)
+    await eventually(lambda: not disk.must_wait(first) and not disk.must_wait(second), 30, "both continue")
+    assert disk.used_bytes <= 2 * LIMIT
+
+
+async def test_short_array_output_is_replicated_without_waiting_for_the_client(disk: Disk) -> None:
+    store = disk.store()
+    begin_array_task(store, 1, 10).end()
+    begin_array_task(store, 2, 2 * LIMIT).end()
+    assert [key for key, _ in store.finished_after(0)] == [(1, 1)]

@@ -6,11 +6,13 @@ import io
 import os
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raftctl.client.reads import task_output
 from raftctl.commands.task import bulk
+from raftctl.commands.waiting import follow, spool
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
@@ -35,7 +37,10 @@ def start_command(shell: Shell, cluster: ThreadedCluster, *words: str) -> Backgr
 
 @pytest.mark.cluster(output_limit_bytes=1024)
 def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: ThreadedCluster) -> None:
-    running = start_command(shell, cluster, "run", "-q", "--array", "1-2", "cat", "{}")
+    """A detached array does not buffer its output, even if a foreground command later attaches to it."""
+    args = ("--request-id", "r", "--array", "1-2", "cat", "{}")
+    shell("run", "-d", *args)
+    running = start_command(shell, cluster, "run", "-q", *args)
     cluster.write("t1", b"one\n", b"x" * 5_000)
     cluster.write("t2", b"begin\n" + b"x" * 5_000 + b"end\n")
     cluster.end("t1")
@@ -51,6 +56,7 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
 ) -> None:
     """The result of a program is the end of its stdout. If it has the full size, there may have been more."""
     monkeypatch.setattr(task_output, "BACKOFF_RANGE_S", (0.0, 0.0))
+    monkeypatch.setattr(follow, "LOST_NODE_TIMEOUT_S", 0.0)
     cluster.fail_rpcs("Logs", Failure("peer_unreachable"))
     running = start_command(shell, cluster, "run", "--array", "1-1", "cat", "{}")
     cluster.write("t1", b"x" * size)
@@ -156,3 +162,108 @@ def test_cancel_all_cancels_what_runs_last(
     cluster.start("t1")
     assert shell("cancel", "all").code == 0
     assert [list(request.ids) for request in cluster.requests("Cancel")] == [["t4"], ["j2"], ["t2"], ["j1"]]
+
+
+@pytest.mark.cluster(output_limit_bytes=1024)
+def test_running_tasks_are_drained_and_only_the_final_attempt_is_printed(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spool, "POLL_RANGE_S", (0.01, 0.05))
+    running = start_command(
+        shell,
+        cluster,
+        "run",
+        "-k",
+        "--tag",
+        "--retries",
+        "1",
+        "--backoff",
+        "exp:1ms..1ms",
+        "--array",
+        "7-8",
+        "cat",
+        "{}",
+    )
+    cluster.write("t1", b"discarded\n")
+    cluster.write("t2", b"line\n" * 2000 + b"par")
+    wait_until(
+        lambda: any(sent.task_id == "t2" for sent in cluster.requests("ConfirmOutput")), 30, "t2 is drained"
+    )
+    cluster.write("t2", b"tial\n")
+    cluster.end("t2")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cluster.write("t1", b"final\n")
+    cluster.end("t1")
+    ran = running.result()
+    assert (ran.code, ran.out) == (0, "7\tfinal\n" + "8\tline\n" * 2000 + "8\tpartial\n")
+
+
+def test_a_full_spool_names_the_incomplete_tasks(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spool, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=2000)))
+    running = start_command(shell, cluster, "run", "--array", "1-3", "cat", "{}")
+    for task_id, stdout in (("t1", b"x" * 5000), ("t2", b"fits\n"), ("t3", b"x" * 5000)):
+        cluster.write(task_id, stdout)
+        cluster.end(task_id, inline=stdout[-STDOUT_RESULT_BYTES:])
+    ran = running.result()
+    assert (ran.code, ran.out) == (ExitCode.NOT_RUN, "fits\n")
+    assert "TMPDIR" in ran.err
+    assert "t1, t3 is incomplete" in ran.err
+
+
+def test_the_spool_file_reuses_freed_blocks(tmp_path: Path) -> None:
+    with (tmp_path / "spool").open("w+b") as file:
+        blocks = spool.SpoolFile(file)
+        held = blocks.put(b"held")
+        for size in range(1000):
+            data = os.urandom(size)
+            assert blocks.pop(blocks.put(data), size) == data
+        assert blocks.pop(held, 4) == b"held"
+    assert (tmp_path / "spool").stat().st_size < 4000
+
+
+def test_short_silent_tasks_cost_no_output_rpcs(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spool, "POLL_RANGE_S", (600.0, 600.0))
+    args = ("--request-id", "r", "--array", "1-2", "true", "{}")
+    running = start_command(shell, cluster, "run", *args)
+    cluster.end("t1")
+    cluster.end("t2")
+    assert running.result().code == 0
+    assert cluster.rpc_count("Logs") == cluster.rpc_count("ConfirmOutput") == 0
+    assert shell("run", "-d", "-q", *args).out == "j1\n"
+    assert shell("run", "-d", *args, "different").code != 0
+
+
+def test_keep_order_merges_resumed_and_new_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("run", "-d", "--name", "x", "--each", "v=b", "echo", "{v}")
+    running = start_command(
+        shell, cluster, "run", "-k", "--resume", "--name", "x", "--each", "v=a,b,c", "echo", "{v}"
+    )
+    for task_id, stdout in (("t3", b"c"), ("t1", b"b"), ("t2", b"a")):
+        cluster.write(task_id, stdout)
+        cluster.end(task_id)
+    ran = running.result()
+    assert (ran.code, ran.out) == (0, "abc")
+
+
+@pytest.mark.parametrize("args", ["-k true", "--tag -d --array 1-2 echo {}"])
+def test_output_options_require_a_foreground_array(shell: Shell, cluster: ThreadedCluster, args: str) -> None:
+    assert "requires a job array" in shell("run", *args.split()).err
+    assert not cluster.tasks
+
+
+def test_files_can_be_fetched_while_the_job_runs(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("run", "-d", "--array", "1-3", "--out", "f{}", "touch", "f{}")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cluster.end("t2", files={"f2": b"2"})
+    ran = shell("result", "j1", "--into", "out")
+    assert (ran.code, os.listdir("out")) == (ExitCode.ERROR, ["f2"])
+    assert "t3 has not finished yet; t1 has failed" in ran.err
+    cluster.end("t3", files={"f3": b"3"})
+    assert "raftctl result j1 --into" in shell("wait", "j1").err
+    assert "--into" not in shell("wait", "t1").err
+    assert shell("result", "j1", "--into", "out").code == ExitCode.TASK_FAILED
+    assert sorted(os.listdir("out")) == ["f2", "f3"]

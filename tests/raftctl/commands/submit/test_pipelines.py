@@ -15,6 +15,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.commands.submit.resume import resume
+from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.downloads import Downloader
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -264,7 +265,8 @@ async def test_two_resumes_at_once_submit_each_value_once(cluster: ThreadedClust
     async def one(values: str) -> None:
         submission = Submission("shell", ("{}",), name="sweep", array=ArrayRange.each(list(values)))
         async with AsyncClient(cluster.endpoints) as client:
-            await resume(GlobalOptions(quiet=True), client, submission, "", None)
+            options = GlobalOptions(quiet=True)
+            await resume(options, client, submission, "", ArrayPrinter(options, client))
 
     await asyncio.gather(one("ab"), one(other))
     assert sorted(commands(cluster)) == sorted({*"ab", *other})

@@ -122,7 +122,7 @@ def test_the_only_error_that_cancels_the_new_job_is_a_broken_pipe(
     async def fail(*_: object) -> None:
         raise error
 
-    monkeypatch.setattr("raftctl.commands.submit.resume.print_as_completed", fail)
+    monkeypatch.setattr("raftctl.commands.waiting.array_printer.ArrayPrinter.run", fail)
     shell("run", "-d", "--name", "x", "--array", "1-1", "echo", "{}")
     assert shell("run", "--timeout=60s", "--resume", "--name", "x", "--array", "1-2", "echo", "{}").code
     assert "t2" in cluster.tasks

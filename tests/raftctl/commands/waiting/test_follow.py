@@ -107,7 +107,7 @@ async def test_a_different_output_is_an_error_only_when_the_task_has_ended(
 async def test_the_wait_for_the_node_of_an_ended_task_is_announced_once_and_ends(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_following, "_LOST_NODE_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(_following, "LOST_NODE_TIMEOUT_S", 0.02)
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*n3 has the rest"):
         await follow(ScriptedClient((None, finished_task()), (None, finished_task())))
     assert capfdbinary.readouterr().err.count(b"waiting for n3") == 1

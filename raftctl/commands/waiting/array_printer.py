@@ -1,0 +1,97 @@
+"""Prints the output of a foreground job array, one finished task at a time."""
+
+import asyncio
+import os
+import tempfile
+from collections import Counter, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from raftctl.base.text import pluralize
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import task_group
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Task, TaskState
+from raftctl.client.reads.task_output import inline_stdout
+from raftctl.commands.waiting.downloads import Downloader
+from raftctl.commands.waiting.spool import Spool
+from raftctl.commands.waiting.task_output import is_repeated, print_task
+from raftctl.errors import CliError
+from raftd.scheduler.state.file_names import from_utf8
+
+MAX_NAMED_TASKS = 20
+
+
+@dataclass
+class ArrayPrinter:
+    """Prints each task's output and downloads its files.
+
+    Attributes:
+        keep_order: print in index order instead of completion order.
+        tag: prefix each line with the task's values, or else its index.
+        reused_ids: unfinished tasks of earlier submissions to print too, for ``--resume``.
+        indexes: array indexes by task id, if the ids are not in index order.
+    """
+
+    options: GlobalOptions
+    client: AsyncClient
+    downloader: Downloader | None = None
+    keep_order: bool = False
+    tag: bool = False
+    reused_ids: Sequence[str] = ()
+    indexes: dict[str, int | None] = field(default_factory=dict)
+    _incomplete_ids: list[str] = field(default_factory=list)
+    _reasons: Counter[tuple[TaskState, str]] = field(default_factory=Counter)
+
+    async def run(self, task_ids: Sequence[str], job_id: str = "") -> list[Task]:
+        """Print tasks as they finish, and return them. `job_id` is the job that contains all `task_ids`, if any."""
+        finished = asyncio.Queue[Task | None]()
+        order = sorted([*task_ids, *self.reused_ids], key=lambda task_id: self.indexes.get(task_id) or 0)
+        with tempfile.TemporaryFile() as file:
+            async with task_group() as group:
+                spool = Spool(self.client, file, group)
+                group.create_task(self._print_all(spool, finished, deque(order if self.keep_order else ())))
+                wait = partial(self.client.wait, on_update=spool.update, on_ended=finished.put_nowait)
+                reused = group.create_task(wait(self.reused_ids))
+                tasks = await wait(task_ids, job_id=job_id) + await reused
+                finished.put_nowait(None)
+        return tasks
+
+    async def _print_all(self, spool: Spool, finished: asyncio.Queue[Task | None], order: deque[str]) -> None:
+        held: dict[str, Task] = {}
+        while task := await finished.get():
+            if self.downloader is not None:
+                await self.downloader.fetch(task)
+            held[task.task_id] = task
+            if not self.keep_order:
+                order.append(task.task_id)
+            while order and order[0] in held:
+                await self._print(spool, held.pop(order.popleft()))
+        for task_id in order:  # these are behind a task that has no record
+            if task_id in held:
+                await self._print(spool, held[task_id])
+        spool.close()
+
+    async def _print(self, spool: Spool, task: Task) -> None:
+        spooled = await spool.take(task.task_id)
+        if is_repeated(task, self._reasons):  # the final summary reports the counts
+            return
+        tag = b""
+        if self.tag:
+            label = " ".join(value.text for value in task.values) if task.values else str(task.array_index)
+            tag = os.fsencode(from_utf8(label)) + b"\t"
+        stdout = b"" if task.stdout else inline_stdout(task)
+        is_complete = await print_task(self.options, task, spooled.consume(), spooled.error, stdout, tag)
+        if not is_complete and task.state is TaskState.SUCCEEDED:
+            self._incomplete_ids.append(task.task_id)
+
+    def check_complete(self) -> None:
+        """Raise CliError if part of a successful task's stdout was not printed."""
+        if task_ids := self._incomplete_ids:
+            names, rest = ", ".join(task_ids[:MAX_NAMED_TASKS]), task_ids[MAX_NAMED_TASKS:]
+            others = f" and {pluralize(len(rest), 'other task')}" if rest else ""
+            raise CliError(
+                f"the stdout of {names}{others} is incomplete",
+                "run it again, or write the output to files: --stdout 'logs/{}.log'",
+            )

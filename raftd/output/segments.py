@@ -1,0 +1,138 @@
+"""Rotating segment files, which retain the head and tail of an output stream."""
+
+import errno
+import math
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+TAIL_SEGMENTS = 2
+_MAX_LINE_BYTES = 4096
+
+
+@dataclass(slots=True)
+class Segment:
+    """A contiguous byte range of a stream.
+
+    Attributes:
+        start: the offset in the stream.
+        size: the length in bytes; 0 only for the end-of-stream marker that follows a failed final write.
+    """
+
+    start: int
+    size: int = 0
+
+    @property
+    def end(self) -> int:
+        """The exclusive end offset."""
+        return self.start + self.size
+
+
+SegmentPath = Callable[[int], Path]
+"""Maps a segment's start offset to its file."""
+
+
+class SegmentWriter:
+    """Writes a stream to rotating segment files, retaining only the head and tail.
+
+    Args:
+        limit_bytes: the maximum total size on disk.
+        segments: segments recovered from a previous run.
+
+    Attributes:
+        segments: the segments on disk, in order. Readers share this list.
+        position: the stream length so far, including dropped bytes.
+    """
+
+    __slots__ = ("_fd", "_limit", "_path", "_retain_from", "position", "segments")
+
+    def __init__(self, path: SegmentPath, limit_bytes: int, segments: list[Segment] | None = None) -> None:
+        self.segments = segments or []
+        self.position = self.segments[-1].end if self.segments else 0
+        self._path = path
+        self._limit = limit_bytes
+        self._retain_from = math.inf
+        self._fd = -1
+
+    def retain_from(self, position: float) -> None:
+        """Retain everything from ``position`` on, even beyond ``limit_bytes``. Infinity restores normal rotation."""
+        self._retain_from = position
+        self._rotate()
+
+    def write(self, data: bytes) -> None:
+        """Append to the stream.
+
+        Raises:
+            OSError: some data was dropped. Later writes may succeed, for example once disk space is freed.
+        """
+        start = 0
+        while start < len(data):
+            try:
+                size, is_full = self._append(data, start)
+            except OSError:
+                self.position += len(data) - start
+                self._close_segment()
+                raise
+            self.position += size
+            start += size
+            if is_full:
+                self._close_segment()
+            self._rotate()
+
+    def close(self) -> None:
+        """Close the stream.
+
+        If the last write failed, the files are shorter than the stream. An empty marker segment then records the true
+        length in its file name.
+
+        Raises:
+            OSError: the marker cannot be created.
+        """
+        self._close_segment()
+        if self.position > (self.segments[-1].end if self.segments else 0):
+            self._path(self.position).touch(0o600)
+            self.segments.append(Segment(self.position))
+
+    def _rotate(self) -> None:
+        while len(self.segments) > 1 + TAIL_SEGMENTS and self.segments[1].end <= self._retain_from:
+            self._path(self.segments.pop(1).start).unlink(missing_ok=True)
+
+    def _append(self, data: bytes, start: int) -> tuple[int, bool]:
+        """Write as much of ``data[start:]`` as fits in the current segment. Returns the same as ``_split``."""
+        if self._fd < 0:
+            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
+            self._fd = os.open(self._path(self.position), flags, 0o600)
+            self.segments.append(Segment(self.position))
+        size, is_full = self._split(data, start)
+        written = os.write(self._fd, memoryview(data)[start : start + size])
+        self.segments[-1].size += written
+        if written < size:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return size, is_full
+
+    def _close_segment(self) -> None:
+        """Close the current segment, deleting it if it is empty."""
+        if self._fd < 0:
+            return
+        os.close(self._fd)
+        self._fd = -1
+        if not self.segments[-1].size:
+            self._path(self.segments.pop().start).unlink(missing_ok=True)
+
+    def _split(self, data: bytes, start: int) -> tuple[int, bool]:
+        """Return how many bytes fit in the current segment, and whether they fill it.
+
+        A full segment is extended to the next line break, so that rotation drops only whole lines.
+        """
+        slack = min(_MAX_LINE_BYTES, self._limit // 16)
+        capacity = self._limit // (2 if len(self.segments) == 1 else 2 * TAIL_SEGMENTS) - slack
+        free = capacity - self.segments[-1].size
+        if len(data) - start <= free:
+            return len(data) - start, False
+        low, high = start + max(free - 1, 0), start + free + slack
+        for separator in (b"\n", b"\r"):  # a progress bar may contain only "\r"
+            index = data.find(separator, low, high)
+            if index >= 0:
+                return index + 1 - start, True
+        return min(high, len(data)) - start, high <= len(data)

@@ -1,0 +1,52 @@
+"""Job array output, compared with GNU parallel."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.originals.compare import SHELL, ReferenceTool
+from tests.support.process_cluster import ProcessCluster, stable_cluster
+
+pytestmark = pytest.mark.requires("parallel")
+
+# `each` runs a command per line of stdin, and `grid` per combination of two parameters.
+PARALLEL = ReferenceTool(
+    SHELL,
+    reference_prelude="""
+        each() { parallel --plain -j 3 "$@"; }
+        grid() { each -k --tag echo {2}{1} ::: a b ::: 1 2; }
+    """,
+    cluster_prelude="""
+        each() { raftctl run -q --cwd . --each-line - "$@"; }
+        grid() { raftctl run -k --tag --each x=a,b --each y=1,2 echo {y}{x}; }
+    """,
+)
+
+SLOW_FIRST = """
+    seq $n | each -k "case {} in 1) until [ -e last ]; do sleep 0.1; done;; $n) touch last;; esac; echo {}"
+"""
+
+SAME = {
+    "slow first task": f"n=20 {SLOW_FIRST}",
+    "large output": "seq 3 | each -k --tag seq {} 600000 | cksum",
+    "no interleaving": "seq 3 | each 'yes {} | head -n 900000' | uniq -c | sort",
+    "tags": r"""printf 'a b\n\377\n' | each -k --tag 'printf "1\n\n2"; echo {} >&2' 2> stderr""",
+    "several values": "grid",
+}
+
+
+@pytest.fixture(scope="module")
+def two_nodes() -> Iterator[ProcessCluster]:
+    with stable_cluster(2) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("name", SAME)
+def test_same(two_nodes: ProcessCluster, name: str) -> None:
+    PARALLEL.assert_same(two_nodes, SAME[name])
+
+
+@pytest.mark.nightly
+def test_keep_order_holds_5000_tasks_with_few_file_descriptors(two_nodes: ProcessCluster) -> None:
+    seq = ReferenceTool(SHELL, "each() { cat; touch last; }", PARALLEL.cluster_prelude)
+    seq.assert_same(two_nodes, f"ulimit -n 64; n=5001 {SLOW_FIRST}")
