@@ -376,14 +376,23 @@ class AsyncClient(Caller, FileTransfers):
             lambda s: s.scheduler.Signal, request, hint=f"raftctl task info {task_id}"
         )
 
+    async def stack(self, task_id: str) -> str:
+        """Return the Python stacks of a running call, which keeps running. A native system call may see EINTR.
+
+        Raises:
+            NotRunning: the task is not running.
+            InvalidRequest: the task runs a program, or its interpreter does not respond.
+            TaskNotFound: the task does not exist.
+        """
+        return (await self._sender.call(lambda s: s.scheduler.Stack, pb.StackRequest(task_id=task_id))).text
+
     async def keep_alive(self, client: str) -> float:
         """Send a keepalive for a `Submission.client` id, and return the seconds until the next one is due.
 
         If the keepalives stop, the cluster cancels that client's tasks.
         """
-        response = await self._sender.call(
-            lambda s: s.scheduler.KeepAlive, pb.KeepAliveRequest(client=client)
-        )
+        request = pb.KeepAliveRequest(client=client)
+        response = await self._sender.call(lambda s: s.scheduler.KeepAlive, request)
         return response.timeout_ms / 4000  # four per timeout, since some may be lost
 
     # --- read ---------------------------------------------------------------------------------------------------------

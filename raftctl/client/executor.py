@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 import weakref
+from collections import UserList
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
@@ -24,6 +25,7 @@ from raftctl.client.calls.futures import Future, add_inline_callback
 from raftctl.client.calls.interpreters import end_interpreters
 from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
+from raftctl.client.calls.submitter import map_items
 from raftctl.client.connection import get_connection
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
 from raftctl.client.models import Backoff, Dependency, Selector
@@ -226,8 +228,7 @@ class RaftExecutor(concurrent.futures.Executor):
             raise ValueError("chunksize must be >= 1.")
         if chunksize is None or chunksize == 1:
             return self._map(fn, iterables, timeout, kwargs, progress=progress, auto_chunk=chunksize is None)
-        rows = zip(*iterables, strict=False)
-        chunks = iter(lambda: list(itertools.islice(rows, chunksize)), [])
+        chunks = _split(zip(*iterables, strict=False), chunksize)
         chunk_fn = EachRow(fn, function_name(fn))
         return _flatten(self._map(chunk_fn, [chunks], timeout, kwargs, progress=progress, auto_chunk=False))
 
@@ -295,15 +296,19 @@ class _MapAdapter(concurrent.futures.Executor):
         self._executor = executor
         self._pool = pool
         self._chunker = chunker
+        self._indexes = itertools.count()
         self._futures: list[Any] | None = [] if is_recording else None
 
     def submit(
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> concurrent.futures.Future[T]:
         future: concurrent.futures.Future[T]
-        if self._chunker is not None and (chunked := self._chunker.create_future(args)) is not None:
+        index = next(self._indexes)
+        if self._chunker is not None and (chunked := self._chunker.create_future(index, args)) is not None:
             future = self._pool.track(chunked)
             self._chunker.add(chunked)
+        elif type(self._executor).submit is RaftExecutor.submit:
+            future = self._pool.submit(fn, args, kwargs, map_items(fn, index, args))
         else:
             future = self._executor.submit(fn, *args, **kwargs)
         if self._futures is not None:
@@ -332,6 +337,14 @@ def _iter_results(
             yield reversed_futures.pop().result(None if deadline_s is None else deadline_s - time.monotonic())
     finally:
         job.cancel()
+
+
+def _split(rows: Iterator[tuple[Any, ...]], size: int) -> Iterator[Sequence[tuple[Any, ...]]]:
+    """Yield chunks for `EachRow`. A ``UserList`` can carry the first index, and 0.4.0 can still unpickle it."""
+    starts = itertools.count(0, size)
+    while chunk := UserList(itertools.islice(rows, size)):
+        vars(chunk)["start"] = next(starts)
+        yield chunk
 
 
 def _flatten(chunks: Generator[list[T]]) -> Iterator[T]:
@@ -384,9 +397,11 @@ class _Pool:
         state = ", broken" if self._error else ", shut down" if self._is_shut_down else ""
         return f"{self._endpoints.title}: {running} running, {len(futures) - running} pending{state}"
 
-    def submit(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:
+    def submit(
+        self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], items: Sequence[int] = ()
+    ) -> Future[T]:
         """See `RaftExecutor.submit`."""
-        call = self.submitter.prepare(fn, args, kwargs)
+        call = self.submitter.prepare(fn, args, kwargs, items)
         self.track(call.future)
         return self.submitter.send(call)
 

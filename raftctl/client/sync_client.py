@@ -202,6 +202,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
     pause = _blocking(AsyncClient.pause)
     resume = _blocking(AsyncClient.resume)
     signal = _blocking(AsyncClient.signal)
+    stack = _blocking(AsyncClient.stack)
     keep_alive = _blocking(AsyncClient.keep_alive)
 
     whoami = _blocking(AsyncClient.whoami)

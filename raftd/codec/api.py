@@ -395,6 +395,8 @@ def encode_task_end(task: Task, small_blobs: Mapping[str, bytes]) -> pb.TaskEnd:
         state=pb.TaskState.ValueType(task.state),
         reason=task.reason,
     )
+    if task.attempts:
+        end.node, end.attempt_reason = task.attempts[-1].node, task.attempts[-1].reason
     if not isinstance(task.result, BlobRef):
         if task.result is not None:
             end.inline = task.result

@@ -183,6 +183,28 @@ class Executor:
         """See ``SlotPool.end_interpreters``."""
         return self._pool.end_interpreters(program)
 
+    async def stack(self, task_id: int) -> str:
+        """Return a running task's Python stacks, preceded by its ``map`` item if that is known.
+
+        Raises:
+            NotRunning: the task is not on this node.
+            InvalidRequest: the task has no interpreter, or the interpreter does not respond.
+        """
+        dump_file = self._pool.find_dump_file(task_id)
+        # A cancelled RPC must not leave its dump in the file.
+        stacks = await asyncio.shield(dump_file.sample()) if dump_file else ""
+        # Check afterwards, or the stacks could belong to the interpreter's next task.
+        if not any(attempt.task_id == task_id for attempt in self.slots.running()):
+            raise NotRunning(f"t{task_id} is not running", hint=f"raftctl task info t{task_id}")
+        if not stacks:
+            cause = (
+                "its interpreter is suspended, starved of CPU time, or blocks or handles SIGURG"
+                if dump_file
+                else "it runs a program, or its interpreter has not started yet"
+            )
+            raise InvalidRequest(f"no Python stack for t{task_id}: {cause}", hint=f"raftctl logs t{task_id}")
+        return stacks
+
     def signal(self, task_id: int, name: str) -> None:
         """Send a signal to a task's program and its subprocesses, as a terminal would.
 

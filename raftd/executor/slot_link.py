@@ -23,6 +23,7 @@ from raftd.base.fd_limits import is_exhausted
 from raftd.errors import DiskFull, RaftdError, StorageError, Unavailable
 from raftd.executor.config import BlobStore
 from raftd.executor.slot_states import AttemptState
+from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.scheduler.state.model import BlobRef
@@ -65,6 +66,7 @@ class SlotLink:
     Attributes:
         run_dir: the process's scratch directory; None until it is ready.
         queue: the attempts that the process has not started yet.
+        dump_files: the interpreters' stack dump files.
     """
 
     def __init__(self, pipes: SlotPipes, handler: LinkHandler) -> None:
@@ -73,6 +75,7 @@ class SlotLink:
         self.pid = pipes.pid
         self.run_dir: Path | None = None
         self.queue = QueueWriter(pipes.queue_writer, pipes.queue_reader)
+        self.dump_files: list[DumpFile] = []
         self._handler = handler
         self._loop = asyncio.get_running_loop()
         self._sock = pipes.sock
@@ -111,7 +114,7 @@ class SlotLink:
         frames: list[Frame] = []
         while not self._closed:
             try:
-                data, fds, flags, _ = socket.recv_fds(self._sock, _CHUNK_BYTES, 2)
+                data, fds, flags, _ = socket.recv_fds(self._sock, _CHUNK_BYTES, 3)
             except BlockingIOError:
                 break
             except OSError:
@@ -134,7 +137,12 @@ class SlotLink:
         """Start reading a new interpreter's output pipes until EOF."""
         self.drain_output()  # the interpreter's earlier output went to the slot's pipes
         self._output_pipes = [pipe for pipe in self._output_pipes if pipe.fd >= 0]
-        for fd, stream in zip(self._received_fds.pop(0), (STDOUT, STDERR), strict=False):
+        for dump_file in [file for file in self.dump_files if not file.is_alive]:
+            self.dump_files.remove(dump_file)
+            dump_file.close()
+        fds = self._received_fds.pop(0)
+        self.dump_files += [DumpFile(fd, pipes.interpreter) for fd in fds[2:]]
+        for fd, stream in zip(fds, (STDOUT, STDERR), strict=False):
             self._output_pipes.append(_OutputPipe(self, self._handler, fd, stream, pipes))
 
     def live_interpreters(self, program: str) -> set[syscalls.ProcessId]:
@@ -167,6 +175,8 @@ class SlotLink:
         self.queue.close()
         for pipe in self._output_pipes:
             pipe.close()
+        for dump_file in self.dump_files:
+            dump_file.close()
 
     def _resume_reading(self) -> None:
         self._resume_timer = None

@@ -20,13 +20,14 @@ from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_link import BlobTransfers, SlotLink
 from raftd.executor.slot_states import AttemptState
+from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.stall_monitor import StallMonitor
 from raftd.executor.supervisor import ExitCause
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, STREAMS, AttemptOutput, OutputStore, last_line, last_lines
-from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.file_names import SURROUNDINGS
-from raftd.scheduler.state.model import AttemptOutcome
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import (
     Continue,
     EndReport,
@@ -270,6 +271,27 @@ class SlotPool(SlotPort):
         line = "" if output is None else last_line(output.tail(STDERR))
         return f"{reason}: {line}" if line else reason
 
+    # --- stack dumps ------------------------------------------------------------------------------------------------
+
+    def find_dump_file(self, task_id: int) -> DumpFile | None:
+        """Return the dump file of the interpreter that is running this task, if any."""
+        assignments = (attempt.assignment for attempt in self._outputs)
+        return next((self._dump_file(item) for item in assignments if item.task_id == task_id), None)
+
+    def _dump_file(self, assignment: Assignment) -> DumpFile | None:
+        link = self._links.get(assignment.slot)
+        return next((file for file in link.dump_files if file.belongs_to(assignment)), None) if link else None
+
+    def _add_post_mortem(self, attempt: AttemptState, ended: AttemptEnded) -> AttemptEnded:
+        """Append an interrupted attempt's stacks to its stderr, and its location to the reason."""
+        dump_file = self._dump_file(attempt.assignment)
+        stacks, location = dump_file.post_mortem() if dump_file else ("", "")
+        if stacks or location:
+            self._outputs[attempt].write(
+                STDERR, f"raftd: the attempt ended here{location}\n{stacks}".encode()
+            )
+        return replace(ended, reason=ended.reason + location)
+
     # --- stalled attempts -------------------------------------------------------------------------------------------
 
     def _stall_candidates(self) -> dict[AttemptState, int]:
@@ -309,6 +331,12 @@ class SlotPool(SlotPort):
     def stop(self, attempt: AttemptState) -> None:
         link = self._links[attempt.assignment.slot]
         link.send(StopRequest(attempt.token_str))
+        # A drain or shutdown is not the task's fault, so it needs no stack.
+        is_requeued = (
+            attempt.stop_outcome is AttemptOutcome.CANCELLED and attempt.stopping is not StopReason.CANCELLED
+        )
+        if not is_requeued and (dump_file := self._dump_file(attempt.assignment)):
+            dump_file.dump_before_stop()
         self.control.term(link.serial)
 
     def signal(self, attempt: AttemptState, signum: int) -> None:
@@ -350,6 +378,8 @@ class SlotPool(SlotPort):
 
     def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
         if attempt in self._outputs:
+            if ended is not None and ended.result is None and ended.outcome is not AttemptOutcome.SUCCEEDED:
+                ended = self._add_post_mortem(attempt, ended)
             self._outputs.pop(attempt).end()
         if attempt in self._uploads:
             self._uploads.pop(attempt).cancel()

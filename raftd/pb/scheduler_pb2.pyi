@@ -810,12 +810,18 @@ class TaskEnd(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     INLINE_FIELD_NUMBER: _builtins.int
     BLOB_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    ATTEMPT_REASON_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     task_id: _builtins.str
     state: Global___TaskState.ValueType
     reason: _builtins.str
     """why it failed or was cancelled"""
     inline: _builtins.bytes
+    node: _builtins.str
+    """where the last attempt ran, if any"""
+    attempt_reason: _builtins.str
+    """why that attempt ended"""
     @_builtins.property
     def blob(self) -> Global___BlobRef: ...
     def __init__(
@@ -827,10 +833,12 @@ class TaskEnd(_message.Message):
         reason: _builtins.str = ...,
         inline: _builtins.bytes = ...,
         blob: Global___BlobRef | None = ...,
+        node: _builtins.str = ...,
+        attempt_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "inline", b"inline", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "inline", b"inline", "reason", b"reason", "request_id", b"request_id", "result", b"result", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_reason", b"attempt_reason", "blob", b"blob", "inline", b"inline", "node", b"node", "reason", b"reason", "request_id", b"request_id", "result", b"result", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["inline", "blob"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
@@ -3439,6 +3447,44 @@ class SignalResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SignalResponse: _TypeAlias = SignalResponse  # noqa: Y015
+
+@_typing.final
+class StackRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackRequest: _TypeAlias = StackRequest  # noqa: Y015
+
+@_typing.final
+class StackResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackResponse: _TypeAlias = StackResponse  # noqa: Y015
 
 @_typing.final
 class EndInterpretersRequest(_message.Message):

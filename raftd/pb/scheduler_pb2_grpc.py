@@ -144,6 +144,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SignalRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SignalResponse.FromString,
                 _registered_method=True)
+        self.Stack = channel.unary_unary(
+                '/raftd.v1.Scheduler/Stack',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.StackRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.StackResponse.FromString,
+                _registered_method=True)
         self.EndInterpreters = channel.unary_unary(
                 '/raftd.v1.Scheduler/EndInterpreters',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersRequest.SerializeToString,
@@ -324,6 +329,13 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Stack(self, request, context):
+        """Returns a running task's Python stacks without stopping it. Nodes running 0.4.0 do not implement this.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def EndInterpreters(self, request, context):
         """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited.
         """
@@ -474,6 +486,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.Signal,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.SignalRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.SignalResponse.SerializeToString,
+            ),
+            'Stack': grpc.unary_unary_rpc_method_handler(
+                    servicer.Stack,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.StackRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.StackResponse.SerializeToString,
             ),
             'EndInterpreters': grpc.unary_unary_rpc_method_handler(
                     servicer.EndInterpreters,
@@ -1095,6 +1112,33 @@ class Scheduler(object):
             '/raftd.v1.Scheduler/Signal',
             raftd_dot_pb_dot_scheduler__pb2.SignalRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.SignalResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Stack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Scheduler/Stack',
+            raftd_dot_pb_dot_scheduler__pb2.StackRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.StackResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -54,6 +54,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Scheduler/SetPaused": _SUBMITTERS,
     "Scheduler/EndInterpreters": _SUBMITTERS,
     "Scheduler/Signal": _SUBMITTERS,
+    "Scheduler/Stack": _SUBMITTERS,
     "Scheduler/ConfirmOutput": _SUBMITTERS,
     "Scheduler/KeepAlive": _SUBMITTERS,
     "Scheduler/DeclareWaiting": (AccessRole.ATTEMPT,),

@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from raftd.base.measured import ALL_CALLS_FAILED, Measured
-from raftd.slot import interpreter_shutdown, syscalls
+from raftd.slot import debugging, interpreter_shutdown, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
     LEASE_EXPIRED,
@@ -76,6 +76,7 @@ from raftd.tasks.context import (
     set_current_context,
 )
 from raftd.tasks.kind import TaskKind
+from raftd.tasks.locations import NO_ITEM
 
 MAX_CHILDREN = 500
 """An interpreter with more children than this is recycled after the attempt.
@@ -140,15 +141,17 @@ class Interpreter:
         if request is None:
             return
         owner = interpreter_owner(request)
+        dump_fd, dump_header = debugging.install_hooks()
         with redirect_to_pipes() as readers:
             self._channel.send(
-                OutputPipes(owner.kind, owner.program, syscalls.process_id(self._pid)), readers
+                OutputPipes(owner.kind, owner.program, syscalls.process_id(self._pid)), [*readers, dump_fd]
             )
         while request is not None:
             if interpreter_owner(request) != owner:
                 self._slot.send(request)
                 request = self._receive_from_slot()
                 continue
+            debugging.HEADER.pack_into(dump_header, 0, request.task_id, request.attempt, NO_ITEM)
             result = self._run_attempt(request)
             self._link.end_attempt()
             if isinstance(result, CommandLine):
@@ -393,6 +396,7 @@ class Interpreter:
         def on_cpu_limit(*_: object) -> None:
             self._link.limit_error = limits.cpu_error()
             if self._link.is_interruptible:
+                signal.raise_signal(debugging.DUMP_SIGNAL)
                 raise LimitExceeded(self._link.limit_error)
 
         self._limits = ProcessLimits(limits, on_cpu_limit)

@@ -23,7 +23,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raftd.base.measured import Usage
-from raftd.slot import syscalls
+from raftd.slot import debugging, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import (
@@ -244,6 +244,8 @@ class Slot:
             if process.usage is not None and (violation := process.usage.check_limits()):
                 report = EndReport(request.token, "failed", violation, started_at_ms=started_at_ms)
                 report.ended_at_ms = syscalls.boottime_ms()
+                syscalls.send_signal((process.pid,), debugging.DUMP_SIGNAL)
+                time.sleep(debugging.DUMP_WAIT_S)
                 self._finish_call(process, report)
                 return None
             timeout_ms = None if process.usage is None else USAGE_POLL_MS

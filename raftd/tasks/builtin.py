@@ -249,9 +249,14 @@ def python(ctx: TaskContext, args: Args) -> bytes:
 
 def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str]:
     """Print a failed call's traceback. Return the pickled exception, including `hint`, and the traceback text."""
-    # Start the traceback at the submitted function.
-    trace = error.__traceback__.tb_next if error.__traceback__ is not None else None
-    traceback_text = "".join(traceback.format_exception(type(error), error, trace))
+    summary = traceback.TracebackException.from_exception(error, compact=True)
+    own_files = {
+        entry.f_code.co_filename
+        for entry, _ in traceback.walk_tb(error.__traceback__)
+        if _INTERNAL_MODULE.match(repr(entry.f_globals.get("__name__")))
+    }
+    summary.stack[:] = [entry for entry in summary.stack if entry.filename not in own_files]
+    traceback_text = "".join(summary.format())
     pickled = call_warnings.add_to(_pickle_error(error, traceback_text + hint))
     call_output.mark_echo(traceback_text)
     _write_stderr(traceback_text)  # last, so that the node can separate it from the function's output
@@ -263,8 +268,8 @@ def _pickle_error(error: BaseException, traceback_text: str) -> bytes:
     from raftd.tasks.pickles import dump_result
 
     add_advice(error)
-    if isinstance(error, ImportError) and (node := os.environ.get("RAFTD_NODE")):
-        vars(error).setdefault("__notes__", []).append(f"the call ran on the node {node}")
+    if any(entry.f_code is dump_result.__code__ for entry, _ in traceback.walk_tb(error.__traceback__)):
+        vars(error).setdefault("__notes__", []).append("the function's return value cannot be pickled")
     name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
     try:
         data = dump_result((error, traceback_text))

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftd.tasks import call_warnings
+from raftd.tasks import call_warnings, locations
 from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, current_context
 
 SLOW_CALL_S = 0.05
@@ -33,14 +33,28 @@ class EachRow:
         self.__name__ = name
 
     def __call__(self, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
-        """Call the function with each argument tuple and return the results."""
-        return [self._function(*row) for row in rows]
+        """Call the function with each argument tuple and return the results.
+
+        ``rows.start``, which 0.4.0 does not send, is the first row's index in the map.
+        """
+        if not hasattr(rows, "start"):
+            return [self._function(*row) for row in rows]
+        results = []
+        for index, row in enumerate(rows, rows.start):
+            locations.running_item[:] = locations.encode_item(index)
+            try:
+                results.append(self._function(*row))
+            except BaseException as error:
+                vars(error)[locations.ITEM_ATTRIBUTE] = index
+                raise
+        return results
 
 
 def run_single(load_function: Loader, arguments: bytes) -> tuple[Any, float]:
     """Run one call and return its result and the elapsed seconds. An exception fails the task."""
     from raftd.tasks.main_program import load  # lazy: it imports cloudpickle
 
+    locations.set_running_item(arguments)
     start_s = time.monotonic()
     return load_function()[0](*load(arguments)), time.monotonic() - start_s
 
@@ -67,6 +81,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
     initial_state = _process_state()
     now_s = start_s
     for arguments in () if current_context().crashes else rows:
+        locations.set_running_item(arguments)
         try:
             function = load_function()[0]
             outcomes.append((True, call_warnings.add_to(dump_result(function(*load(arguments))))))

@@ -43,7 +43,7 @@ def test_errors_name_the_nodes_without_the_module(nodes: list[str]) -> None:
     with RaftExecutor() as executor:
         with pytest.raises(ModuleNotFoundError, match=words):
             executor.submit(str, MissingOn(*nodes)).result(60)
-        with pytest.raises(ModuleNotFoundError, match="'abacus'\nthe call ran on the node"):
+        with pytest.raises(ModuleNotFoundError, match=r"'abacus'\nin .*task t.* on node"):
             executor.submit(import_module, "abacus").result(60)
     with (
         RaftExecutor(initializer=import_module, initargs=("abacus",)) as executor,

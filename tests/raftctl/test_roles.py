@@ -38,7 +38,8 @@ VIEWER = calls(
     Blobs="Get Stat",
 )
 SUBMITTER = VIEWER | calls(
-    Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority SetPaused Signal ConfirmOutput KeepAlive "
+    Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority SetPaused Signal Stack "
+    "ConfirmOutput KeepAlive "
     "EndInterpreters",
     Blobs="Put Record Name",
 )

@@ -69,7 +69,8 @@ class Caller:
             rows.submit()
             return futures
         with self._submitter.batch():
-            return [self.call(fn, *row) for row in rows]
+            send, prepare = self._submitter.send, self._submitter.prepare
+            return [send(prepare(fn, row, {}, (index,))) for index, row in enumerate(rows)]
 
     def with_options(self, **options: Any) -> Caller:
         """Return a caller that applies these options to every call.

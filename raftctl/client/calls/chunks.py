@@ -20,6 +20,7 @@ from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.futures import Future, add_inline_callback
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.chunks import run_chunk, run_single
+from raftd.tasks.locations import encode_item
 
 _CONNECTION_ERRORS = errors.ClusterLost, errors.ClientClosed
 
@@ -28,13 +29,15 @@ class ChunkedFuture(Future[Any]):
     """The future for a call that may share its task with other calls.
 
     Attributes:
-        arguments: the pickled arguments.
+        index: the item's index in the map.
+        arguments: the pickled arguments, followed by the item tag.
         refs: see `Call`.
         task: the chunk's future, or None while the call is unassigned.
     """
 
-    def __init__(self, chunker: ChunkDriver, arguments: bytes, refs: object) -> None:
-        super().__init__()
+    def __init__(self, chunker: ChunkDriver, index: int, arguments: bytes, refs: object) -> None:
+        super().__init__(None, (index,))
+        self.index = index
         self._chunker = chunker
         self.arguments = arguments
         self.refs = refs
@@ -77,7 +80,7 @@ class ChunkDriver:
         self._last_task: Future[Any] | None = None  # cleared when any task finishes
         self._connection_error: BaseException | None = None  # fails all subsequent tasks
 
-    def create_future(self, args: tuple[Any, ...]) -> ChunkedFuture | None:
+    def create_future(self, index: int, args: tuple[Any, ...]) -> ChunkedFuture | None:
         """Return a future for the call, or None if it cannot be chunked, for example because of large arguments."""
         try:
             pieces = pickling.dump_arguments(args, by_name=self._function.pickled.by_name)
@@ -85,7 +88,7 @@ class ChunkDriver:
             return None
         if sum(map(len, pieces)) > parts.PAYLOAD_BYTES:
             return None
-        return ChunkedFuture(self, b"".join(pieces), self._function.refs and args)
+        return ChunkedFuture(self, index, b"".join(pieces) + encode_item(index), self._function.refs and args)
 
     def add(self, future: ChunkedFuture) -> None:
         """Queue a call for the next chunks."""
@@ -116,7 +119,8 @@ class ChunkDriver:
             self._timer = loop.call_at(self._core.due_s, self._send)
 
     def _start(self, futures: list[ChunkedFuture]) -> None:
-        task = self._last_task = self._context.run(Future[Any], self._driver)
+        items = [future.index for future in futures]
+        task = self._last_task = self._context.run(Future[Any], self._driver, items)
         for future in futures:
             future.task = task
         add_inline_callback(
@@ -154,7 +158,7 @@ class ChunkDriver:
         elif error is None:
             outcomes, elapsed_s = task.result()
             ran_count, remaining = len(outcomes), futures[len(outcomes) :]
-            self._complete(task.task_id or "", futures, outcomes)
+            self._complete(task, futures, outcomes)
         elif len(futures) == 1 or isinstance(error, errors.TaskCancelled):
             for future in futures:
                 _set_unless_cancelled(future.set_exception, error)
@@ -164,10 +168,10 @@ class ChunkDriver:
         self._wake()
 
     def _complete(
-        self, task_id: str, futures: list[ChunkedFuture], outcomes: list[tuple[bool, bytes]]
+        self, task: Future[Any], futures: list[ChunkedFuture], outcomes: list[tuple[bool, bytes]]
     ) -> None:
-        succeeded = pb.TaskEnd(task_id=task_id, state=pb.TASK_STATE_SUCCEEDED)
-        failed = pb.TaskEnd(task_id=task_id, state=pb.TASK_STATE_FAILED)
+        succeeded = pb.TaskEnd(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_SUCCEEDED)
+        failed = pb.TaskEnd(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_FAILED)
         for future, (has_succeeded, data) in zip(futures, outcomes, strict=False):
             self._driver.complete(future, succeeded if has_succeeded else failed, data)
 

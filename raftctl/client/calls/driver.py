@@ -462,6 +462,7 @@ class CallDriver:
 
     def complete(self, future: Future[Any], end: pb.TaskEnd, data: bytes) -> None:
         """Complete a future with a pickled result or exception. Call this on the event loop."""
+        future.node = end.node
         if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(_PREFIX_MARKS):
             # Fast path for built-in types. `load_plain` rejects anything that could run user code, which falls through
             # to the result thread.

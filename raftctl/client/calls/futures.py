@@ -26,6 +26,7 @@ from raftctl.client.calls import forwarding
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import MISSING_ON
 from raftd.tasks import call_output, call_warnings
+from raftd.tasks.locations import ITEM_ATTRIBUTE, LOCATION
 from raftd.tasks.surroundings import own_modules
 
 T = TypeVar("T")
@@ -58,10 +59,14 @@ class Future(concurrent.futures.Future[T]):
 
     Attributes:
         task_id: the call's task id, or None until the cluster accepts it.
+        node: the node that ran the call. Empty until it finishes, or if unknown.
     """
 
-    def __init__(self, owner: FutureOwner | None = None) -> None:
+    node = ""
+
+    def __init__(self, owner: FutureOwner | None = None, items: Sequence[int] = ()) -> None:
         super().__init__()
+        self._items = items  # the indexes of the `map` items that it covers
         self.task_id: str | None = None
         self._cancel_was_notified = False  # whether `concurrent.futures.wait` has been notified
         self._owner = owner
@@ -131,7 +136,12 @@ class Future(concurrent.futures.Future[T]):
             Exception: whatever the function raised.
         """
         self._check_deadlock()
-        return super().result(to_s(timeout))
+        try:
+            return super().result(to_s(timeout))
+        except TimeoutError as error:
+            if task_id := running_task_id(self):
+                error.add_note(f"{task_id} is still running\ntry: raftctl task stack {task_id}")
+            raise
 
     def exception(self, timeout: Duration | None = None) -> BaseException | None:
         """Wait for the call and return its exception, or None if it succeeded. See `result` for `timeout`."""
@@ -330,6 +340,11 @@ def mark_running(future: Future[Any]) -> None:
         future._cancel_was_notified = True
 
 
+def running_task_id(future: Future[Any]) -> str | None:
+    """Return the id of the task that is running this call or its chunk, if any."""
+    return (getattr(future, "task", None) or future).task_id if future.running() else None
+
+
 def notify_cancelled(future: Future[Any]) -> None:
     """Wake a cancelled future's waiters. Idempotent."""
     if future.cancelled() and not future._cancel_was_notified:
@@ -354,7 +369,7 @@ def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
                 for subject, text in check_report(*report):
                     call_warnings.issue_once(subject, text)
         except Exception as warning:  # an "error" filter, or a failing ``showwarning``
-            future.set_exception(warning)
+            fail_call(future, warning, task)
             return
         try:
             if task.state == pb.TASK_STATE_SUCCEEDED:
@@ -363,14 +378,26 @@ def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
             error = _decode_error(task, data)
         except errors.ResultUnreadable as unreadable:
             error = unreadable
-        future.set_exception(error)
+        fail_call(future, error, task)
+
+
+def fail_call(future: Future[Any], error: BaseException, task: pb.TaskEnd | None = None) -> None:
+    """Set a call's exception, with a note that names its ``map`` item, task and node as far as they are known."""
+    items, details = future._items, []
+    if ITEM_ATTRIBUTE in vars(error):
+        items = [vars(error).pop(ITEM_ATTRIBUTE)]
+    if len(items) == 1:
+        details.append(f"item {items[0]} of the map")
+    elif items:
+        details.append(f"a chunk of {len(items)} map items between {min(items)} and {max(items)}")
+    if task is not None:
+        details.append(f"task {task.task_id} on node {task.node}" if task.node else f"task {task.task_id}")
+    if details:  # avoid `add_note`: the class may forbid attribute assignment
+        vars(error)["__notes__"] = [*vars(error).get("__notes__", ()), f"in {', '.join(details)}"]
+    future.set_exception(error)
 
 
 def _decode_error(task: pb.TaskEnd, data: bytes) -> BaseException:
-    suffix = f": {task.reason}" if task.reason else ""
-    hint = f"raftctl logs {task.task_id}"
-    if task.state == pb.TASK_STATE_CANCELLED:
-        return errors.TaskCancelled(f"{task.task_id} cancelled{suffix}", hint)
     if data:
         error = pickling.load_error(task.task_id, data)
         _, marker, nodes = task.reason.partition(MISSING_ON)
@@ -384,4 +411,15 @@ def _decode_error(task: pb.TaskEnd, data: bytes) -> BaseException:
                 "try: move it into the project directory, and make sure that git does not ignore it"
             )
         return error
-    return errors.TaskFailed(f"{task.task_id} failed{suffix}", hint)
+    suffix = f": {task.reason}" if task.reason else ""
+    location = LOCATION.search(task.attempt_reason)
+    if location and not suffix.endswith(location[0]):  # a cancelled task has the canceller's reason
+        suffix += location[0]
+    hint = f"raftctl logs {task.task_id}"
+    if task.state == pb.TASK_STATE_CANCELLED:
+        error = errors.TaskCancelled(f"{task.task_id} cancelled{suffix}", hint)
+    else:
+        error = errors.TaskFailed(f"{task.task_id} failed{suffix}", hint)
+    if location and location["item"]:
+        vars(error)[ITEM_ATTRIBUTE] = int(location["item"])
+    return error

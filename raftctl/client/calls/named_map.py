@@ -11,7 +11,7 @@ import concurrent.futures
 import contextlib
 import logging
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -80,7 +80,7 @@ class MapRegistry:
                 newest = marker if task.job_id or not newest else newest
         if not newest:
             raise errors.JobNotFound(f"you have no map named {name!r}", "raftctl job list")
-        named_map = NamedMap(self, name, int(newest.rpartition("-")[2]))
+        named_map = NamedMap(self, name, ((index,) for index in range(int(newest.rpartition("-")[2]))))
         named_map.resume(by_marker[newest])
         return named_map.futures
 
@@ -97,11 +97,11 @@ class MapRegistry:
 class NamedMap:
     """Submits or resumes one named map and completes its futures. Private methods run on the client's event loop."""
 
-    def __init__(self, maps: MapRegistry, name: str, count: int) -> None:
+    def __init__(self, maps: MapRegistry, name: str, items: Iterable[Sequence[int]]) -> None:
         self._maps = maps
         self._driver = maps.driver
         self._name = name
-        self._pending = {index: Future[Any](self) for index in range(count)}  # by array index
+        self._pending = dict(enumerate(Future[Any](self, covered) for covered in items))  # by array index
         self._indexes = {id(future): index for index, future in self._pending.items()}
         self._fetching: set[Future[Any]] = set()
         self._group = asyncio.TaskGroup()
@@ -317,6 +317,8 @@ class NamedMap:
             self._driver.fail(future, errors.TaskNotFound(text, "rerun the call under a new name"))
             return
         end = pb.TaskEnd(task_id=task.task_id, state=wire.encode_state(task.state), reason=task.reason)
+        if task.attempts:
+            end.node, end.attempt_reason = task.attempts[-1].node, task.attempts[-1].reason
         if task.result is not None and task.result.blob is not None:
             self._fetching.add(future)
             self._group.create_task(self._fetch(future, end, task.result.blob))

@@ -22,9 +22,10 @@ import weakref
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from raftctl.base.identifiers import parse_id
 from raftctl.base.text import pluralize
 from raftctl.client.calls.forwarding import display_guards
-from raftctl.client.calls.futures import Future, add_inline_callback
+from raftctl.client.calls.futures import Future, add_inline_callback, running_task_id
 from raftctl.client.errors import ClusterLost
 from raftctl.client.pickling import RemoteTraceback
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 BAR_WIDTH = 20
+OVERDUE_S = 2.0  # how far the estimate may be overrun before the bar names a straggler
 
 
 def render_bar(fraction: float, width: int, colour: str = "cyan") -> Text:
@@ -63,6 +65,7 @@ class TaskProgress:
     def __init__(self, name: str, total: int, now_s: Callable[[], float] = time.monotonic) -> None:
         self.is_disconnected = False  # the remaining outcomes will not be reported
         self.is_hidden = False
+        self.straggler = ""  # the oldest running task, shown while `is_overdue`
         self._name = name
         self._total = total
         self._now_s = now_s
@@ -90,6 +93,12 @@ class TaskProgress:
         per_task_s = (self._last_finish_s - started_s) / (self._finished - initial_count)
         return (self._total - self._finished) * per_task_s - (self._now_s() - self._last_finish_s)
 
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the remaining tasks have overrun the estimate or, without one, stopped finishing."""
+        eta_s = self._eta_s() or self._last_finish_s - self._now_s()
+        return 0 < self._finished < self._total and eta_s < -OVERDUE_S
+
     def __rich__(self) -> Text:
         from rich.text import Text
 
@@ -105,6 +114,8 @@ class TaskProgress:
         eta_s = self._eta_s()
         if self._paused:
             line.append(", paused", style="yellow")
+        elif self.straggler and self.is_overdue:
+            line.append(f", waiting for {self.straggler}", style="yellow")
         elif eta_s is not None and self._finished < self._total:
             line.append(f", {format_rough_duration(eta_s)} left")
         return line
@@ -142,6 +153,9 @@ class CallProgress:
         self._line.update(
             finished=self._total - len(pending) - len(self._lost), running=running, failed=len(self._failed)
         )
+        if self._line.is_overdue:
+            oldest = min(filter(None, map(running_task_id, pending)), key=parse_id, default="")
+            self._line.straggler = oldest and f"{oldest}; try: raftctl task stack {oldest}"
         return self._line
 
 

@@ -7,7 +7,7 @@ import logging
 import reprlib
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from typing import Any, TypeVar
@@ -28,6 +28,7 @@ from raftctl.client.parts import NO_CALL, pickle_call
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import PROJECT
+from raftd.tasks.chunks import EachRow
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -51,6 +52,11 @@ _CHUNK_SAFE_OPTIONS = ("priority", "require", "owner", "files", "client", "backo
 
 DEFAULT_TEMPLATE = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
 """A call without options. The argument is the Python version, because pickled code is not portable across versions."""
+
+
+def map_items(fn: object, index: int, args: tuple[Any, ...]) -> Sequence[int]:
+    """Return the indexes of the items that a map's call covers: several if ``chunksize`` is set."""
+    return range(args[0].start, args[0].start + len(args[0])) if isinstance(fn, EachRow) else (index,)
 
 
 class CallSubmitter:
@@ -87,7 +93,7 @@ class CallSubmitter:
             pickled.add(pickling.dump_value(row, env.by_name))
         if not consumed:
             return consumed
-        named_map = NamedMap(self.maps, name, len(consumed))
+        named_map = NamedMap(self.maps, name, [map_items(fn, *call) for call in enumerate(consumed)])
         named_map.prepare(self._get_message(name, env), env, pickled)
         named_map.refs = (fn, consumed) if "multiprocessing.managers" in sys.modules else None
         return named_map
@@ -142,21 +148,23 @@ class CallSubmitter:
         safe_options = {name: getattr(self.template, name) for name in _CHUNK_SAFE_OPTIONS}
         return replace(DEFAULT_TEMPLATE, **safe_options) == self.template and not self.runtime_env.is_private
 
-    def prepare(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-        """Pickle a call without sending it. Pickling errors are set on its future."""
+    def prepare(
+        self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], items: Sequence[int] = ()
+    ) -> Call:
+        """Pickle a call without sending it. Pickling errors are set on its future. `items` are its ``map`` indexes."""
         if not callable(fn):
             raise TypeError(
                 f"{reprlib.repr(fn)} is not callable; for other task kinds, try: "
                 "Client().submit(Submission('shell', ('echo', 'hello')))"
             )
-        future = Future[T](self._driver)
+        future = Future[T](self._driver, items)
         try:
             env = self._pack_env()
             message = self._get_message(self.template.name or pickling.function_name(fn), env)
             args, kwargs, dependencies = futures.extract_futures(args, kwargs)
             pickled = pickle_call(fn, args, kwargs, by_name=env.by_name)
         except Exception as error:  # pickling runs user code, which can raise anything
-            future.set_exception(error)
+            futures.fail_call(future, error)
             return Call(future, pb.Submission(), NO_CALL)
         if pickled.size_bytes > LARGE_CALL_BYTES and message.name not in self._warned:
             self._warned.add(message.name)

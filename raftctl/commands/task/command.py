@@ -15,7 +15,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.cli.selectors import IdKind, resolve_ids, resolve_newest
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import JobNotFound, Rejected, TaskFailed
+from raftctl.client.errors import JobNotFound, RaftdError, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_hidden, reject_schedule
@@ -360,6 +360,39 @@ async def logs(
             await print_outputs(options, client, targets, attempt, tail, failed_only=failed)
         else:
             await print_output(options, client, targets[0], attempt, tail=tail)
+
+
+@app.command()
+async def stack(options: GlobalOptions, client: AsyncClient, ids: OptionalIds = None) -> None:
+    """Print the Python stacks of running calls.
+
+    The calls keep running. ID defaults to all your running calls.
+
+    Examples:
+      raftctl task stack t17
+    """
+    targets = await resolve_ids(client, ids or (), IdKind.ALL)
+    is_single = len(targets) == 1 and not is_job(targets[0])
+    owner = await resolve_owner(client, "", mine=not ids)
+    query = TaskQuery(targets, [] if is_single else [TaskState.RUNNING], "", owner, stale=False)
+    stacks, sections = {}, []
+    for task in [task async for task in query.tasks(client, None) if ids or task.kind == "python"]:
+        try:
+            stacks[task.task_id] = await client.stack(task.task_id)
+        except RaftdError as error:
+            if is_single:
+                raise
+            output.notify(options, f"note: skipped {task.task_id}: {error.message}")
+        else:
+            item = (
+                ""
+                if task.array_index is None
+                else f", index {task.array_index} of {task.job_id or 'its job'}"
+            )
+            sections.append(f"{task.task_id} ({task.name or task.kind}{item})\n{stacks[task.task_id]}")
+    if not stacks:
+        raise CliError("no running call has a Python stack to show", "raftctl task list")
+    output.emit(options, stacks, list(stacks), lambda: "\n".join(sections).rstrip())
 
 
 @app.command()

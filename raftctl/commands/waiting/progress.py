@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftctl import views
-from raftctl.base.identifiers import is_job
+from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
@@ -110,6 +110,11 @@ def _make_poller(
             failed=sum(task.state is TaskState.FAILED for task in tasks) + sum(job.failed for job in jobs),
             paused=bool(paused) or any(job.paused for job in jobs),
         )
+        if line.is_overdue:
+            if job_id := next((job.job_id for job in jobs if job.running), ""):
+                oldest = client.tasks(job_id=job_id, states=[TaskState.RUNNING], limit=1)
+                running |= {task.task_id async for task in oldest}
+            line.straggler = min(running, key=parse_id, default="")
         return line
 
     return poll

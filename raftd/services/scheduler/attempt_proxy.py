@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -18,6 +19,8 @@ from raftd.services.scheduler.local_attempts import LocalAttemptMixin
 from raftd.services.scheduler.worker_responses import sanitize_errors
 from raftd.transport.peer_client import Purpose, RpcFailed
 from raftd.wire.proto_mapper import parse_id
+
+M = TypeVar("M", bound=Message)
 
 SERVICE = "/raftd.v1.Scheduler/"
 
@@ -35,14 +38,26 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     @rpc_handler
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
         """Send a signal to a running task's process."""
-        await ownership.authorize(self._member, request.task_id, context)
-        if not was_forwarded(context):
-            task_id = parse_id(request.task_id, "t")
-            await self._member.forwarder.read_barrier(context)
-            if (node := self._task_node(task_id)) != self._member.local.name:
-                await self._proxy(node, "Signal", request, context)
-                return pb.SignalResponse()
+        if node := await self._route(request.task_id, context):
+            return await self._proxy(node, "Signal", request, pb.SignalResponse, context)
         return await super().Signal(request, context)
+
+    @rpc_handler
+    async def Stack(self, request: pb.StackRequest, context: Context) -> pb.StackResponse:
+        """Return a running task's Python stacks."""
+        if node := await self._route(request.task_id, context):
+            return await self._proxy(node, "Stack", request, pb.StackResponse, context)
+        return await super().Stack(request, context)
+
+    async def _route(self, task_id: str, context: Context) -> str | None:
+        """Check ownership, and return the node that runs a task, or None to handle the RPC locally."""
+        await ownership.authorize(self._member, task_id, context)
+        if was_forwarded(context):
+            return None
+        number = parse_id(task_id, "t")
+        await self._member.forwarder.read_barrier(context)
+        node = self._task_node(number)
+        return None if node == self._member.local.name else node
 
     def _task_node(self, task_id: int) -> str:
         task = self._member.state.tasks.get(task_id)
@@ -59,8 +74,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         """Acknowledge consumed output, or release the output if the client has stopped reading."""
         await ownership.authorize(self._member, request.task_id, context)
         if not was_forwarded(context) and (node := self._output_node(request)) != self._member.local.name:
-            await self._proxy(node, "ConfirmOutput", request, context)
-            return pb.ConfirmOutputResponse()
+            return await self._proxy(node, "ConfirmOutput", request, pb.ConfirmOutputResponse, context)
         return await super().ConfirmOutput(request, context)
 
     def _output_node(self, request: pb.ConfirmOutputRequest) -> str:
@@ -101,11 +115,14 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         except TimeoutError:
             return True
 
-    async def _proxy(self, name: str, method: str, request: Message, context: Context) -> None:
+    async def _proxy(
+        self, name: str, method: str, request: Message, response_type: type[M], context: Context
+    ) -> M:
         node = self._member.members.node(name)
         if node is None:
             raise PeerUnreachable(f"{name} ran the attempt but has left the cluster")
         with sanitize_errors(node):
-            await self._member.peer_client.unary(
+            data = await self._member.peer_client.unary(
                 node.remote, SERVICE + method, request.SerializeToString(), remaining_s(context), Purpose.LOGS
             )
+            return response_type.FromString(data)

@@ -94,6 +94,12 @@ class LocalAttemptMixin:
         return pb.SignalResponse()
 
     @rpc_handler
+    async def Stack(self, request: pb.StackRequest, context: Context) -> pb.StackResponse:
+        """Return a local task's Python stacks."""
+        self._reject_if_restricted()
+        return pb.StackResponse(text=await self._executor.stack(parse_id(request.task_id, "t")))
+
+    @rpc_handler
     async def ConfirmOutput(
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from google.protobuf.message import DecodeError
 
-from raftd.errors import DeadlinePassed, InvalidRequest, LogsGone, NotRunning, PeerUnreachable
+from raftd.errors import DeadlinePassed, InvalidRequest, LogsGone, NotRunning, PeerUnreachable, UnknownFormat
 from raftd.node.member_directory import MemberView
 from raftd.pb import admin_pb2 as pb
 from raftd.scheduler.rules.nodes import MAX_NAME_CHARS
@@ -18,6 +18,8 @@ MAX_TIME_MS = 10**14
 """A timestamp in the year 5138. Much larger values overflow clients' date conversions."""
 
 MAX_CUTS = 256
+
+_ATTEMPT_ERRORS = LogsGone, NotRunning, InvalidRequest, DeadlinePassed, UnknownFormat
 
 
 @contextmanager
@@ -34,7 +36,7 @@ def sanitize_errors(node: MemberView, *, about_attempt: bool = True) -> Iterator
         if not node.is_worker:
             raise
         error_type = type(failure.error())
-        if not about_attempt or error_type not in (LogsGone, NotRunning, InvalidRequest, DeadlinePassed):
+        if not about_attempt or error_type not in _ATTEMPT_ERRORS:
             error_type = PeerUnreachable
         raise error_type(f"{node.name}: {failure.details}") from None
 

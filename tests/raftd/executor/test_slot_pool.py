@@ -376,7 +376,8 @@ async def test_isolated_kind_runs_in_its_own_interpreter(tmp_path: Path) -> None
         end = await rig.run(assignment(2, "test-isolated", "raise"))
         assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "ValueError: as asked")
         end = await rig.run(assignment(3, "test-isolated", "die"))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "exit status 7")
+        assert end.outcome is AttemptOutcome.FAILED
+        assert end.reason.startswith("exit status 7 [at raftd_test_kinds.py:")
         rig.leader.start(assignment(4, "test-isolated", "wait"))
         await wait_until_started(rig, 4)
         await eventually(lambda: rig.output(4) == b"up\n", WAIT_S, "the task to be up")

@@ -152,6 +152,7 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
                 stub.Purge(pb.PurgeRequest(ids=["j1"])),
                 stub.Purge(pb.PurgeRequest(older_than_ms=0)),
                 stub.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
+                stub.Stack(pb.StackRequest(task_id="t1")),
                 stub.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
                 read_all(stub.Logs(pb.LogsRequest(task_id="t1"))),
                 read_all(stub.Logs(pb.LogsRequest(task_id="t1", attempt=1, local_only=True))),
@@ -188,6 +189,7 @@ async def test_output_is_not_found_beside_the_check(cluster: ThreadedCluster) ->
             read_all(at_worker.Logs(pb.LogsRequest(task_id="t1", attempt=1))),
             at_worker.EndInterpreters(pb.EndInterpretersRequest(program="p")),
             at_worker.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
+            at_worker.Stack(pb.StackRequest(task_id="t1")),
             at_worker.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
         ):
             assert await error_code(call) == "not_leader"

@@ -159,7 +159,7 @@ async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path)
         )
         one.leader.stop(token(1))
         assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
-        assert one.output(1, "stderr") == b"up\n"
+        assert one.output(1, "stderr").startswith(b"up\n")
     with pytest.raises(RuntimeError, match="no task is running"):
         current_context()
 
@@ -175,7 +175,7 @@ async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
 
     async with rig(tmp_path, limits=ResourceLimits(memory_bytes=200 * 1024 * 1024, cpu_ms=500)) as one:
         end = await one.run(call(1, grow))
-        assert end.reason.endswith("bytes of memory (task_memory_bytes)")
+        assert "bytes of memory (task_memory_bytes)" in end.reason
         end = await one.run(call(2, burn))
-        assert end.reason == "exceeded this node's limit of 500 ms of CPU time (task_cpu_ms)"
+        assert end.reason.startswith("exceeded this node's limit of 500 ms of CPU time (task_cpu_ms)")
         assert (await one.run(call(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED

@@ -57,7 +57,7 @@ async def test_python_kind_over_a_limit_fails(
     async with rig(tmp_path, limits) as one:
         end = await one.run(assignment(1, kind, *what))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason.endswith(words)
+        assert words in end.reason
         assert (await one.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
@@ -66,7 +66,7 @@ async def test_task_that_ignores_the_cpu_limit_is_killed_by_the_kernel(tmp_path:
     async with rig(tmp_path, ResourceLimits(cpu_ms=200)) as one:
         end = await one.run(assignment(1, "test-greedy", "deaf", "0"))
         assert end.outcome is AttemptOutcome.CRASHED
-        assert end.reason == (
+        assert end.reason.startswith(
             f"task process died: killed by signal {int(signal.SIGXCPU)} (SIGXCPU): "
             "exceeded this node's limit of 200 ms of CPU time (task_cpu_ms)"
         )
@@ -152,7 +152,9 @@ async def test_endless_output_fails(tmp_path: Path, kind: str) -> None:
     async with rig(tmp_path, output_limit_bytes=2_000, task_output_bytes=100_000) as one:
         end = await one.run(assignment(1, kind, "output", "1000000000000"))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason == "exceeded this node's limit of 100000 bytes of output (task_output_bytes)"
+        assert end.reason.startswith(
+            "exceeded this node's limit of 100000 bytes of output (task_output_bytes)"
+        )
         assert one.output(1) == b"x" * 2_000
         assert (await one.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 

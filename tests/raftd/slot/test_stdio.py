@@ -120,11 +120,11 @@ async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
         current_context().blobs.put(b"x")
 
     def waits() -> None:
-        import signal
+        import threading
 
         os.closerange(0, 1 << 20)
         Path("../closed").touch()
-        signal.pause()
+        threading.Event().wait()
 
     async with rig(tmp_path) as one:
         end = await one.run(call(1, fails))
@@ -149,7 +149,8 @@ async def test_task_that_becomes_a_daemon_fails_with_that_reason(tmp_path: Path)
 
     async with rig(tmp_path) as one:
         end = await one.run(call(1, detaches))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, DAEMONIZED_REASON)
+        assert end.outcome is AttemptOutcome.FAILED
+        assert end.reason.startswith(DAEMONIZED_REASON)
         assert (await one.run(call(2, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
 
 

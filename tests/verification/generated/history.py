@@ -94,7 +94,9 @@ from tests.verification.generated.values import ValueGenerator, populated_fields
 SERVICES = {"Scheduler": task_calls.SchedulerService, "Admin": AdminService, "Blobs": BlobsService}
 
 EXCLUDED_RPCS = {
-    "Scheduler": ("Logs", "ConfirmOutput", "Signal", "EndInterpreters", "StoreLogs", "HandOverLogs", "DeclareWaiting"),
+    "Scheduler": (
+        "Logs", "ConfirmOutput", "Signal", "Stack", "EndInterpreters", "StoreLogs", "HandOverLogs", "DeclareWaiting",
+    ),
     "Admin": (
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RenewKey",
         "UpdateKeys", "Join", "CheckDeparture",

@@ -112,6 +112,17 @@ def test_each_call_of_a_chunk_has_its_own_result_or_exception(executor: RaftExec
         with pytest.raises(kind) as raised:
             next(results)
         assert cause in str(raised.value.__cause__)
+        assert "item 2 " in raised.value.__notes__[-1]
+        assert "raftd/tasks" not in str(raised.value.__cause__)
+
+
+@pytest.mark.parametrize("chunksize", [1, 3])
+@pytest.mark.parametrize("name", ["", "sweep"])
+@pytest.mark.usefixtures("slots")
+def test_an_error_names_its_item_task_and_node(cluster: ThreadedCluster, name: str, chunksize: int) -> None:
+    with RaftExecutor(cluster=cluster.endpoints, name=name) as executor, pytest.raises(KeyError) as raised:
+        list(executor.map(misbehave, [*["fine"] * 4, "missing", "fine"], chunksize=chunksize))
+    raised.match(rf"item 4 .* t{4 // chunksize + 1} on node \w")
 
 
 @pytest.mark.usefixtures("slots")

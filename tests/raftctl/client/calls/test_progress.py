@@ -123,3 +123,15 @@ def test_calls_do_not_count_as_failed_when_the_client_gives_up() -> None:
         .__rich__()
         .plain.endswith("1/2, 0 failed; disconnected, accepted calls keep running")
     )
+
+
+def test_a_straggler_replaces_an_overrun_estimate() -> None:
+    clock_s = [0.0]
+    progress = TaskProgress("j1", 3, lambda: clock_s[0])
+    progress.straggler = "t7"
+    progress.update(finished=0, running=1, failed=0)
+    clock_s[0] = 20.0
+    progress.update(finished=2, running=1, failed=0)
+    assert progress.__rich__().plain.endswith("10 s left")
+    clock_s[0] = 40.0
+    assert progress.__rich__().plain.endswith("t7")

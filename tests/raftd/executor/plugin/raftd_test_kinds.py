@@ -51,7 +51,7 @@ def isolated(ctx: TaskContext, args: Args) -> str:
     if args[0] == "wait":
         print("up")
         try:
-            signal.pause()
+            select.select([], [], [])
         except TaskCancelled:
             print("tidied")
             raise
@@ -122,7 +122,7 @@ def exhaust_resource(args: Args) -> None:
         print(len(kept))
     elif what == "held":
         kept = bytearray(b"x") * amount
-        signal.pause()
+        select.select([], [], [])
     elif what == "file":
         with open("large", "wb") as file:
             file.write(b"x" * amount)

@@ -1,0 +1,108 @@
+"""Requests and reads an interpreter's stack dumps. ``raftd.slot.debugging`` describes the file."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from pathlib import Path
+
+from raftd.scheduler.state.attach import Assignment
+from raftd.slot import syscalls
+from raftd.slot.debugging import DUMP_SIGNAL, DUMP_WAIT_S, HEADER
+from raftd.slot.frames import shorten
+from raftd.tasks.locations import TAG_BYTES, decode_item, format_location
+
+_MAX_DUMP_BYTES = 1024 * 1024
+_MAX_POLLS = 20
+
+_ROOT = re.escape(str(Path(__file__).parents[2]))
+_OWN_FRAME = re.compile(rf'  File "({_ROOT}/raft(d|ctl)/|<frozen runpy>|<string>", line \d+ in <module>).*\n')
+_THREAD = re.compile(r"^(?:Current thread|Thread) 0x.*\n(?:  File .*\n)+(?:  \.\.\.\n)?", re.MULTILINE)
+_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (\S+)', re.MULTILINE)
+_LIBRARY = re.compile(r"/lib(64)?/python3|<frozen ")
+
+
+class DumpFile:
+    """raftd's handle on one interpreter's dump file. It takes ownership of ``fd``."""
+
+    def __init__(self, fd: int, process: syscalls.ProcessId) -> None:
+        self._fd = fd
+        self._process = process
+        self._lock = asyncio.Lock()
+        self._stopped_header = b""  # saved because a chunk can advance before it stops
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the interpreter may still be running."""
+        return syscalls.process_id(self._process[0]) == self._process
+
+    def close(self) -> None:
+        """Close the file. Later reads return nothing."""
+        os.close(self._fd)
+        self._fd = -1
+
+    def belongs_to(self, assignment: Assignment) -> bool:
+        """Return whether this is the attempt that the interpreter started last."""
+        return HEADER.unpack(self._header())[:2] == (assignment.task_id, assignment.attempt)
+
+    def dump_before_stop(self) -> None:
+        """Request a dump for `post_mortem`."""
+        self._stopped_header = self._header()
+        self._request_dump()
+
+    async def sample(self) -> str:
+        """Return the current item and stacks, or "" if the interpreter does not respond."""
+        async with self._lock:
+            start, dump = HEADER.size + len(self._read(HEADER.size)), b""
+            item = decode_item(self._header()[-TAG_BYTES:])
+            self._request_dump()
+            for _ in range(_MAX_POLLS):
+                await asyncio.sleep(DUMP_WAIT_S)
+                previous, dump = dump, self._read(start)
+                if dump and dump == previous:
+                    if not self._stopped_header:  # otherwise `post_mortem` may need it
+                        os.ftruncate(self._fd, os.lseek(self._fd, start, os.SEEK_SET))
+                    stacks = "\n".join(_user_threads(dump)) or dump.decode(errors="replace")
+                    return stacks if item is None else f"Running item {item} of the map\n{stacks}"
+            return ""
+
+    def post_mortem(self) -> tuple[str, str]:
+        """Return the stacks and the location of an attempt that was stopped or crashed. Either may be empty."""
+        header = self._header()
+        if self._stopped_header.startswith(header[:-TAG_BYTES]):
+            header = self._stopped_header
+        dump = self._read(HEADER.size)
+        threads = _user_threads(dump)
+        line = _user_line(threads[0]) if threads else ""
+        if not threads and dump.startswith(b"Fatal"):  # our own code crashed, as in a render
+            threads = [dump.decode(errors="replace")]
+        return "\n".join(threads), format_location(decode_item(header[-TAG_BYTES:]), line)
+
+    def _request_dump(self) -> None:
+        if self.is_alive:
+            syscalls.send_signal(self._process[:1], DUMP_SIGNAL)
+
+    def _header(self) -> bytes:
+        return self._read(0, HEADER.size).ljust(HEADER.size)  # a task could truncate the file
+
+    def _read(self, offset: int, size: int = _MAX_DUMP_BYTES) -> bytes:
+        return os.pread(self._fd, size, offset) if self._fd >= 0 else b""
+
+
+def _user_threads(dump: bytes) -> list[str]:
+    """Return each thread's stack without our own frames, starting with the thread that received the signal."""
+    # faulthandler escapes non-ASCII characters, including the surrogates in undecodable paths.
+    text = dump.replace(b"\\x", b"\\u00").decode("raw_unicode_escape", "replace")
+    threads = _THREAD.findall(_OWN_FRAME.sub("", text).encode(errors="replace").decode())
+    return sorted(threads, key=lambda thread: not thread.startswith("Current"))
+
+
+def _user_line(stack: str) -> str:
+    """Describe the innermost frame outside installed libraries, or else the outermost frame."""
+    line = ""
+    for path, number, function in _FRAME.findall(stack):
+        line = f"{os.path.basename(path)}:{number} in {function}"
+        if not _LIBRARY.search(path):
+            break
+    return shorten(line)

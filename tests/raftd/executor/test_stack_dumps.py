@@ -1,0 +1,109 @@
+"""Stack dumps of running, stopped and crashed calls, on real slots."""
+
+import ctypes
+import os
+import pickle
+import re
+import signal
+import threading
+from functools import partial
+from pathlib import Path
+
+import cloudpickle
+import pytest
+from msgspec.structs import replace
+
+from raftctl.client.calls.futures import Future, set_outcome
+from raftd.errors import InvalidRequest, NotRunning
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import StopReason
+from raftd.tasks.builtin import PYTHON_VERSION
+from raftd.tasks.chunks import run_chunk
+from raftd.tasks.locations import encode_item
+from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.ci
+
+
+def make_chunk(counter: int, bug: str, *, is_tagged: bool = True) -> Assignment:
+    """Return a chunk of items 3, 35 and 67, where item 35 has the bug."""
+
+    def buggy(how: str) -> None:
+        if not how:
+            from raftd.tasks import chunks
+
+            chunks.SLOW_CALL_S = chunks.LIMIT_S = WAIT_S  # a busy machine must not cut the chunk short
+            return
+        if how == "reset":
+            signal.signal(signal.SIGURG, signal.SIG_DFL)
+        print("up", flush=True)
+        if how == "segfault":
+            ctypes.string_at(0)
+        elif how == "exit":
+            os._exit(3)
+        elif how == "memory":
+            _ballast = b"x" * 300_000_000
+        elif how == "native":
+            sum(range(10**15))  # holds the GIL
+        elif how == "breakpoint":
+            breakpoint()  # noqa: T100  # under test
+        threading.Event().wait()
+
+    items = {3: "", 35: bug, 67: ""}
+    rows = [pickle.dumps((how,)) + encode_item(index) * is_tagged for index, how in items.items()]
+    payload = cloudpickle.dumps((partial(run_chunk, lambda: (buggy, (), {}), rows), (), {}))
+    return assignment(counter, "python", PYTHON_VERSION, payload=payload)
+
+
+async def start(rig: Rig, task: Assignment) -> None:
+    rig.leader.start(task)
+    await eventually(lambda: rig.find_running(task.token), WAIT_S, "the attempt to arrive")
+    await eventually(lambda: rig.output(task.task_id), WAIT_S, "the call to start")
+
+
+@pytest.mark.parametrize("bug", ["deadlock", "native"])
+async def test_a_hung_call_is_located_while_running_and_after_a_cancel(tmp_path: Path, bug: str) -> None:
+    async with Rig(tmp_path, kinds=("python",), stop_grace_ms=1000) as rig:
+        await start(rig, make_chunk(1, bug))
+        for _ in range(2):
+            stacks = await rig.executor.stack(1)
+            assert "item 35 " in stacks
+            assert stacks.count("in buggy") == 1
+            assert "run_chunk" not in stacks
+        assert not rig.output(1, "stderr")
+        rig.leader.stop(token(1), StopReason.CANCELLED)
+        end = await rig.leader.wait_for_end(token(1))
+        assert rig.output(1, "stderr").count(b"in buggy\n") == 1
+        with pytest.raises(NotRunning):
+            await rig.executor.stack(1)
+    future = Future[None](None, [3, 35, 67])
+    future.set_running_or_notify_cancel()
+    set_outcome(future, pb.TaskEnd(state=pb.TASK_STATE_CANCELLED, attempt_reason=end.reason), b"")
+    with pytest.raises(Exception, match=r"(?s)\S+:\d+ in buggy.*\nin item 35 "):
+        future.result()
+
+
+async def test_a_crash_is_located(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("python",)) as rig:
+        for task in (
+            make_chunk(1, "segfault"),
+            make_chunk(2, "exit"),
+            replace(make_chunk(3, "memory"), memory_bytes=200_000_000),
+        ):
+            assert re.search(r"item 35 at \S+:\d+ in buggy", (await rig.run(task)).reason)
+        assert " [at " in (await rig.run(make_chunk(4, "exit", is_tagged=False))).reason
+        await rig.run(make_chunk(5, "breakpoint"))
+        assert b"PYTHONBREAKPOINT" in rig.output(5, "stderr")
+
+
+async def test_a_task_that_cannot_dump_keeps_running(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("python", "shell")) as rig:
+        for task in (make_chunk(1, "reset"), assignment(2, "shell", "sh", "-c", "echo up; sleep 600")):
+            await start(rig, task)
+            with pytest.raises(InvalidRequest):
+                await rig.executor.stack(task.task_id)
+            assert rig.find_running(task.token)
+            rig.leader.stop(task.token, StopReason.CANCELLED)
+            await rig.leader.wait_for_end(task.token)
