@@ -57,7 +57,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} gets no tasks: {{ $labels.cause }}; free or repair its disk"
+          summary: "{{ $labels.instance }} gets no tasks: {{ $labels.cause }}; fix its disk or installation"
 
       - alert: RaftdTooFewCopies
         expr: max by (job) (raftd_lacking_blobs{state="too_few_copies"}) > 0

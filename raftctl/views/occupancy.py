@@ -80,8 +80,8 @@ def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
 
 
 def describe_fault(node: NodeRow) -> tuple[str, str]:
-    """Return the message and the hint for a node whose disk probe fails."""
-    hint = f"free or repair its disk; to move its running tasks: raftctl node drain {node.name} --deadline 1s"
+    """Return the message and the hint for an unhealthy node."""
+    hint = f"fix its disk or installation; to move its tasks: raftctl node drain {node.name} --deadline 1s"
     return f"{node.name} is unhealthy: {sanitize(node.fault)}", hint
 
 

@@ -126,12 +126,13 @@ class Executor:
         self._health_task = asyncio.create_task(self._pool.health.run(), name="health")
         self._health_task.add_done_callback(self._on_task_done)
 
-    async def _probe(self, sync: bool) -> None:
+    async def _probe(self, sync: bool) -> str:
         def probe() -> None:
             self._check_storage()
             probe_directories((self.config.node.data_dir / "work", self.logs.directory), sync)
 
         await asyncio.get_running_loop().run_in_executor(self._probe_thread, probe)
+        return self._pool.startup_fault()
 
     async def stop(self, grace_ms: int, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         """Stop and report all attempts, then stop the supervisor, within roughly ``grace_ms``.

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from raftd.base.backoff import until_next_multiple_s
 from raftd.base.fd_limits import is_exhausted
+from raftd.base.measured import ALL_CALLS_FAILED, DISK_ERROR, SOME_CALLS_FAILED
 from raftd.errors import StorageError
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.slot_states import AttemptState
@@ -35,8 +36,11 @@ MAX_FREE_ATTEMPTS = 8
 
 _FAILURES = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
 
-Probe = Callable[[bool], Awaitable[None]]
-"""Tests the disk, with an fsync if the argument is true. Raises ``OSError``, or ``StorageError`` to stop the node."""
+Probe = Callable[[bool], Awaitable[str]]
+"""Tests the disk, with an fsync if the argument is true, and returns any other fault or an empty string.
+
+Raises ``OSError``, or ``StorageError`` to stop the node.
+"""
 
 
 class HealthMonitor:
@@ -56,7 +60,7 @@ class HealthMonitor:
 
     def on_ended(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
         """Forward a report to ``AttachLoop.on_ended``, after a probe if the attempt failed. Preserves the order."""
-        if ended is None or not (self._held or attempt.disk_error or ended.outcome in _FAILURES):
+        if ended is None or not (self._held or attempt.disk_error or _has_failed(ended)):
             self._attach.on_ended(ended, can_defer)
             return
         self._held.append((attempt, ended, can_defer))
@@ -85,8 +89,7 @@ class HealthMonitor:
         hung = f"its disk has not responded for over {PROBE_TIMEOUT_S:g} s"
         timer = asyncio.get_running_loop().call_later(PROBE_TIMEOUT_S, self._set_fault, hung)
         try:
-            await self._probe(sync)
-            self._set_fault("")
+            self._set_fault(await self._probe(sync))
         except OSError as error:
             if not is_exhausted(error):  # a descriptor shortage says nothing about the disk
                 self._set_fault(f"cannot write to its data directory: {error.strerror}")
@@ -115,7 +118,7 @@ class HealthMonitor:
         """Give a failure that this node caused an outcome that uses no retry."""
         report = attempt.report
         disk_error = attempt.disk_error or (report is not None and report.disk_error)
-        if ended.outcome in _FAILURES and (disk_error or self._fault):
+        if _has_failed(ended) and (disk_error or self._fault):
             in_setup = report is not None and report.in_setup
         elif ended.outcome is AttemptOutcome.NOT_STARTED and disk_error:
             in_setup = True
@@ -123,8 +126,13 @@ class HealthMonitor:
             return ended
         is_free = in_setup and ended.attempt <= MAX_FREE_ATTEMPTS
         outcome = AttemptOutcome.NOT_STARTED if is_free else AttemptOutcome.CRASHED
-        cause = f"is unhealthy ({self._fault})" if self._fault else "had a disk error"
+        cause = f"is unhealthy ({self._fault})" if self._fault else DISK_ERROR
         return replace(ended, outcome=outcome, reason=f"{self._name} {cause}: {ended.reason}", result=None)
+
+
+def _has_failed(ended: AttemptEnded) -> bool:
+    """A ``map`` chunk succeeds even if its calls raise, so check the reason too."""
+    return ended.outcome in _FAILURES or ended.reason in (ALL_CALLS_FAILED, SOME_CALLS_FAILED)
 
 
 def probe_directories(directories: Iterable[Path], sync: bool) -> None:

@@ -55,6 +55,9 @@ log = logging.getLogger(__name__)
 DAEMONIZED_REASON = "the task called os._exit(0) or daemonized"
 """The failure reason when a process exits with status 0 without sending a report."""
 
+START_TIMEOUT_MS = 30_000
+"""A slot without a ready process for this long makes the node unhealthy. Its attempts would otherwise wait forever."""
+
 _OUTPUT_EXCERPT_BYTES = 1024
 """How much of a failed function's output is returned to its caller. The excerpt is stored in the task record."""
 _COALESCE_THRESHOLD = 16
@@ -97,6 +100,7 @@ class SlotPool(SlotPort):
         self._logs = logs
         self._oom = oom
         self._links: dict[int, SlotLink] = {}  # by slot index, for slots that have a process
+        self._down_since_ms: dict[int, int] = {}  # by slot index, until its process is ready
         self._outputs: dict[AttemptState, AttemptOutput] = {}
         self._uploads: dict[AttemptState, asyncio.Task[None]] = {}
         self._exiting: set[ProcessId] = set()
@@ -124,11 +128,19 @@ class SlotPool(SlotPort):
             threading.Thread(target=stop_interpreters, args=arguments, daemon=True).start()
         return has_any
 
+    def startup_fault(self) -> str:
+        """Return the node's fault if a configured slot has exceeded ``START_TIMEOUT_MS``, or an empty string."""
+        for slot, since_ms in self._down_since_ms.items():
+            if slot < self._config.node.slots and self._clock() - since_ms > START_TIMEOUT_MS:
+                return "cannot start a slot process (see its log)"
+        return ""
+
     # --- supervisor_client.SlotListener -----------------------------------------------------------------------------
 
     def on_ready(self) -> None:
         """Drop all links when a new supervisor starts; its predecessor's processes are gone."""
         self._disconnect_all("the supervisor died")
+        self._down_since_ms = dict.fromkeys(range(self._config.node.slots), self._clock())
 
     def on_spawned(self, pipes: SlotPipes) -> None:
         """Connect to a new slot process, which sends ``SlotReady`` once it accepts attempts."""
@@ -161,6 +173,7 @@ class SlotPool(SlotPort):
         attempt = self.core.current(link.slot)
         self.core.on_slot_exited(link.slot, outcome, reason)
         del self._links[link.slot]
+        self._down_since_ms.setdefault(link.slot, self._clock())
         link.close()
         self._blobs.cancel_transfers(link)
         if link.run_dir is None:
@@ -227,6 +240,7 @@ class SlotPool(SlotPort):
             # precedes any task, and only a path directly under the work directory.
             if link.run_dir is None and run_dir.parent == self._work_dir:
                 link.run_dir = run_dir
+            self._down_since_ms.pop(link.slot, None)
             self.core.on_slot_ready(link.slot)
 
     def _enrich_report(self, link: SlotLink, report: EndReport) -> None:

@@ -28,7 +28,7 @@ import traceback
 from pathlib import Path
 from typing import Any, NoReturn
 
-from raftd.base.measured import ALL_CALLS_FAILED, Measured
+from raftd.base.measured import ALL_CALLS_FAILED, SOME_CALLS_FAILED, Measured
 from raftd.slot import debugging, interpreter_shutdown, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
@@ -274,7 +274,9 @@ class Interpreter:
             if isinstance(error, TaskFailed) and error.missing_module:
                 report.measured = Measured(missing_module=shorten(error.missing_module))
         else:
-            report.outcome, report.reason = "succeeded", ALL_CALLS_FAILED if context._all_calls_failed else ""
+            report.outcome = "succeeded"
+            if not all(context._call_outcomes):
+                report.reason = SOME_CALLS_FAILED if any(context._call_outcomes) else ALL_CALLS_FAILED
         report.forwarded = call_output.active.pop() if call_output.active else None
         is_clean = self._finalize_report(report, kind.result, request, result)
         # A stop request or a limit can interrupt the task anywhere and leave its modules inconsistent. And if the task

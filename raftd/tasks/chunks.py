@@ -102,10 +102,8 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
         # A child forked by the function must not run the remaining calls.
         if should_stop or size_bytes > RESULTS_BYTES or os.getpid() != pid:
             break
-    if outcomes and hasattr(
-        context := current_context(), "_all_calls_failed"
-    ):  # absent in a 0.4.0 interpreter
-        context._all_calls_failed = not any(succeeded for succeeded, _ in outcomes)
+    if hasattr(context := current_context(), "_call_outcomes"):  # absent in a 0.4.0 interpreter
+        context._call_outcomes = tuple([succeeded for succeeded, _ in outcomes])
     return outcomes, time.monotonic() - start_s
 
 

@@ -113,7 +113,7 @@ class TaskContext:
     """
 
     __slots__ = (
-        "_all_calls_failed", "_digests", "_files", "_link", "_payload", "_workdir",
+        "_call_outcomes", "_digests", "_files", "_link", "_payload", "_workdir",
         "array_index", "attempt", "blobs", "cancelled", "crashes", "fencing_token", "task_id",
     )  # fmt: skip
 
@@ -132,7 +132,7 @@ class TaskContext:
         self.task_id = task_id
         self.attempt = attempt
         self.crashes = crashes
-        self._all_calls_failed = False  # set by `chunks.run_chunk`
+        self._call_outcomes: tuple[bool, ...] = ()  # whether each call succeeded; set by `chunks.run_chunk`
         self.fencing_token = fencing_token
         self.array_index = array_index
         self.cancelled = False

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from raftd.base.measured import ALL_CALLS_FAILED
+from raftd.base.measured import ALL_CALLS_FAILED, DISK_ERROR
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.indexes import TaskClass, classify
@@ -94,6 +94,11 @@ class _Workload:
         retry_wait_ms = min(streak.failures * FIRST_BACKOFF_MS, MAX_BACKOFF_MS)
         if isinstance(task, Task) and task.failures and now_ms < task.not_before_ms + retry_wait_ms:
             return True
+        # A nearly full disk passes its probe, and would use up the task's crash limit within seconds.
+        for attempt in task.attempts if isinstance(task, Task) else ():
+            is_recent = now_ms < attempt.ended_at_ms + MAX_BACKOFF_MS
+            if is_recent and attempt.node == suspect and DISK_ERROR in attempt.reason:
+                return True
         return streak.failures >= self.tolerance + MAX_FAILURES and now_ms < streak.until_ms
 
     def record_missing_module(
@@ -134,7 +139,8 @@ class Exclusions:
             report = replace(
                 report, measured=replace(report.measured, missing_module=module[:_MAX_NAME_CHARS])
             )
-        has_failed = report.outcome in _FAILURES or report.reason == ALL_CALLS_FAILED
+        reason = report.reason
+        has_failed = report.outcome in _FAILURES or reason == ALL_CALLS_FAILED or DISK_ERROR in reason
         task = state.tasks.get(report.task_id) if has_failed or self._workloads else None
         if task is None or (attempt := task.current) is None or attempt.token != report.token:
             return report

@@ -1,15 +1,23 @@
 """Which failures count as the node's fault, and what an unhealthy node does with its attempts."""
 
+import pickle
+import sys
+from functools import partial
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
+from raftctl.client.pickling import dump_call
 from raftd.errors import StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.executor.slot_core import KILL_TIMEOUT_MS
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.tasks.builtin import PYTHON_VERSION
+from raftd.tasks.chunks import run_chunk
 from tests.raftd.executor.fakes import Rig, assignment
 from tests.raftd.executor.slot_world import GRACE_MS, SlotWorld
+from tests.support.waiting import eventually
 
 
 async def test_a_failure_is_a_crash_only_if_the_next_probe_fails(tmp_path: Path) -> None:
@@ -50,3 +58,31 @@ def test_an_unkillable_attempt_does_not_cost_a_running_one_its_lease() -> None:
         world.stop(counter, StopReason.DRAINED)
         world.wait(2 * GRACE_MS + KILL_TIMEOUT_MS)
         assert world.core.is_stuck is is_stuck
+
+
+async def test_a_chunk_with_a_failed_call_is_requeued_if_the_next_probe_fails(tmp_path: Path) -> None:
+    script = f"cd {tmp_path}; until [ -f attempts ]; do rm -r attempts; touch attempts; done; false"
+    keep_going = "from raftd.tasks import chunks; chunks.SLOW_CALL_S = chunks.LIMIT_S = 100"
+    rows = [pickle.dumps((code,)) for code in (keep_going, f"import os; assert not os.system({script!r})")]
+    payload = dump_call(run_chunk, (partial(tuple, [exec]), rows), {})
+    async with Rig(tmp_path, kinds=("python",)) as rig:
+        end = await rig.run(assignment(1, "python", PYTHON_VERSION, payload=payload))
+        assert (end.outcome, end.result) == (AttemptOutcome.CRASHED, None)
+
+
+@pytest.mark.ci
+async def test_a_node_is_unhealthy_while_a_slot_cannot_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    venv = tmp_path / "venv"
+    venv.symlink_to(sys.prefix)
+    monkeypatch.setattr(sys, "executable", str(venv / Path(sys.executable).relative_to(sys.prefix)))
+    monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.1)
+    async with Rig(tmp_path) as rig:
+        monkeypatch.setattr("raftd.executor.slot_pool.START_TIMEOUT_MS", 200)
+        venv.unlink()
+        await rig.run(assignment(1, "shell", "sh", "-c", "kill -9 $PPID"))
+        assert (await rig.run(assignment(2, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
+        venv.symlink_to(sys.prefix)
+        await eventually(lambda: not rig.executor.slots.fault, 60, "the node to recover")
+        assert (await rig.run(assignment(3, "shell", "true"))).outcome is AttemptOutcome.SUCCEEDED

@@ -359,7 +359,7 @@ class SimulatedNode:
         )
         self.pool.health = HealthMonitor(machine.name, self._probe, self.attach)
 
-    async def _probe(self, _sync: bool) -> None:
+    async def _probe(self, _sync: bool) -> str:
         """Implement ``raftd.executor.health.Probe``."""
         await sleep(0.001 + self.machine.supervisor.hang_left_s)
         if (
@@ -368,6 +368,7 @@ class SimulatedNode:
             else self.machine.disk_errno.get("write")
         ):
             raise OSError(code, errno.errorcode[code])
+        return ""
 
     @property
     def store_id(self) -> int:

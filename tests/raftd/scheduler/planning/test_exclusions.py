@@ -28,7 +28,7 @@ class Job(SchedulerWorld):
         placed = self.occupy(task_id, node)
         report = AttemptEnded(task_id, placed.attempt, placed.token, outcome, reason, None, (), 0, 0)
         self.last_plan.exclusions.observe(self.state, report, self.now_ms)
-        self.end(task_id, outcome)
+        self.end(task_id, outcome, reason=reason)
 
     def exclude_n1(self, outcome: AttemptOutcome = AttemptOutcome.FAILED, reason: str = "") -> None:
         for _ in range(MAX_FAILURES):
@@ -121,3 +121,13 @@ def test_the_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     job.exclude_n1()
     job.finish("n2", task_id=job.submit())
     assert not job.is_excluded()
+
+
+@pytest.mark.parametrize("outcome", [AttemptOutcome.CRASHED, AttemptOutcome.NOT_STARTED])
+def test_a_task_waits_for_another_node_after_a_disk_error(outcome: AttemptOutcome) -> None:
+    job = Job()
+    job.occupy(2, "n2")
+    job.later(100_000)
+    job.finish("n1", outcome, "n1 had a disk error: no space for a blob")
+    assert not job.is_excluded(1, "n2")
+    assert job.wait_out(1) == 60
