@@ -44,13 +44,7 @@ from raftctl.client.reads.cluster_view import ClusterView, find_truncated_nodes
 from raftctl.cluster import ports
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.bench.measurements import LATE_MS, SLOW_FSYNC_MS
-from raftctl.discovery.cluster_files import (
-    MARKER_VARIABLE,
-    ClusterDirectory,
-    CorruptState,
-    LegacyCluster,
-    cluster_names,
-)
+from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES, Endpoints, remote_start_hint
 from raftctl.discovery.find import locate
@@ -96,10 +90,10 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
     if options.target.is_local:
         with interrupts.interruptible():
             findings += [*check_machine(), *check_orphans()]
-        directory = ClusterDirectory(options.cluster_name())
+        directory = cluster_files.ClusterDirectory(options.cluster_name())
         try:
             findings += check_files(directory, directory.require())
-        except LegacyCluster as error:
+        except cluster_files.LegacyCluster as error:
             return [*findings, Finding(ERROR, error.message, error.hint)]
         except RaftdError as error:
             if options.target.cluster is None:
@@ -270,11 +264,11 @@ def _check_fsync_latency(directory: Path) -> Finding:
 def check_orphans() -> Iterator[Finding]:
     """Check for orphaned processes that have outlived their node."""
     live_markers = set()
-    for name in cluster_names():
-        directory = ClusterDirectory(name)
+    for name in cluster_files.cluster_names():
+        directory = cluster_files.ClusterDirectory(name)
         try:
             record = directory.read()
-        except CorruptState as error:
+        except cluster_files.CorruptState as error:
             yield Finding(ERROR, error.message, error.hint)
             return  # without the record, live nodes' processes would look like orphans
         if record is not None:
@@ -282,8 +276,9 @@ def check_orphans() -> Iterator[Finding]:
             live_markers |= {directory.marker(record, node) for node in alive}
     orphans = [
         str(identity.pid)
-        for identity, environment in find_by_variable(MARKER_VARIABLE)
-        if environment[MARKER_VARIABLE] not in live_markers and _get_state_home(environment) == state_home()
+        for identity, environment in find_by_variable(cluster_files.MARKER_VARIABLE)
+        if environment[cluster_files.MARKER_VARIABLE] not in live_markers
+        and _get_state_home(environment) == state_home()
     ]
     if orphans:
         yield Finding(WARNING, f"orphaned processes: {len(orphans)}", f"kill {' '.join(orphans)}")
@@ -297,7 +292,7 @@ def _get_state_home(environment: Mapping[str, str]) -> Path:
     return Path(home) / "raftctl"
 
 
-def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[Finding]:
+def check_files(directory: cluster_files.ClusterDirectory, record: ClusterRecord) -> Iterator[Finding]:
     """Check a local cluster's credential file permissions, and its stopped nodes for port conflicts."""
     secret_paths = (directory.path, *sorted(directory.path.glob("*.join")))
     exposed = [path for path in secret_paths if path.stat().st_mode & 0o077]

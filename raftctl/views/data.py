@@ -16,19 +16,7 @@ from typing import Any
 import msgspec
 
 from raftctl.base.durations import format_iso
-from raftctl.client.models import (
-    Accepted,
-    Affected,
-    BlobStat,
-    Change,
-    Explanation,
-    FencingToken,
-    Job,
-    NodeRow,
-    Task,
-    TaskResult,
-    TaskState,
-)
+from raftctl.client import models as m
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, RaftEvent, Setting, SnapshotTaken
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.probe import find_leader
@@ -47,7 +35,7 @@ _JSON_SCALARS = (str, int, bool, float, type(None))
 def dump(value: Any) -> Any:
     """Recursively convert a value to JSON-compatible types."""
     match value:
-        case Enum() | FencingToken():
+        case Enum() | m.FencingToken():
             return str(value)
         case tuple():
             return [dump(item) for item in value]
@@ -90,7 +78,7 @@ def _inspect_fields(cls: type[Any]) -> list[tuple[str, str, bool]]:
 
 
 @dump.register
-def dump_task(task: Task) -> Data:
+def dump_task(task: m.Task) -> Data:
     """Serialize a task and its attempts."""
     result = dump_result(task.result)
     return {
@@ -117,7 +105,7 @@ CSV_COLUMNS = (
 """The fixed ``-o csv`` columns, followed by sweep values. Attempt fields refer to the last attempt."""
 
 
-def dump_csv_row(task: Task) -> Data:
+def dump_csv_row(task: m.Task) -> Data:
     """Return a task's CSV row. Sweep value names that collide with a fixed column are wrapped in braces."""
     attempt = task.last_attempt
     fields = dump_fields(attempt) if attempt else {}
@@ -131,7 +119,7 @@ def dump_csv_row(task: Task) -> Data:
 
 
 @dump.register
-def dump_result(result: TaskResult | None) -> Data | None:
+def dump_result(result: m.TaskResult | None) -> Data | None:
     """Serialize a result as a blob reference or inline: ``text`` if it is valid UTF-8, otherwise ``base64``."""
     if result is None:
         return None
@@ -144,13 +132,13 @@ def dump_result(result: TaskResult | None) -> Data | None:
         return {"base64": base64.b64encode(inline).decode("ascii"), "size_bytes": len(inline)}
 
 
-def dump_blob(stat: BlobStat) -> Data:
+def dump_blob(stat: m.BlobStat) -> Data:
     """Serialize a blob's metadata, names and replica locations."""
     blob = dump_fields(stat.blob, mode="", modified_ns="")
     return {**blob, **dump_fields(stat, blob="", local=""), "lost": not stat.holders}
 
 
-def dump_job(job: Job) -> Data:
+def dump_job(job: m.Job) -> Data:
     """Serialize a job and its task counts."""
     return {
         **dump_fields(job, first_task_id="", args="", shell="", evicted_count="", read=""),
@@ -172,22 +160,22 @@ def dump_failures(group: FailureGroup) -> Data:
     }
 
 
-def dump_accepted(accepted: Accepted) -> Data:
+def dump_accepted(accepted: m.Accepted) -> Data:
     """Serialize a submission's task id, or its job id and task ids."""
     omitted = {"task_id": ""} if accepted.job_id else {"job_id": "", "task_ids": ""}
     return dump_fields(accepted, **omitted, revived="", note="")
 
 
-def dump_affected(reply: Affected, count_key: str) -> Data:
+def dump_affected(reply: m.Affected, count_key: str) -> Data:
     """Serialize an operation's result, with the number of affected tasks under `count_key`."""
     return {
         **dump_fields(reply, count=count_key, error=""),
-        "state": None if reply.state is TaskState.UNKNOWN else str(reply.state),
+        "state": None if reply.state is m.TaskState.UNKNOWN else str(reply.state),
         "error": None if reply.error is None else str(reply.error),
     }
 
 
-def dump_change(change: Change) -> Data:
+def dump_change(change: m.Change) -> Data:
     """Serialize a state change with a summary of its task."""
     attempt = change.task.last_attempt if change.task is not None else None
     return {
@@ -211,7 +199,7 @@ def dump_raft_event(event: RaftEvent) -> Data:
     return {"index": None, **fields, "at": format_iso(event.at_ms)}
 
 
-def dump_explanation(explanation: Explanation) -> Data:
+def dump_explanation(explanation: m.Explanation) -> Data:
     """Serialize a scheduling explanation."""
     return {
         "task_id": explanation.task.task_id,
@@ -251,7 +239,7 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
     }
 
 
-def dump_node(row: NodeRow, *, answers: bool) -> Data:
+def dump_node(row: m.NodeRow, *, answers: bool) -> Data:
     """Serialize a node record, including whether the node responded to this client."""
     return {**dump_fields(row, name="id"), "answers": answers}
 

@@ -10,13 +10,7 @@ from raftctl.client import errors
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.router import Router
-from raftctl.discovery.endpoints import (
-    NO_FILES,
-    RUNNING_ON,
-    WRONG_HOST_HINT,
-    failed_entry_hint,
-    lost_majority_hint,
-)
+from raftctl.discovery import endpoints
 from raftd.errors import Remedy
 
 E = TypeVar("E", bound=errors.RaftdError)
@@ -42,8 +36,8 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
     is_managed = bool(router.endpoints.cluster)
     hint = "raftctl cluster start" if is_managed else "check the address and that raftd is running"
     message = f"{message}; {states}" if states else message
-    if RUNNING_ON in states:
-        return errors.NodeUnreachable(message, WRONG_HOST_HINT)
+    if endpoints.RUNNING_ON in states:
+        return errors.NodeUnreachable(message, endpoints.WRONG_HOST_HINT)
     if router.endpoints.failed_entries():
         return _failed_entry_error(errors.NodeUnreachable, message, router)
     return errors.NodeUnreachable(message, hint)
@@ -51,7 +45,7 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
 
 def _failed_entry_error(error_type: type[E], message: str, router: Router) -> E:
     """Return the error for a cluster that stopped because its members could not apply a log entry."""
-    error = error_type(message, failed_entry_hint(router.endpoints.cluster))
+    error = error_type(message, endpoints.failed_entry_hint(router.endpoints.cluster))
     error.remedy = Remedy.RECOVER
     return error
 
@@ -84,11 +78,11 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
         absent = router.endpoints.absent()
         for name, reason in router.endpoints.failed_entries().items():
             return _failed_entry_error(errors.NoQuorum, f"{problem}; {name} is {reason}", router)
-        lost = [name for name in down if absent.get(name) == NO_FILES]
+        lost = [name for name in down if absent.get(name) == endpoints.NO_FILES]
         if len(voters) - len(lost) <= len(voters) // 2:
             return errors.MajorityLost(
                 f"{problem}; data lost on {', '.join(lost)}, and a lost majority cannot be replaced",
-                lost_majority_hint(router.endpoints.cluster),
+                endpoints.lost_majority_hint(router.endpoints.cluster),
             )
         return errors.NoQuorum(
             problem, router.endpoints.wake(next(name for name in down if name not in lost))

@@ -43,14 +43,8 @@ from raftctl.client.program.runtime_env import runtime_env_digest
 from raftctl.client.reads import selectors
 from raftctl.commands.submit.send import RESUME_ID_PREFIX, prepare_for_wait, print_ids, send
 from raftctl.commands.submit.shell_values import build_comparable_argv
+from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.array_printer import ArrayPrinter
-from raftctl.commands.waiting.messages import (
-    format_submitted,
-    report_detached,
-    timeout_error,
-    warn_accepted,
-    warn_unschedulable,
-)
 from raftctl.commands.waiting.progress import watch_for_pause
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.discovery import last
@@ -318,8 +312,8 @@ async def resume(
             output.emit(options, None, [], lambda: "")
         else:
             print_ids(options, [accepted], as_list=False)
-            warn_accepted(options, [accepted])
-        await warn_unschedulable(options, client, submitted)
+            messages.warn_accepted(options, [accepted])
+        await messages.warn_unschedulable(options, client, submitted)
         return
     downloader.reused_indexes = plan.indexes
     downloader.succeeded_ids = {task.task_id for task in plan.succeeded}
@@ -332,7 +326,7 @@ async def resume(
     watched = set() if accepted and accepted.job_id else {task.job_id or task.task_id for task in plan.active}
     async with background_task(watch_for_pause(options, client, sorted(watched), {})), task_group() as group:
         if accepted is not None:
-            output.notify(options, format_submitted(accepted))
+            output.notify(options, messages.format_submitted(accepted))
             printer.indexes.update(zip(accepted.task_ids, plan.missing, strict=False))
         finished = group.create_task(_follow(printer, accepted, submitted))
         for task in plan.succeeded:
@@ -379,9 +373,9 @@ async def _follow(
         async with asyncio.timeout(options.explicit_timeout_s):
             return await printer.run(new_ids) if task_ids else []
     except TimeoutError:
-        raise timeout_error(
+        raise messages.timeout_error(
             task_ids[0], options.explicit_timeout_s, other_count=len(task_ids) - 1, follow=False
         ) from None
     except asyncio.CancelledError:
-        report_detached(options, task_ids)
+        messages.report_detached(options, task_ids)
         raise

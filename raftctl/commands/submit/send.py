@@ -15,13 +15,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import is_generated_id, split_batches
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Graph, Job, Submission
+from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.array_printer import ArrayPrinter
-from raftctl.commands.waiting.messages import (
-    format_submitted,
-    report_schedules,
-    warn_accepted,
-    warn_unschedulable,
-)
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
@@ -39,9 +34,9 @@ async def submit_detached(
     """Submit a workload with `send`, warn about tasks that cannot start, and return the ids."""
     accepted = await send(options, client, workload, request_id)
     submitted = _pair_with_task_ids(workload, accepted)
-    warn_accepted(options, accepted)
-    report_schedules(options, submitted)
-    await warn_unschedulable(options, client, submitted)
+    messages.warn_accepted(options, accepted)
+    messages.report_schedules(options, submitted)
+    await messages.warn_unschedulable(options, client, submitted)
     return _accepted_ids(accepted)
 
 
@@ -66,9 +61,9 @@ async def submit_and_wait(
     # With `follow`, stdout carries task output. Machine-readable output is a single document, printed last.
     accepted = await send(options, client, workload, request_id, show_ids=not (follow or options.for_scripts))
     if follow:
-        output.notify(options, format_submitted(accepted[0]))
+        output.notify(options, messages.format_submitted(accepted[0]))
     else:  # following a job fetches each result before it is evicted
-        warn_accepted(options, accepted)
+        messages.warn_accepted(options, accepted)
     ids, finished = _accepted_ids(accepted), []
     try:
         submitted = _pair_with_task_ids(workload, accepted)
@@ -186,7 +181,7 @@ def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool
         # duplicate, although the task is new to the user.
         is_duplicate = accepted[0].duplicate and not is_generated_id(accepted[0].request_id)
         suffix = " (duplicate request id; nothing new was submitted)" if is_duplicate else ""
-        text = format_submitted(accepted[0]) + suffix
+        text = messages.format_submitted(accepted[0]) + suffix
     else:
         preview = ids if len(ids) <= 4 else [*ids[:2], "...", ids[-1]]
         text = f"submitted {len(ids)}: {' '.join(preview) or 'nothing'}"

@@ -6,23 +6,10 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.models import Submission
+from raftctl.commands.submit import common_mistakes, option_values
 from raftctl.commands.submit.arrays import build_array
-from raftctl.commands.submit.common_mistakes import (
-    check_common_mistakes,
-    check_log_placeholders,
-    warn_batch_directives,
-    warn_gpu_variables,
-)
 from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.files import attach_files
-from raftctl.commands.submit.option_values import (
-    check_resources,
-    parse_backoff,
-    parse_grace_ms,
-    parse_limits,
-    parse_optional_ms,
-    parse_pair,
-)
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
 
@@ -39,7 +26,7 @@ async def build_submission(
     Raises:
         UsageError: an option is invalid.
     """
-    check_common_mistakes(options, kind, args)
+    common_mistakes.check_common_mistakes(options, kind, args)
     _check_ranges(task_options)
     if task_options.cron == "":  # usually an unset shell variable; do not run the task immediately
         raise UsageError("--cron is empty", "--cron '30 2 * * *'")
@@ -47,23 +34,23 @@ async def build_submission(
     submission = Submission(
         kind=kind,
         args=tuple(args),
-        env=dict(parse_pair("--env", text) for text in task_options.env or ()),
+        env=dict(option_values.parse_pair("--env", text) for text in task_options.env or ()),
         name=task_options.name,
         priority=task_options.priority,
         retries=task_options.retries,
-        backoff=parse_backoff(task_options.backoff),
-        run_timeout_ms=parse_optional_ms(task_options.run_timeout),
-        queue_timeout_ms=parse_optional_ms(task_options.queue_timeout),
-        delay_ms=parse_optional_ms(task_options.delay),
-        require=dict(parse_pair("--require", text) for text in task_options.require or ()),
+        backoff=option_values.parse_backoff(task_options.backoff),
+        run_timeout_ms=option_values.parse_optional_ms(task_options.run_timeout),
+        queue_timeout_ms=option_values.parse_optional_ms(task_options.queue_timeout),
+        delay_ms=option_values.parse_optional_ms(task_options.delay),
+        require=dict(option_values.parse_pair("--require", text) for text in task_options.require or ()),
         slots=task_options.slots,
         cron=task_options.cron or "",
         zone=task_options.zone,
         replace=task_options.replace,
         mem=task_options.mem,
         gpus=task_options.gpus,
-        limits=parse_limits(task_options.limit or ()),
-        grace_ms=parse_grace_ms(task_options.grace),
+        limits=option_values.parse_limits(task_options.limit or ()),
+        grace_ms=option_values.parse_grace_ms(task_options.grace),
         after=await resolver.resolve(task_options.after or (), task_options.after_each or ()),
         array=build_array(options, task_options, args),
         request_id=task_options.request_id or new_request_id(),
@@ -74,10 +61,10 @@ async def build_submission(
         cwd=task_options.cwd or "",
         inherit_env=tuple(task_options.inherit_env or ()),
     )
-    check_resources(submission)
-    check_log_placeholders(submission)
-    warn_batch_directives(options, submission)
-    warn_gpu_variables(options, submission)
+    option_values.check_resources(submission)
+    common_mistakes.check_log_placeholders(submission)
+    common_mistakes.warn_batch_directives(options, submission)
+    common_mistakes.warn_gpu_variables(options, submission)
     if submission.array and submission.array.size > _MAX_TASKS:
         raise UsageError(f"the job array is too large: {submission.array.size} tasks", "submit it in parts")
     return await attach_files(options, client, resolver, submission, task_options)

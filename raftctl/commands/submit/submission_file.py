@@ -19,15 +19,8 @@ from msgspec.structs import replace
 from raftctl.client.errors import InvalidRequest, NotFound
 from raftctl.client.models import ArrayRange, Graph, GraphEdge, GraphTask, Submission
 from raftctl.client.wire import validate_submission
+from raftctl.commands.submit import option_values
 from raftctl.commands.submit.dependencies import DependencyResolver, split_condition
-from raftctl.commands.submit.option_values import (
-    check_resources,
-    parse_array,
-    parse_backoff,
-    parse_grace_ms,
-    parse_optional_ms,
-    read_input,
-)
 from raftctl.errors import CliError, UsageError
 
 _EXAMPLE = '{"kind": "sleep", "args": ["1"], "retries": 2}'
@@ -86,7 +79,7 @@ async def load_submissions(
         CliError: it refers to an unknown task or job.
     """
     name = "standard input" if path == "-" else path
-    documents = _parse_documents(read_input(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
+    documents = _parse_documents(option_values.read_input(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
     if len(documents) == 1 and isinstance(documents[0], dict) and "tasks" in documents[0]:
         return await _parse_graph(documents[0], name, resolver)
     if len(documents) == 1 and isinstance(documents[0], list):
@@ -191,18 +184,18 @@ async def _parse_task(document: Any, positions: Mapping[str, int], resolver: Dep
         env={_to_os_string(key): _to_os_string(value) for key, value in raw.env.items()},
         require={key: str(value) for key, value in raw.require.items()},
         payload=raw.stdin.encode(),
-        backoff=parse_backoff(raw.backoff or None),
-        run_timeout_ms=parse_optional_ms(raw.run_timeout),
-        queue_timeout_ms=parse_optional_ms(raw.queue_timeout),
-        delay_ms=parse_optional_ms(raw.delay),
-        grace_ms=parse_grace_ms(raw.grace),
+        backoff=option_values.parse_backoff(raw.backoff or None),
+        run_timeout_ms=option_values.parse_optional_ms(raw.run_timeout),
+        queue_timeout_ms=option_values.parse_optional_ms(raw.queue_timeout),
+        delay_ms=option_values.parse_optional_ms(raw.delay),
+        grace_ms=option_values.parse_grace_ms(raw.grace),
         mem=str(raw.mem),
         after=after,
         inputs=tuple(inputs),
         array=_build_array(raw),
         request_id=raw.request_id,
     )
-    check_resources(submission)
+    option_values.check_resources(submission)
     validate_submission(submission)
     return GraphTask(submission, tuple(edges))
 
@@ -220,4 +213,4 @@ def _build_array(raw: _RawTask) -> ArrayRange | None:
     if raw.each is not None:
         return ArrayRange.each(raw.each, max_failures=raw.max_failures, max_running=raw.at_once)
     indexes = ",".join(map(str, raw.array)) if isinstance(raw.array, list) else raw.array
-    return parse_array(None if indexes is None else str(indexes), raw.max_failures, raw.at_once)
+    return option_values.parse_array(None if indexes is None else str(indexes), raw.max_failures, raw.at_once)

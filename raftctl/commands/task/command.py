@@ -19,16 +19,8 @@ from raftctl.client.errors import JobNotFound, RaftdError, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_hidden, reject_schedule
+from raftctl.commands.task import listing
 from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused
-from raftctl.commands.task.listing import (
-    DEFAULT_LIMIT,
-    Mine,
-    Owner,
-    TaskQuery,
-    print_task_data,
-    print_task_table,
-    resolve_owner,
-)
 from raftctl.commands.task.results import print_results, save_outputs
 from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_each, read_tasks
 from raftctl.commands.waiting.follow import follow_tasks
@@ -65,8 +57,8 @@ async def list_(
     since: Annotated[
         str | None, typer.Option("--since", metavar="1d", help="Only tasks submitted within this time.")
     ] = None,
-    owner: Owner = "",
-    mine: Mine = False,
+    owner: listing.Owner = "",
+    mine: listing.Mine = False,
     limit: Annotated[
         int | None,
         typer.Option("--limit", min=1, metavar="N", help="The newest N. [default: 100; all with -o or -q]"),
@@ -85,12 +77,12 @@ async def list_(
     targets = await resolve_ids(client, ids or (), IdKind.ALL, stale=stale)
     if job:
         targets += await resolve_ids(client, [job], IdKind.JOBS, stale=stale)
-    owner = await resolve_owner(client, owner, mine=mine)
-    query = TaskQuery(targets, states, name, owner, stale, search, max_age_ms)
+    owner = await listing.resolve_owner(client, owner, mine=mine)
+    query = listing.TaskQuery(targets, states, name, owner, stale, search, max_age_ms)
     if options.for_scripts or options.quiet:
-        await print_task_data(options, query.tasks(client, limit))
+        await listing.print_task_data(options, query.tasks(client, limit))
     else:
-        await print_task_table(options, client, query, limit or DEFAULT_LIMIT)
+        await listing.print_task_table(options, client, query, limit or listing.DEFAULT_LIMIT)
 
 
 def _parse_states(values: list[str] | None) -> list[TaskState]:
@@ -373,8 +365,8 @@ async def stack(options: GlobalOptions, client: AsyncClient, ids: OptionalIds = 
     """
     targets = await resolve_ids(client, ids or (), IdKind.ALL)
     is_single = len(targets) == 1 and not is_job(targets[0])
-    owner = await resolve_owner(client, "", mine=not ids)
-    query = TaskQuery(targets, [] if is_single else [TaskState.RUNNING], "", owner, stale=False)
+    owner = await listing.resolve_owner(client, "", mine=not ids)
+    query = listing.TaskQuery(targets, [] if is_single else [TaskState.RUNNING], "", owner, stale=False)
     stacks, sections = {}, []
     for task in [task async for task in query.tasks(client, None) if ids or task.kind == "python"]:
         try:
