@@ -48,7 +48,7 @@ _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"])
 _AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["refusal"])
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
 _STATUS = ProtoMapper(m.Status, pb.StatusResponse)
-_WATCH_BATCH = ProtoMapper(m.WatchBatch, pb.WatchResponse, only_record=["interruption"])
+WATCH_BATCH = ProtoMapper(m.WatchBatch, pb.WatchResponse, only_record=["interruption"])
 _MEMBERSHIP = ProtoMapper(n.Membership, admin_pb2.MembersResponse, only_record=["answered_by", "leads"])
 
 READ_INFO = ProtoMapper(m.ReadInfo, pb.ReadInfo)
@@ -305,11 +305,6 @@ def decode_status(message: pb.StatusResponse) -> m.Status:
         recent=tuple(decode_task(task, read) for task in message.recent),
         failures=tuple(decode_task(task, read) for task in message.failures),
     )
-
-
-def decode_watch_batch(message: pb.WatchResponse) -> m.WatchBatch:
-    """Decode a batch of changes, in log order."""
-    return _WATCH_BATCH.from_message(message)
 
 
 def decode_membership(message: admin_pb2.MembersResponse, answered_by: str, *, leads: bool) -> n.Membership:

@@ -64,8 +64,7 @@ def prepare(
     files = {directory / f"{member.name}.join": member for member in members}
     check_overwrite(files, force=force)
     for path, content in files.items():
-        with attach_filename(path):
-            join_file.write(path, content, replace=force)
+        write(path, content, overwrite=force)
     return files
 
 
@@ -82,7 +81,7 @@ def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
 def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> None:
     """Write the join file for a member that is about to be added."""
     template = join_file.read(directory.newest_join_file(record))
-    _write(directory.join_file(node), template.for_new_member(node.name, node.address, _member_specs(record)))
+    write(directory.join_file(node), template.for_new_member(node.name, node.address, _member_specs(record)))
 
 
 async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, client: AsyncClient) -> None:
@@ -98,7 +97,7 @@ async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, cli
     token = await client.admin.invite(name, join_file.WORKER)
     template = join_file.read(directory.newest_join_file(record))
     content = template.for_invitation(name, join_file.WORKER, token, _member_specs(record))
-    _write(directory.invitation_file, content)
+    write(directory.invitation_file, content)
 
 
 def delete_invitation(directory: ClusterDirectory, name: str) -> None:
@@ -116,13 +115,14 @@ def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> No
     certificates = join_file.read(directory.newest_join_file(record)).signing_certificates
     updated = replace(current, members=_member_specs(record), signing_certificates=certificates)
     if updated != current:
-        _write(directory.invitation_file, updated)
+        write(directory.invitation_file, updated)
 
 
 def _member_specs(record: ClusterRecord) -> tuple[str, ...]:
     return tuple(node.peer_spec for node in record.possible_members)
 
 
-def _write(path: Path, content: JoinFile) -> None:
+def write(path: Path, content: JoinFile, *, overwrite: bool = True) -> None:
+    """Write a join file, naming ``path`` in any OSError."""
     with attach_filename(path):
-        join_file.write(path, content, replace=True)
+        join_file.write(path, content, replace=overwrite)

@@ -6,7 +6,6 @@ import asyncio
 import atexit
 import secrets
 from collections.abc import Coroutine, Iterable
-from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from raftctl.base.arguments import Duration, to_s, validate_call
@@ -92,9 +91,7 @@ class LocalCluster:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def client(self, **options: Any) -> Client:

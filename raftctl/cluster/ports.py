@@ -10,10 +10,10 @@ import itertools
 import random
 import socket
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, cluster_names
+from raftctl.discovery.cluster_files import CorruptState, cluster_names, local_nodes
 from raftctl.discovery.cluster_record import HOST, NodeRecord
 from raftctl.discovery.locks import lock_cluster
 from raftctl.errors import CliError
@@ -131,10 +131,6 @@ def _find_reserved_ports() -> set[int]:
     """Return the ports of all this user's clusters, including stopped ones."""
     ports: set[int] = set()
     for name in cluster_names():
-        try:
-            record = ClusterDirectory(name).read()
-        except CorruptState:
-            continue
-        if record is not None:
-            ports |= {port for node in record.nodes for port in node_ports(node.port)}
+        with suppress(CorruptState):
+            ports |= {port for node in local_nodes(name) for port in node_ports(node.port)}
     return ports

@@ -234,19 +234,16 @@ def _merge_steps(events: Iterable[RaftEvent]) -> tuple[Step, ...]:
     groups: list[list[RaftEvent]] = []
     open_groups: dict[tuple[object, ...], list[RaftEvent]] = {}
     for event in events:
-        group = open_groups.get(_get_merge_key(event))
+        key = event.event, event.term, event.peers
+        group = open_groups.get(key)
         if group is not None and (group is groups[-1] or event.at_ms - group[0].at_ms < MERGE_WINDOW_MS):
             group.append(event)
         else:
             groups.append([event])
-            open_groups[_get_merge_key(event)] = groups[-1]
+            open_groups[key] = groups[-1]
     if len(groups) > MAX_STEPS:
         groups[MAX_STEPS // 2 : -MAX_STEPS // 2] = []
     return tuple(map(_build_step, groups))
-
-
-def _get_merge_key(event: RaftEvent) -> tuple[object, ...]:
-    return event.event, event.term, event.peers
 
 
 def _build_step(events: Sequence[RaftEvent]) -> Step:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any
 
 import msgspec
@@ -216,12 +216,10 @@ class Feed:
                 self._state = state
                 self._broadcast({"type": "state", "state": state})
             self._poll_soon.clear()
-            try:
+            with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_INTERVAL_S):
                     await self._poll_soon.wait()
                 await asyncio.sleep(BATCH_DELAY_S)  # changes tend to arrive in bursts
-            except TimeoutError:
-                continue
 
     # --- broadcasting -------------------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from raftctl.client.async_client import AsyncClient
@@ -42,15 +43,13 @@ async def read_logs(
     """
 
     async def read(node: str) -> LogTail:
-        try:
+        with suppress(Unavailable, NodeNotFound):  # reported through `known_at_ms`
             if node not in absent:
                 log = await client.admin.read_log(
                     node, entry_count=TAIL_LENGTH, only_terms=True, timeout=timeouts.CLUSTER_PROBE_S
                 )
                 terms = tuple(entry.term for entry in log.entries)
                 return LogTail(node, terms, log.last_index, log.commit_index)
-        except (Unavailable, NodeNotFound):
-            pass  # reported through `known_at_ms`
         tail = previous.get(node, LogTail(node))
         return tail if tail.known_at_ms is not None else replace(tail, known_at_ms=now_ms())
 

@@ -1,7 +1,6 @@
 """File locks that serialize changes to a local cluster and detect data directories in use."""
 
 import contextlib
-import errno
 import fcntl
 import os
 import sys
@@ -10,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raftctl.discovery.target import state_home
-from raftctl.errors import CliError
+from raftctl.errors import CliError, is_disk_full
 from raftd.base.filesystem import LockHeld, LocksUnsupported, lock_file
 from raftd.errors import ExitCode
 
@@ -39,7 +38,7 @@ def lock_cluster(cluster_name: str, timeout_s: float, subject: str = "") -> Iter
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        if is_disk_full(error):
             raise
         raise CliError(
             f"cannot store local clusters in {state_home()}: {error.strerror}",

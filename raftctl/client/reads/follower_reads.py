@@ -88,7 +88,7 @@ class FollowerReads:
                 if response is not None:
                     for change in response.changes:
                         leader = change.node if change.change == "leader" else leader
-                    yield wire.decode_watch_batch(response)
+                    yield wire.WATCH_BATCH.from_message(response)
                 elif leader == "":
                     self._leaderless[address] += 1
                     raise errors.NoLeader(f"{name} has no leader")

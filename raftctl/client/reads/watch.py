@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from raftctl.base.record import Record
 from raftctl.client import errors, wire
@@ -75,13 +75,7 @@ class Watcher:
                 if next_index == 0:
                     next_index = await self._fetch_next_index()
                     continue  # the response may have come from a new leader
-                request = pb.WatchRequest(
-                    from_index=next_index,
-                    to_index=scope.to_index,
-                    job_id=scope.job_id,
-                    task_ids=scope.task_ids,
-                    without_tasks=scope.without_tasks,
-                )
+                request = pb.WatchRequest(from_index=next_index, **asdict(scope))
                 async with contextlib.aclosing(self._stream(address, request)) as batches:
                     async for batch in batches:
                         next_index, reported = max(next_index, batch.next_index), False
@@ -119,7 +113,7 @@ class Watcher:
                 async for response in responses:
                     self._notifier.check()
                     if response is not None:
-                        yield wire.decode_watch_batch(response)
+                        yield wire.WATCH_BATCH.from_message(response)
             if leader_change.done():
                 raise _LeaderChanged
             if not request.to_index:

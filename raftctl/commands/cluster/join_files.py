@@ -24,7 +24,7 @@ from raftctl.cluster.up_options import ALLOW_NONE, check_kinds
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.find import locate
 from raftctl.discovery.target import validate_cluster_name
-from raftctl.errors import UsageError, attach_filename
+from raftctl.errors import UsageError
 from raftd.security import join_file
 
 AllowOnly = Annotated[
@@ -147,8 +147,7 @@ async def invite(
         template.for_invitation(name, role, token, format_members(membership), allowed),
         signing_certificates=membership.certificates,
     )
-    with attach_filename(file):
-        join_file.write(file, content, replace=force)
+    join_files.write(file, content, overwrite=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
     validity = (
         f"for {format_duration(duration_ms)}"
@@ -270,16 +269,7 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
             else qualify("no invitations; to create one: raftctl cluster invite NAME --role ROLE")
         )
 
-    rows = [
-        {
-            "name": entry.name,
-            "role": entry.role,
-            "expires_in_ms": entry.left_ms,
-            "state": entry.state,
-            "workers": list(entry.workers),
-        }
-        for entry in entries
-    ]
+    rows = [views.data.dump_fields(entry, left_ms="expires_in_ms") for entry in entries]
     emit(options, rows, [entry.name for entry in entries], render)
 
 

@@ -17,7 +17,7 @@ from raftctl.cluster.launcher import Launcher
 from raftctl.commands.cluster.join_files import find_join_file, format_members
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.locks import lock_cluster
-from raftctl.errors import CliError, UsageError, attach_filename
+from raftctl.errors import CliError, UsageError
 from raftd.security import join_file
 
 TIMEOUT_S = 30.0
@@ -83,8 +83,7 @@ def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates
     credentials = join_file.read(path)
     if credentials.role == join_file.MEMBER or credentials.signing_certificates == certificates:
         return credentials.signing_certificates
-    with attach_filename(path):
-        join_file.write(path, replace(credentials, signing_certificates=certificates), replace=True)
+    join_files.write(path, replace(credentials, signing_certificates=certificates))
     return certificates
 
 
@@ -109,7 +108,6 @@ async def update_file(
             )
     for path, content in contents.items():
         updated = replace(content, members=format_members(members), signing_certificates=members.certificates)
-        with attach_filename(path):
-            join_file.write(path, updated, replace=True)
+        join_files.write(path, updated)
     names = [str(path) for path in contents]
     emit(options, {"files": names}, names, lambda: f"updated {', '.join(names)}")

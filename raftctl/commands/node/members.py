@@ -26,7 +26,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership
 from raftctl.client.routing.polling import Poller
-from raftctl.cluster import membership
+from raftctl.cluster import join_files, membership
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import HostsFailed
 from raftctl.commands.cluster.join_files import find_join_file, format_members, report_node_schedules
@@ -34,7 +34,7 @@ from raftctl.commands.cluster.local import local_directory, open_launcher
 from raftctl.commands.node.names import Node
 from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.discovery.find import locate
-from raftctl.errors import CliError, UsageError, attach_filename
+from raftctl.errors import CliError, UsageError
 from raftd.base.addresses import DEFAULT_PORT
 from raftd.errors import ExitCode
 from raftd.security import join_file
@@ -284,7 +284,9 @@ async def _add_member(
     if not local_nodes and not members.member(name):
         file = _write_join_file(options, name, address, members)
         if not await membership.probe_node(client, address):
-            _print_start_steps(options, name, file, reuses_name=keeps_name)
+            step = "run there, with an empty data directory" if keeps_name else "run there"
+            start = f"raftd run --join-file {file}"
+            notify(options, f"copy {file} to the machine of {name}, and {step}:\n  {start}")
     async with _begin_add(options, command, name, old=old) as (launcher, poller, node):
         name, address = (node.name, node.address) if node else (name, address)
         result = await membership.add_member(
@@ -318,14 +320,6 @@ async def _add_member(
     _warn_stale_secrets(options, old)
     if not learner:
         _warn_even_voters(options, result.members)
-
-
-def _print_start_steps(options: GlobalOptions, name: str, file: Path, *, reuses_name: bool) -> None:
-    suffix = ", with an empty data directory" * reuses_name
-    notify(
-        options,
-        f"copy {file} to the machine of {name}, and run there{suffix}:\n  raftd run --join-file {file}",
-    )
 
 
 def _find_old_address(members: Membership, name: str) -> str | None:
@@ -475,8 +469,7 @@ def _write_join_file(
         ):
             raise CliError(f"{path} already exists and is not for this node", f"mv {path} another-name")
         notify(options, f"note: {path} is replaced; the old file cannot start {name} again")
-    with attach_filename(path):
-        join_file.write(path, content, replace=existing is not None)
+    join_files.write(path, content, overwrite=existing is not None)
     return path
 
 

@@ -122,11 +122,9 @@ async def _poll_status(client: AsyncClient, state: _WatchState, display: _Displa
             await display.on_status(state.record_view(view))
         delay_s = MIN_POLL_INTERVAL_S - (loop.time() - started_at)
         await asyncio.sleep(max(delay_s, 0))
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(IDLE_POLL_S):
                 await state.has_changed.wait()
-        except TimeoutError:
-            continue
 
 
 class _Display:

@@ -271,11 +271,10 @@ async def _submit_missing(
             submission.array.only(index or 0 for index in plan.missing), reused=plan.reused
         )
         accepted: Accepted | None = None
-        try:
+        # Another command may win the race without submitting everything we need.
+        with suppress(RequestIdConflict):
             remainder = replace(submission, array=array, request_id=RESUME_ID_PREFIX + digest[:32])
             [accepted] = await send(options, client, remainder, show_ids=False)
-        except RequestIdConflict:
-            pass  # lost a race with another command, which may not have submitted everything we need
         if accepted is not None and not accepted.duplicate:
             return plan, accepted
         new_plan = plan_resume(submission, line, await fetch_history(client, submission))
