@@ -85,9 +85,8 @@ def extract_commands(text: str) -> Iterator[list[str]]:
         position = start.end()
         while (match := pattern.match(text, position)) is not None and match[1] not in _OPERATORS:
             position = match.end()
-            argv.append(
-                match[1].rstrip(_TERMINATORS) or match[1][:-1]
-            )  # in `--project .,` the dot is an argument
+            # In `--project .,` the dot is an argument.
+            argv.append(match[1].rstrip(_TERMINATORS) or match[1][:-1])
             if match[1][-1] in _TERMINATORS:
                 break
         yield shlex.split(" ".join(argv))

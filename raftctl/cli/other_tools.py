@@ -56,8 +56,7 @@ def find_equivalent(argv: Sequence[str]) -> str:
     """Return the equivalent for the longest matching prefix of `argv`, or an empty string."""
     args = argv[1:] if argv and argv[0] in _TOOLS else argv
     example = next(filter(None, (_BY_PREFIX.get(" ".join(args[:length])) for length in (3, 2, 1))), "")
-    if (
-        not example and args and args[0] == "submit"
-    ):  # like sbatch and srun, submit and run share their options
+    # Like sbatch and srun, submit and run share their options.
+    if not example and args and args[0] == "submit":
         return re.sub(r"^raftctl run( -d)?", "raftctl run -d", find_equivalent(["run", *args[1:]]))
     return example

@@ -45,9 +45,8 @@ def guess_argv(argv: Sequence[str]) -> list[str]:
             tokens = shlex.split(program)
         except ValueError:  # unterminated quote
             return []
-        return (
-            [] if tokens == [program] else guess_argv([*tokens, *arguments])
-        )  # shlex ignores no-break spaces
+        # shlex does not split at no-break spaces.
+        return [] if tokens == [program] else guess_argv([*tokens, *arguments])
     if program.endswith(".py"):
         return ["python", program, *arguments]
     if program and shutil.which(program):

@@ -169,18 +169,12 @@ def _correct_command(unknown: str, rest: list[str]) -> list[list[str]]:
     """Return candidate corrections for an unknown top-level command."""
     if (resource := unknown.removesuffix("s")) in RESOURCES:  # nodes
         return [[resource, "list", *rest]]
-    if (
-        rest
-        and (resource := rest[0].removesuffix("s")) in RESOURCES
-        and (matches := _correct_subcommand(resource, unknown, rest[1:]))
-    ):
-        return matches  # describe node n1
-    if (
-        rest
-        and (resource := _classify_id(rest[0]))
-        and (matches := _correct_subcommand(resource, unknown, rest))
-    ):
-        return matches  # stop t3
+    if rest:
+        by_noun = rest[0].removesuffix("s"), rest[1:]  # describe node n1
+        by_id = _classify_id(rest[0]), rest  # stop t3
+        for resource, args in (by_noun, by_id):
+            if resource in RESOURCES and (matches := _correct_subcommand(resource, unknown, args)):
+                return matches
     groups = [name for name, entry in root.COMMANDS.items() if not entry.command]
     if matches := [[name, unknown, *rest] for name in groups if unknown in _list_subcommands(name)]:
         return matches

@@ -287,9 +287,8 @@ class SshBackend:
         changed = set()
 
         async def apply(name: str) -> None:
-            if self._directory.host_file(name).exists() and "changed" in await self._run(
-                name, script, extra_s
-            ):
+            is_deployed = self._directory.host_file(name).exists()
+            if is_deployed and "changed" in await self._run(name, script, extra_s):
                 changed.add(name)
 
         failures = await self._fan_out(names, apply)

@@ -127,9 +127,8 @@ class Launcher:
             nodes = list(overrides.hosts)
             nodes += [NodeRecord(f"n{n}", "", port) for n, port in enumerate(reserved[:size], 1)]
             nodes += [NodeRecord(f"w{n}", "", port, worker=True) for n, port in enumerate(reserved[size:], 1)]
-            names, addresses = zip(
-                *((node.name, node.address) for node in nodes if not node.worker), strict=True
-            )
+            names = [node.name for node in nodes if not node.worker]
+            addresses = [node.address for node in nodes if not node.worker]
             files = join_files.prepare(
                 directory.path, directory.name, addresses, options.allow, backup, names=names
             )

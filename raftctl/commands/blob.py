@@ -156,7 +156,7 @@ async def verify(
     options: GlobalOptions,
     client: AsyncClient,
     blobs: Annotated[list[str] | None, typer.Argument(metavar="BLOB", help="Names or digests.")] = None,
-    every: Annotated[bool, typer.Option("--all", help="Verify all blobs.")] = False,
+    all_: Annotated[bool, typer.Option("--all", help="Verify all blobs.")] = False,
 ) -> None:
     """Verify blob replicas against their digests.
 
@@ -166,10 +166,10 @@ async def verify(
       raftctl blob verify data
       raftctl blob verify --all
     """
-    if bool(blobs) == every:
+    if bool(blobs) == all_:
         raise UsageError("expected either BLOB or --all", "raftctl blob verify --all")
     targets = blobs or [info.blob.digest for info in await client.blobs()]
-    if not every:
+    if not all_:
         for blob in targets:
             await client.blob_stat(blob)  # fail early, so that a typo is not reported as a lost blob
     results: dict[str, dict[str, bool]] = {}

@@ -116,11 +116,8 @@ def _render_findings(findings: list[Finding]) -> Any:
     colours = {"ok": "green", "warning": "yellow", "error": "bold red"}
     lines = []
     for finding in findings:
-        lines.append(
-            Text(f"{finding.level:<8} ", style=colours[finding.level]).append(
-                finding.message, style="default"
-            )
-        )
+        level = Text(f"{finding.level:<8} ", style=colours[finding.level])
+        lines.append(level.append(finding.message, style="default"))
         if finding.hint:
             lines.append(Text(f"         try: {finding.hint}", style="dim"))
         if finding.see:
@@ -414,9 +411,7 @@ def _check_node_health(info: NodeInfo) -> Iterator[Finding]:
     name = info.name
     if info.disk_full:
         yield Finding(ERROR, f"{name}'s disk is full", "free some disk space", Runbook.DISK_FULL)
-    elif (
-        0 < info.election_timeout_ms <= 2 * info.fsync_ms
-    ):  # the candidate syncs its vote, then the voters do
+    elif 0 < info.election_timeout_ms <= 2 * info.fsync_ms:  # the candidate syncs, then the voters do
         yield Finding(
             WARNING,
             f"{name}'s last fsync took {info.fsync_ms:.0f} ms: "

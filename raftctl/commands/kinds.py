@@ -102,9 +102,9 @@ def describe_kind(kind: TaskKind) -> str:
     try:
         kind.check(())
     except InvalidArguments as error:
-        return f"{text}\n\nArguments: {error.message}" + (
-            f"\n\nExample:\n  {error.hint}" if error.hint else ""
-        )
+        text += f"\n\nArguments: {error.message}"
+        if error.hint:
+            text += f"\n\nExample:\n  {error.hint}"
     return text
 
 

@@ -87,8 +87,7 @@ class AccessMiddleware:
         if origin is not None and origin not in self._origins[host]:
             return "Cross-origin requests are not allowed."
         is_public = path == "/" or path.startswith("/page/")
-        if not is_public and not secrets.compare_digest(
-            headers.get(TOKEN_HEADER, "").encode(), self._token.encode()
-        ):
+        token = headers.get(TOKEN_HEADER, "")
+        if not is_public and not secrets.compare_digest(token.encode(), self._token.encode()):
             return "Missing or invalid token. Open the URL printed by `raftctl dashboard`."
         return None

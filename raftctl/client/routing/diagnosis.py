@@ -24,11 +24,9 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
         error = router.startup_errors[min(router.startup_errors)]
         return errors.NodeUnreachable(error.message, error.hint)
     count = len(router.nodes.addresses)
-    message = (
-        f"no node is reachable (tried {count})"
-        if count != 1
-        else f"{router.nodes.addresses[0]} is unreachable"
-    )
+    message = f"no node is reachable (tried {count})"
+    if count == 1:
+        message = f"{router.nodes.addresses[0]} is unreachable"
     by_state: dict[str, list[str]] = defaultdict(list)
     for name, state in router.endpoints.absent().items():
         by_state[state].append(name)

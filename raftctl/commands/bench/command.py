@@ -184,13 +184,13 @@ def _render_report(report: Mapping[str, Any], findings: Sequence[Finding]) -> Gr
     columns = ("NAME", "MEASURED", ">P50", ">P99", ">A SECOND")
     note = f"nodes {report['nodes']}, slots {report['slots']}, leader {report['leader']}"
     table = style.make_table("Benchmark", *columns, note=note)
-    for finding in report["measurements"]:
+    for row in report["measurements"]:
         table.add_row(
-            Text(finding["name"], style="bold"),
-            finding["what"],
-            _format_ms(finding["p50_ms"]),
-            _format_ms(finding["p99_ms"]),
-            "-" if finding["per_second"] is None else f"{finding['per_second']:,.0f}",
+            Text(row["name"], style="bold"),
+            row["what"],
+            _format_ms(row["p50_ms"]),
+            _format_ms(row["p99_ms"]),
+            "-" if row["per_second"] is None else f"{row['per_second']:,.0f}",
         )
     parts: list[RenderableType] = [table, Text()]
     for reason in dict.fromkeys(report["skipped"].values()):

@@ -151,11 +151,9 @@ async def up(
         await _report_start(options, launcher, launcher.up(overrides, wait=wait))
     if not options.for_scripts:
         allows_shell = "shell" in launcher.directory.require().options.allow
-        examples = (
-            "raftctl run echo hello" if allows_shell else "raftctl submit noop --wait",
-            *FIRST_COMMANDS,
-        )
-        suggest(options, "try: " + "\n     ".join(examples if from_ is None else RESTORED_COMMANDS))
+        first = "raftctl run echo hello" if allows_shell else "raftctl submit noop --wait"
+        examples = (first, *FIRST_COMMANDS) if from_ is None else RESTORED_COMMANDS
+        suggest(options, "try: " + "\n     ".join(examples))
 
 
 def _parse_host_options(members: str | None, workers: str | None) -> tuple[NodeRecord, ...]:

@@ -254,20 +254,14 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
     entries = await client.admin.invitations()
 
     def render() -> Any:
+        if not entries:
+            return qualify("no invitations; to create one: raftctl cluster invite NAME --role ROLE")
         table = views.style.make_table("Invitations", "NAME", "ROLE", "EXPIRES IN", "WORKERS")
         for entry in entries:
             expiry = "never" if entry.left_ms is None else format_duration(entry.left_ms)
-            table.add_row(
-                entry.name,
-                entry.role,
-                expiry if entry.state == "valid" else entry.state,
-                ", ".join(entry.workers),
-            )
-        return (
-            table
-            if entries
-            else qualify("no invitations; to create one: raftctl cluster invite NAME --role ROLE")
-        )
+            validity = expiry if entry.state == "valid" else entry.state
+            table.add_row(entry.name, entry.role, validity, ", ".join(entry.workers))
+        return table
 
     rows = [views.data.dump_fields(entry, left_ms="expires_in_ms") for entry in entries]
     emit(options, rows, [entry.name for entry in entries], render)

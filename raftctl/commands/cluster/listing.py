@@ -31,14 +31,8 @@ async def list_(options: GlobalOptions) -> None:
         for row in rows:
             count = "?" if row["nodes"] is None else str(row["nodes"])
             notes = ["in use"] * row["in_use"] + ["old version"] * row["old_version"]
-            table.add_row(
-                row["name"],
-                views.style.colorize(row["state"]),
-                count,
-                str(row["running"]),
-                row["created_at"],
-                ", ".join(notes),
-            )
+            state = views.style.colorize(row["state"])
+            table.add_row(row["name"], state, count, str(row["running"]), row["created_at"], ", ".join(notes))
         return table if rows else "no local clusters; to create one: raftctl cluster up -n 5"
 
     emit(options, rows, [row["name"] for row in rows], render)

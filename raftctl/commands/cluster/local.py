@@ -48,16 +48,14 @@ def open_launcher(
         timeout_s: the default for ``--timeout``.
         resume_hint: the command that resumes the operation. Defaults to the current command line.
     """
+
+    def notify(text: str) -> None:
+        suggest(options, f"note: {text}")
+
     directory = local_directory(options)
     try:
         with progress(options) as show:
-            yield Launcher(
-                directory,
-                options.timeout_s(timeout_s),
-                show,
-                lambda text: suggest(options, f"note: {text}"),
-                moved,
-            )
+            yield Launcher(directory, options.timeout_s(timeout_s), show, notify, moved)
     except StartFailed as failure:
         for error in [error for error in failure.failures if error.log_lines][:MAX_LOG_TAILS]:
             print_error("\n  ".join((f"last log lines of {error.node}:", *error.log_lines)))

@@ -258,11 +258,8 @@ async def _add_member(
     keep_data: bool,
 ) -> None:
     """Add a voter or learner. If `name` is empty, the launcher generates one."""
-    started_s, local_nodes, members = (
-        time.monotonic(),
-        _read_local_nodes(options),
-        await client.admin.members(),
-    )
+    started_s, local_nodes = time.monotonic(), _read_local_nodes(options)
+    members = await client.admin.members()
     if local_nodes and name not in local_nodes:
         membership.check_name_is_free(members, name)
     keeps_name = replaced == name
@@ -462,11 +459,8 @@ def _write_join_file(
     if existing is not None and msgspec.structs.replace(existing, members=content.members) == content:
         return path
     if existing is not None:
-        if not reuses_name or (existing.cluster_id, existing.role, existing.name) != (
-            template.cluster_id,
-            template.role,
-            name,
-        ):
+        identity = existing.cluster_id, existing.role, existing.name
+        if not reuses_name or identity != (template.cluster_id, template.role, name):
             raise CliError(f"{path} already exists and is not for this node", f"mv {path} another-name")
         notify(options, f"note: {path} is replaced; the old file cannot start {name} again")
     join_files.write(path, content, overwrite=existing is not None)

@@ -56,10 +56,8 @@ class PoolLoop:
         """Validate an allocation with the engine and print the initial plan."""
         await self._validate_options()
         plan = await self._plan(await self._engine_client.list_allocations())
-        command, text = (
-            self._engine_client.format_command(self._engine.submit),
-            self._engine.render(self._spec),
-        )
+        command = self._engine_client.format_command(self._engine.submit)
+        text = self._engine.render(self._spec)
         verdict = "the engine accepts it" if self._engine.check else "--submit cannot be checked"
         summary = f"would submit {pluralize(plan.submit, 'allocation')} now, and cancel {len(plan.cancel)}; {verdict}"
         payload = {"command": command, "input": text, **plan._asdict()}

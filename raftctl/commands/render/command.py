@@ -292,13 +292,10 @@ def _was_lost(task: Task) -> bool:
 
 def format_summary(summary: Mapping[str, Any]) -> str:
     """Format the summary line for a finished render."""
-    rerendered = summary["rendered_again"]
-    return (
+    text = (
         f"{summary['output']}: {summary['width']}x{summary['height']}, {pluralize(summary['tiles'], 'tile')} in "
         f"{format_duration(summary['elapsed_ms'])} on {pluralize(len(summary['nodes']), 'node')}"
-        + (
-            f"; {pluralize(rerendered, 'tile')} rendered again (node lost or out of memory)"
-            if rerendered
-            else ""
-        )
     )
+    if rerendered := summary["rendered_again"]:
+        text += f"; {pluralize(rerendered, 'tile')} rendered again (node lost or out of memory)"
+    return text

@@ -1,6 +1,7 @@
 """``raftctl task``: list, explain, wait for, retry and cancel tasks, and print their results and output."""
 
 import os
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -184,26 +185,20 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
     tasks = await read_tasks(client, task_ids, stale=stale)
     responses = read_each(tasks, lambda task: client.explain(task.task_id, stale=stale))
     reports = [views.tasks.qualify_explanation(explanation) async for _, explanation in responses]
-    is_grouped = len(task_ids) > len(ids)
-    output.emit(
-        options,
-        output.unwrap_single([views.data.dump_explanation(report) for report in reports]),
-        dict.fromkeys(node.node for report in reports for node in report.nodes if node.available),
-        lambda: (
-            views.tasks.render_reasons(reports)
-            if is_grouped
-            else views.tasks.stack([views.tasks.render_explanation(report) for report in reports])
-        ),
-        brief=lambda: (
-            views.tasks.render_reasons(reports)
-            if is_grouped
-            else "\n".join(report.summary for report in reports)
-        ),
-    )
-    if not is_grouped:
+    document = output.unwrap_single([views.data.dump_explanation(report) for report in reports])
+    nodes = dict.fromkeys(node.node for report in reports for node in report.nodes if node.available)
+    emit = partial(output.emit, options, document, nodes)
+    if len(task_ids) > len(ids):  # a job or range: group its tasks by reason
+        render = partial(views.tasks.render_reasons, reports)
+        emit(render, brief=render)
+        if missing := len(task_ids) - len(tasks):
+            output.notify(options, f"and {pluralize(missing, 'task')} deleted or not created yet")
+    else:
+        emit(
+            lambda: views.tasks.stack([views.tasks.render_explanation(report) for report in reports]),
+            brief=lambda: "\n".join(report.summary for report in reports),
+        )
         raise_if_missing(task_ids, tasks)
-    elif missing := len(task_ids) - len(tasks):
-        output.notify(options, f"and {pluralize(missing, 'task')} deleted or not created yet")
 
 
 @app.command()
@@ -376,11 +371,8 @@ async def stack(options: GlobalOptions, client: AsyncClient, ids: OptionalIds = 
                 raise
             output.notify(options, f"note: skipped {task.task_id}: {error.message}")
         else:
-            item = (
-                ""
-                if task.array_index is None
-                else f", index {task.array_index} of {task.job_id or 'its job'}"
-            )
+            job = task.job_id or "its job"
+            item = "" if task.array_index is None else f", index {task.array_index} of {job}"
             sections.append(f"{task.task_id} ({task.name or task.kind}{item})\n{stacks[task.task_id]}")
     if not stacks:
         raise CliError("no running call has a Python stack to show", "raftctl task list")
