@@ -27,7 +27,7 @@ def _square(number: int) -> int:
 
 
 def _raise_sdk_error() -> None:
-    raise raftctl.InvalidRequest("on purpose", hint="a hint")
+    raise raftctl.InvalidRequest("on purpose", "a hint")
 
 
 def _submit_from_task() -> int:
@@ -65,7 +65,7 @@ def calls() -> None:
         assert isinstance(error, ZeroDivisionError), error
         error = failing.call(_raise_sdk_error).exception()
         assert isinstance(error, raftctl.InvalidRequest), error
-        assert error.hint == "a hint"
+        assert error.try_ == "a hint"  # 0.4.0 has no `hint`
 
 
 def batches() -> None:
