@@ -18,7 +18,7 @@ _MAX_POLLS = 20
 
 _ROOT = re.escape(str(Path(__file__).parents[2]))
 _OWN_FRAME = re.compile(rf'  File "({_ROOT}/raft(d|ctl)/|<frozen runpy>|<string>", line \d+ in <module>).*\n')
-_THREAD = re.compile(r"^(?:Current thread|Thread) 0x.*\n(?:  File .*\n)+(?:  \.\.\.\n)?", re.MULTILINE)
+_THREAD = re.compile(r"^(?:Current thread|Thread) 0x.*\n(?:  .*\n)*?  File .*\n(?:  .*\n)*", re.MULTILINE)
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (\S+)', re.MULTILINE)
 _LIBRARY = re.compile(r"/lib(64)?/python3|<frozen ")
 
@@ -91,11 +91,12 @@ class DumpFile:
 
 
 def _user_threads(dump: bytes) -> list[str]:
-    """Return each thread's stack without our own frames, starting with the thread that received the signal."""
+    """Return each thread's stack without our own frames, starting with the signalled thread, or else the oldest."""
     # faulthandler escapes non-ASCII characters, including the surrogates in undecodable paths.
     text = dump.replace(b"\\x", b"\\u00").decode("raw_unicode_escape", "replace")
     threads = _THREAD.findall(_OWN_FRAME.sub("", text).encode(errors="replace").decode())
-    return sorted(threads, key=lambda thread: not thread.startswith("Current"))
+    current = [thread for thread in threads if thread.startswith("Current")]
+    return current + [thread for thread in reversed(threads) if thread not in current]
 
 
 def _user_line(stack: str) -> str:

@@ -1,6 +1,7 @@
 """Stack dumps of running, stopped and crashed calls, on real slots."""
 
 import ctypes
+import gc
 import os
 import pickle
 import re
@@ -41,6 +42,14 @@ def make_chunk(counter: int, bug: str, *, is_tagged: bool = True) -> Assignment:
         print("up", flush=True)
         if how == "segfault":
             ctypes.string_at(0)
+        elif how == "gc":
+            gc.callbacks.append(lambda *_: os.abort())
+            gc.collect()
+        elif how == "native thread":
+            threading.Thread(target=threading.Event().wait, daemon=True).start()  # must not be blamed
+            libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
+            libc.pthread_create(ctypes.byref(thread), None, libc.abort, None)
+            libc.pthread_join(thread, None)
         elif how == "exit":
             os._exit(3)
         elif how == "memory":
@@ -96,6 +105,12 @@ async def test_a_crash_is_located(tmp_path: Path) -> None:
         assert " [at " in (await rig.run(make_chunk(4, "exit", is_tagged=False))).reason
         await rig.run(make_chunk(5, "breakpoint"))
         assert b"PYTHONBREAKPOINT" in rig.output(5, "stderr")
+
+
+@pytest.mark.parametrize("bug", ["gc", "native thread"])
+async def test_a_crash_outside_the_call_is_located_in_the_main_thread(tmp_path: Path, bug: str) -> None:
+    async with Rig(tmp_path, kinds=("python",)) as rig:
+        assert re.search(r"35 at \S+ in (buggy|<lambda>)", (await rig.run(make_chunk(1, bug))).reason)
 
 
 async def test_a_task_that_cannot_dump_keeps_running(tmp_path: Path) -> None:
