@@ -25,12 +25,12 @@ class CallOutput(Struct, array_like=True):
 
     Attributes:
         records: the attributes of each log record, as JSON lines.
-        echoes: the parts of stderr that the caller must skip, as (first bytes, length). See `mark_echo`.
+        echoes: the parts of stderr that the caller must skip, as (first bytes, length, CRC-32). See `mark_echo`.
         streams: stdout and stderr, as (first bytes, length).
     """
 
     records: bytearray = bytearray()
-    echoes: list[tuple[bytes, int]] = []
+    echoes: list[tuple[bytes, int, int]] = []
     streams: list[tuple[bytes, int]] = []
 
 
@@ -43,7 +43,7 @@ def mark_echo(text: str) -> None:
     for output in active:
         if len(output.echoes) < MAX_ECHOES:
             data = text.encode(getattr(sys.__stderr__, "encoding", "utf-8"), "backslashreplace")
-            output.echoes.append((data[:_ECHO_PREFIX_BYTES], len(data)))
+            output.echoes.append((data[:_ECHO_PREFIX_BYTES], len(data), zlib.crc32(data)))
 
 
 def encode(output: CallOutput) -> bytes:

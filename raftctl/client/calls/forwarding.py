@@ -7,6 +7,7 @@ import io
 import json
 import logging
 import sys
+import zlib
 from collections.abc import Callable, Sequence
 from typing import TextIO
 
@@ -42,10 +43,14 @@ def replay(task_id: str, result: bytes) -> bytes:
     return result
 
 
-def _skip_echoes(data: bytes, size: int, echoes: Sequence[tuple[bytes, int]]) -> tuple[bytes, int]:
+def _skip_echoes(data: bytes, size: int, echoes: Sequence[tuple[bytes, int, int]]) -> tuple[bytes, int]:
     """Remove echoes from the first bytes of a stream of `size` bytes. Return the remaining bytes and size."""
-    for prefix, length in echoes:
-        if (start := data.find(prefix)) >= 0:
+    for prefix, length, checksum in echoes:
+        start = data.find(prefix)
+        # The call may have printed a traceback with the same prefix. A truncated echo cannot be verified.
+        while 0 <= start <= len(data) - length and zlib.crc32(data[start : start + length]) != checksum:
+            start = data.find(prefix, start + 1)
+        if start >= 0:
             data = data[:start] + data[start + length :]
         size -= length
     return data, max(size, len(data))
