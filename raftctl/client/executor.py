@@ -498,10 +498,11 @@ class _Pool:
         stop_running = stop_running or bool(self._client_id)
         if running and not stop_running:
             log.warning(
-                "%d call%s still running on the cluster\ntry: %s",
+                "%d call%s still running on the cluster\ntry: %s\n     %s",
                 len(running),
                 " is" if len(running) == 1 else "s are",
                 self._endpoints.command(f"cancel {' '.join(tasks)}"),
+                self._endpoints.command(f"task stack {' '.join(tasks)}"),
             )
         closer = self._close(tasks if stop_running else ())
         closer.join(INTERRUPT_TIMEOUT_S)

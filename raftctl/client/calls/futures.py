@@ -142,6 +142,12 @@ class Future(concurrent.futures.Future[T]):
             if task_id := running_task_id(self):
                 error.add_note(f"{task_id} is still running\ntry: raftctl task stack {task_id}")
             raise
+        except SystemExit as error:
+            if error is self._exception:  # Python would exit without printing its cause or notes
+                log.warning(
+                    "a call exited%s\n%s", error.__cause__, "\n".join(getattr(error, "__notes__", ()))
+                )
+            raise
 
     def exception(self, timeout: Duration | None = None) -> BaseException | None:
         """Wait for the call and return its exception, or None if it succeeded. See `result` for `timeout`."""
@@ -383,9 +389,8 @@ def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
 
 def fail_call(future: Future[Any], error: BaseException, task: pb.TaskEnd | None = None) -> None:
     """Set a call's exception, with a note that names its ``map`` item, task and node as far as they are known."""
-    items, details = future._items, []
-    if ITEM_ATTRIBUTE in vars(error):
-        items = [vars(error).pop(ITEM_ATTRIBUTE)]
+    items = [vars(error).pop(ITEM_ATTRIBUTE)] if ITEM_ATTRIBUTE in vars(error) else future._items
+    details = []
     if len(items) == 1:
         details.append(f"item {items[0]} of the map")
     elif items:

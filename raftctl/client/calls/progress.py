@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 BAR_WIDTH = 20
+LINE_WIDTH = 80  # the bar shrinks so that the text fits
 OVERDUE_S = 2.0  # how far the estimate may be overrun before the bar names a straggler
 
 
@@ -65,7 +66,7 @@ class TaskProgress:
     def __init__(self, name: str, total: int, now_s: Callable[[], float] = time.monotonic) -> None:
         self.is_disconnected = False  # the remaining outcomes will not be reported
         self.is_hidden = False
-        self.straggler = ""  # the oldest running task, shown while `is_overdue`
+        self.straggler = ""  # a hint about the oldest running task, shown while `is_overdue`
         self._name = name
         self._total = total
         self._now_s = now_s
@@ -104,21 +105,20 @@ class TaskProgress:
 
         if self.is_hidden:
             return Text()
-        line = Text(f"{self._name} ", no_wrap=True, overflow="ellipsis")
-        line.append_text(render_bar(self._finished / self._total if self._total else 1.0, BAR_WIDTH))
-        line.append(f" {self._finished}/{self._total}, ")
+        line = Text(f" {self._finished}/{self._total}, ")
         line.append("" if self.is_disconnected else f"{self._running} running, ")
         line.append(f"{self._failed} failed", style="red" if self._failed else "")
         if self.is_disconnected:
-            return line.append("; disconnected, accepted calls keep running")
-        eta_s = self._eta_s()
-        if self._paused:
+            line.append("; disconnected, accepted calls keep running")
+        elif self._paused:
             line.append(", paused", style="yellow")
         elif self.straggler and self.is_overdue:
-            line.append(f", waiting for {self.straggler}", style="yellow")
-        elif eta_s is not None and self._finished < self._total:
+            line.append(f", {self.straggler}", style="yellow")
+        elif (eta_s := self._eta_s()) is not None and self._finished < self._total:
             line.append(f", {format_rough_duration(eta_s)} left")
-        return line
+        width = min(BAR_WIDTH, max(LINE_WIDTH - len(f"{self._name} {line}"), 0))
+        bar = render_bar(self._finished / self._total if self._total else 1.0, width)
+        return Text.assemble(f"{self._name} ", bar, line, no_wrap=True, overflow="ellipsis")
 
 
 T = TypeVar("T")
@@ -155,7 +155,7 @@ class CallProgress:
         )
         if self._line.is_overdue:
             oldest = min(filter(None, map(running_task_id, pending)), key=parse_id, default="")
-            self._line.straggler = oldest and f"{oldest}; try: raftctl task stack {oldest}"
+            self._line.straggler = oldest and f"try: raftctl task stack {oldest}"
         return self._line
 
 

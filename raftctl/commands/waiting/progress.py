@@ -114,7 +114,7 @@ def _make_poller(
             if job_id := next((job.job_id for job in jobs if job.running), ""):
                 oldest = client.tasks(job_id=job_id, states=[TaskState.RUNNING], limit=1)
                 running |= {task.task_id async for task in oldest}
-            line.straggler = min(running, key=parse_id, default="")
+            line.straggler = f"waiting for {min(running, key=parse_id)}" if running else ""
         return line
 
     return poll

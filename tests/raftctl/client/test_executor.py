@@ -233,9 +233,10 @@ def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
     running = {task.task_id for task in cluster.tasks.values() if str(task.state) == "2"}
     assert len(running) == 2
     [message] = caplog.messages
-    first, _, command = message.partition("\ntry: raftctl -c farm cancel ")
+    first, cancel, stack = message.splitlines()
     assert first == "2 calls are still running on the cluster"
-    assert set(command.split()) == running
+    assert set(cancel.partition("raftctl -c farm cancel ")[2].split()) == running
+    assert set(stack.partition("raftctl -c farm task stack ")[2].split()) == running
     gate.set()
 
 

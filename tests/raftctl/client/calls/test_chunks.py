@@ -116,6 +116,14 @@ def test_each_call_of_a_chunk_has_its_own_result_or_exception(executor: RaftExec
         assert "raftd/tasks" not in str(raised.value.__cause__)
 
 
+def test_sys_exit_in_a_call_is_not_silent(executor: RaftExecutor, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(SystemExit):
+        list(executor.map(misbehave, ["fine", "exit", "exit"]))
+    [message] = caplog.messages
+    assert "in misbehave" in message
+    assert "item 1 " in message
+
+
 @pytest.mark.parametrize("chunksize", [1, 3])
 @pytest.mark.parametrize("name", ["", "sweep"])
 @pytest.mark.usefixtures("slots")

@@ -135,3 +135,11 @@ def test_a_straggler_replaces_an_overrun_estimate() -> None:
     assert progress.__rich__().plain.endswith("10 s left")
     clock_s[0] = 40.0
     assert progress.__rich__().plain.endswith("t7")
+
+
+def test_the_straggler_hint_fits_in_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TaskProgress, "is_overdue", True)
+    futures = [Future[None]() for _ in range(5000)]
+    futures[0].task_id = "t123456"
+    futures[0].set_running_or_notify_cancel()
+    assert "raftctl task stack t123456" in CallProgress(futures).refresh().__rich__().plain[:80]
