@@ -96,7 +96,7 @@ def test_the_errors_of_django_name_spawn(shared_pair: ProcessCluster, value: str
     """
     _, here = CALLER.run_both(shared_pair, program)
     assert here.stdout == "True\n"
-    assert '"spawn"' in here.stderr.splitlines()[-1]
+    assert '"spawn"' in here.stderr.splitlines()[-2]  # the last line names the task
 
 
 @pytest.mark.parametrize("options", ["", "thread=False"])
@@ -105,7 +105,7 @@ def test_gevent_is_refused(shared_pair: ProcessCluster, options: str) -> None:
     patched = ReferenceTool(CALLER.command, first + CALLER.reference_prelude, first + CALLER.cluster_prelude)
     there, here = patched.run_both(shared_pair, "print(gevent.spawn(call, abs, -1).get())")
     assert there.stdout == "1\n"
-    assert "gevent has replaced" in here.exception, here.stderr
+    assert "gevent has monkey-patched" in here.exception, here.stderr
 
 
 @pytest.fixture(scope="module")

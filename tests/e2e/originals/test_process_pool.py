@@ -128,6 +128,7 @@ SAME = {
                 raise ExceptionGroup("all", [error])
         def main():
             with Executor(1) as ex: group = ex.submit(fail).exception()
+            vars(group).pop("__notes__", None)  # the SDK adds a note that names the task
             print(repr(group), vars(group), vars(group.exceptions[0]), group.exceptions[0].filename)
             print("in fail" in str(group.__cause__))""",
     "values that cannot be pickled": """

@@ -175,7 +175,7 @@ def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: ThreadedClus
     cluster.nodes["n2"].override_response("NodeInfo", version="0.1.0")
     assert f"warning  raftctl has version {__version__}, but n2 has 0.1.0\n" in shell("doctor").out
     assert re.search(r"n2 .*version 0\.1\.0", shell("status").out)
-    assert "version 0.2" not in shell("status").out
+    assert f"version {__version__}" not in shell("status").out
 
 
 @pytest.fixture
