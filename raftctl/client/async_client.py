@@ -376,7 +376,7 @@ class AsyncClient(Caller, FileTransfers):
             lambda s: s.scheduler.Signal, request, hint=f"raftctl task info {task_id}"
         )
 
-    async def stack(self, task_id: str) -> str:
+    async def stack(self, task_id: m.Selector) -> str:
         """Return the Python stacks of a running call, which keeps running. A native system call may see EINTR.
 
         Raises:
@@ -384,6 +384,7 @@ class AsyncClient(Caller, FileTransfers):
             InvalidRequest: the task runs a program, or its interpreter does not respond.
             TaskNotFound: the task does not exist.
         """
+        task_id = await selectors.resolve_task(self, task_id, own=True, runs=True)
         return (await self._sender.call(lambda s: s.scheduler.Stack, pb.StackRequest(task_id=task_id))).text
 
     async def keep_alive(self, client: str) -> float:
