@@ -4,7 +4,6 @@ The equivalents are static examples with upper-case placeholders. The user's arg
 semantics differ between tools, so a translated command could look right but behave differently.
 """
 
-import re
 from collections.abc import Sequence
 
 _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
@@ -58,5 +57,6 @@ def find_equivalent(argv: Sequence[str]) -> str:
     example = next(filter(None, (_BY_PREFIX.get(" ".join(args[:length])) for length in (3, 2, 1))), "")
     # Like sbatch and srun, submit and run share their options.
     if not example and args and args[0] == "submit":
-        return re.sub(r"^raftctl run( -d)?", "raftctl run -d", find_equivalent(["run", *args[1:]]))
+        example = find_equivalent(["run", *args[1:]])
+        return example if " -d " in example else example.replace(" run ", " run -d ")
     return example
