@@ -25,8 +25,8 @@ run cat <bytes 2>/dev/null | cmp - bytes; show ${PIPESTATUS[0]}
 run sh -c 'echo out; echo err >&2; exit 3' 2>err; show "$? $(cat err)"
 run "printf '%s' \\"two  words\\" | tr a-z A-Z"; show $?
 SHELL=/nowhere/bash run 'set -o pipefail; false | cat <(echo quoted)'; show $?
-run diff <(echo a) <(echo b) 2>err; show "$? $(grep -c 'in quotes' err)"
-run -q no-such-program 2>err; show "$? $(grep -c "no program 'no-such-program'" err)"
+run diff <(echo a) <(echo b) 2>err; show "$? $(grep -c 'quote the whole' err)"
+run -q no-such-program 2>err; show "$? $(grep -c "program 'no-such-program' not found" err)"
 run --no-such-option true 2>err; show "$? $(head -c 25 err)"
 printf '%s\\0' 'a b' "c'd" $'e\\nf' $'caf\\xe9' | run -q -0 --each-line - -j 1 printf '<%s>' {} >named; show $?
 printf "<a b><c'd><e\\nf><caf\\xe9>" | cmp - named; show $?

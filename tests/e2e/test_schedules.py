@@ -53,7 +53,7 @@ def test_no_lock_is_taken_twice_and_each_date_has_one_run_or_is_merged(
         json.loads(line) for line in three.run("events", "--task", "tick", "-o", "json").stdout.splitlines()
     ]
     merged = {
-        event["message"].split()[0]: sum(map(int, re.findall(r"merged: (\d+)", event["message"])))
+        event["message"].split()[0]: sum(map(int, re.findall(r"coalesced: (\d+)", event["message"])))
         for event in events
         if event["change"] == "fired"
     }

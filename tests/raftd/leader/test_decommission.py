@@ -73,7 +73,7 @@ async def test_the_successor_counts_in_place_of_a_voter_that_has_just_died(
     cluster.network.cut = {"n2"}
     assert await cluster.check() == DONE
     assert await cluster.others_with(data) >= {"n1", "n4"}
-    with pytest.raises(InvalidChange, match="n2 is unreachable"):
+    with pytest.raises(InvalidChange, match="n2 is not responding"):
         await cluster.check(successor="")
 
 

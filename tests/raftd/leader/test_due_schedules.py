@@ -87,7 +87,7 @@ class CronWorld(SchedulerWorld):
 
     @property
     def merged(self) -> int:
-        return sum(int(message.partition("merged: ")[2] or 0) for _, message in self.events)
+        return sum(int(message.partition("coalesced: ")[2] or 0) for _, message in self.events)
 
 
 def test_a_schedule_does_not_start_or_expire_and_its_run_is_a_copy_with_the_date() -> None:

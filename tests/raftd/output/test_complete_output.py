@@ -285,7 +285,7 @@ async def test_only_programs_get_signals(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "600"))
         await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
-        with pytest.raises(InvalidRequest, match="kind sleep"):
+        with pytest.raises(InvalidRequest, match="kind is sleep"):
             rig.executor.signal(1, "INT")
         with pytest.raises(InvalidRequest, match="invalid signal 'KILL': expected one of INT, TERM"):
             rig.executor.signal(1, "KILL")

@@ -107,7 +107,7 @@ async def test_a_full_disk_during_a_snapshot_is_reported_as_disk_full(tmp_path: 
         assert failed.code() is Code.RESOURCE_EXHAUSTED
         assert failed.details() == "no space for the snapshot of entry 7 in /data/snapshots"
         assert trailing["raftd-error"] == "disk_full"
-        assert trailing["raftd-try"].startswith("free space")
+        assert trailing["raftd-try"].startswith("free disk space")
 
 
 async def test_a_bug_is_logged_and_its_details_are_not_sent(

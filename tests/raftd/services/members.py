@@ -69,6 +69,7 @@ class RecordingExecutor:
     incarnation = 4
     attached_to = "n1"
     slots_ready = 1
+    fault = ""
 
     def __init__(self, path: Path) -> None:
         self.calls: list[tuple[object, ...]] = []

@@ -288,7 +288,7 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
 
 
 CHECKED_FIELDS: dict[Any, int] = {
-    pb.Job: 24,
+    pb.Job: 25,
     pb.JobRow: 11,
     pb.ExecutingRow: 11,
     pb.StatusResponse: 26,

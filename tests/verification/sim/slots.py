@@ -49,6 +49,7 @@ class SimulatedLink:
         self.slot = process.index
         self.serial = process.serial
         self.queue = self
+        self.dump_files = ()
         self._pool = pool
         self._read_scheduled = False
         process.on_sent = self._read_soon

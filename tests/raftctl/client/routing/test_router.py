@@ -35,7 +35,7 @@ NOOP = Submission("noop")
 
 async def request(client: AsyncClient) -> None:
     """Send an idempotent request."""
-    await client.cancel("t1")
+    await client.cancel("t1", missing_ok=True)
 
 
 def not_leader(cluster: ThreadedCluster) -> Failure:

@@ -126,7 +126,7 @@ def test_a_wrong_name_or_address_is_an_error(shell: Shell, cluster: ThreadedClus
         ),
         ("replace n1", ExitCode.USAGE, "try: raftctl node replace n1 NAME; "),
         ("add n2 --at n2", ExitCode.USAGE, "error: invalid --at 'n2'\n"),
-        ("add n1 --worker", ExitCode.REJECTED, "error: there is already a member n1\n"),
+        ("add n1 --worker", ExitCode.REJECTED, "error: member n1 already exists\n"),
         ("replace n1 n1", ExitCode.REJECTED, "error: n1 is up, and has its data\n"),
         ("replace n9 n9", ExitCode.NOT_FOUND, "error: member 'n9' not found"),
         (

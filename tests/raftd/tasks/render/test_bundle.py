@@ -79,9 +79,9 @@ def test_a_bundle_includes_files_outside_of_the_scenes_directory(tmp_path: Path)
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("meshes/triangle.ply", "meshes/gone.ply", "names a file that does not exist: meshes/gone.ply"),
-        ("meshes/triangle.ply", "$mesh", "only a path without parameters is supported"),
-        ("parts/camera.xml", "scene.xml", "nested more than 15 deep"),
+        ("meshes/triangle.ply", "meshes/gone.ply", "file not found: meshes/gone.ply"),
+        ("meshes/triangle.ply", "$mesh", "expected a path without parameters"),
+        ("parts/camera.xml", "scene.xml", "nested over 15 deep"),
         ("</scene>", "", "not well-formed XML"),
         ('<scene version="3.0.0">', '<scene version="3.0.0"><path value="/"/>', "search paths (<path>)"),
     ],
@@ -386,7 +386,7 @@ def test_raftctl_refuses_files_that_are_not_scene_data(tmp_path: Path) -> None:
     scene = write_scene(tmp_path / "mine")
     (scene.parent / "plugin.so").write_bytes(b"x")
     scene.write_text(scene.read_text().replace("meshes/triangle.ply", "plugin.so"))
-    with pytest.raises(BundleError, match=r"names plugin\.so, which is not scene data"):
+    with pytest.raises(BundleError, match=r"plugin\.so is not scene data"):
         make_bundle(scene)
 
 
