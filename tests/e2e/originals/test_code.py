@@ -107,7 +107,9 @@ UNPICKLABLE = "numbers = (n for n in [1]); call(lambda: next(numbers))"
 def test_the_error_names_spawn(shared_pair: ProcessCluster, program: str) -> None:
     there, here = CALLER.run_both(shared_pair, program)
     assert (there.exit_code, here.exit_code) == (0, 1)
-    assert '"spawn"' in here.stderr.splitlines()[-1]
+    *_, advice, location = here.stderr.splitlines()
+    assert '"spawn"' in advice
+    assert location.startswith("in task ")
 
 
 @pytest.mark.parametrize("program", [PLUGIN, UNPICKLABLE], ids=["plugin", "unpicklable"])
