@@ -263,7 +263,16 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
             table.add_row(entry.name, entry.role, validity, ", ".join(entry.workers))
         return table
 
-    rows = [views.data.dump_fields(entry, left_ms="expires_in_ms") for entry in entries]
+    rows = [
+        {
+            "name": entry.name,
+            "role": entry.role,
+            "expires_in_ms": entry.left_ms,
+            "state": entry.state,
+            "workers": list(entry.workers),
+        }
+        for entry in entries
+    ]
     emit(options, rows, [entry.name for entry in entries], render)
 
 
