@@ -8,6 +8,7 @@ Snakemake imports every plugin on startup, including inside each job, so the SDK
 from __future__ import annotations
 
 import asyncio
+import shlex
 import uuid
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
@@ -68,6 +69,10 @@ class Executor(RemoteExecutor):
         self._in_flight = None
         self.logger.info(f"Job {job.jobid} is task {accepted.task_id}.")
         self.report_job_submission(SubmittedJobInfo(job, external_jobid=accepted.task_id))
+
+    def get_python_executable(self) -> str:
+        """Quote the interpreter's path, which Snakemake inserts into a shell command verbatim."""
+        return shlex.quote(super().get_python_executable())
 
     def _task_name(self, job: JobExecutorInterface) -> str:
         """Return the rule name, prefixed if it is a reserved task name such as ``all`` or ``t1``."""
