@@ -1,4 +1,4 @@
-# Alerts for Prometheus. docs/monitoring.md explains how to use them, and what to do after each one.
+# Alerts for Prometheus. docs/deployment/monitoring.md explains how to use them, and what to do after each one.
 # An expression keeps the label `job`, so that one Prometheus can watch several clusters.
 groups:
   - name: raftd

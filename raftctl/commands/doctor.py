@@ -138,7 +138,7 @@ RENDERER_HINT = f"{INSTALL}, then raftctl cluster restart"
 
 
 class Runbook(StrEnum):
-    """An entry in the runbook table in ``docs/operations.md``. The value is its anchor."""
+    """An entry in the runbook table in ``docs/deployment/operations.md``. The value is its anchor."""
 
     NODE_DOWN = "node-down"
     DISK_FULL = "disk-full"
@@ -173,7 +173,7 @@ class Finding:
     @property
     def see(self) -> str:
         """The runbook link, or an empty string."""
-        return f"docs/operations.md#{self.runbook}" if self.runbook else ""
+        return f"docs/deployment/operations.md#{self.runbook}" if self.runbook else ""
 
 
 # --- this machine -----------------------------------------------------------------------------------------------------

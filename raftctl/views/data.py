@@ -1,7 +1,7 @@
 """Serializes SDK values for ``-o json``.
 
 Field names become keys automatically; only renamed or computed keys need code here. Keys are a stable interface
-(``docs/cli.md``): they may be added but not renamed. None means "unknown" or "not yet".
+(``docs/reference/cli.md``): they may be added but not renamed. None means "unknown" or "not yet".
 """
 
 from __future__ import annotations

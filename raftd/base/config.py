@@ -157,7 +157,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         int, Meta(ge=0, le=1 << 40, description="Consistency check interval; 0 to disable.")
     ] = 600
 
-    # Tasks. Limits apply per attempt, and 0 means unlimited (docs/writing-tasks.md).
+    # Tasks. Limits apply per attempt, and 0 means unlimited (docs/guide/task-kinds.md).
     slot_nice: Annotated[int, Meta(ge=0, le=19, description="Task niceness; 19 is the lowest priority.")] = 5
     stop_grace_ms: Annotated[
         int, Meta(ge=0, le=3_600_000, description="Grace period between SIGTERM and SIGKILL.")

@@ -70,7 +70,7 @@ HANDLER_FAILED = "internal error; the log of this node has the details"
 
 
 class ExitCode(IntEnum):
-    """Exit codes of ``raftctl``. Do not change the numbers: scripts depend on them (docs/cli.md)."""
+    """Exit codes of ``raftctl``. Do not change the numbers: scripts depend on them (docs/reference/cli.md)."""
 
     OK = 0
     ERROR = 1

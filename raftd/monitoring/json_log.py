@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats log records as JSON lines. docs/monitoring.md describes the fields.
+    """Formats log records as JSON lines. docs/deployment/monitoring.md describes the fields.
 
     Attributes:
         node: this node's name. May be left empty and set once it is known.

@@ -1,4 +1,4 @@
-"""Prometheus metric definitions; docs/monitoring.md describes their use.
+"""Prometheus metric definitions; docs/deployment/monitoring.md describes their use.
 
 Scheduler metrics are cluster-wide. Only the leader exports them, so that sums across nodes do not double-count.
 """

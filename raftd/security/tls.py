@@ -119,7 +119,7 @@ _TLS_ERRORS = (
     (
         "CERTIFICATE_VERIFY_FAILED",
         "belongs to another cluster, or the signing key was rotated",
-        "ask an operator to run raftctl cluster update-file FILE. For members, see docs/rules/machines.md",
+        "ask an operator to run raftctl cluster update-file FILE. For members, see docs/reference/deployment.md",
     ),
     ("Hostname Verification", *_WRONG_PEER),
     ("is not in peer certificate", *_WRONG_PEER),  # gRPC 1.76's wording
@@ -139,7 +139,7 @@ def diagnose_tls_error(details: str, tls: TlsConfig) -> tuple[str, str] | None:
     if tls.identity and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
             "rejected this node's certificate: it has expired, belongs to another cluster, or has an old key",
-            "check the clocks and restart this node; after cluster renew-key, see docs/rules/machines.md",
+            "check the clocks and restart this node; after cluster renew-key, see docs/reference/deployment.md",
         )
     return next(((diagnosis, hint) for fragment, diagnosis, hint in _TLS_ERRORS if fragment in details), None)
 

@@ -4,5 +4,5 @@ Third-party packages and stored pickles refer to these modules, and slots import
 modules and the names they share are therefore frozen (docs/internals/formats.md). Process management belongs in
 ``raftd.slot``.
 
-Read ``builtin`` first, then ``context``. docs/writing-tasks.md shows how to add a kind.
+Read ``builtin`` first, then ``context``. docs/guide/task-kinds.md shows how to add a kind.
 """

@@ -15,12 +15,12 @@ from raftctl import Client, Future, LocalCluster, RaftExecutor
 from raftctl.client import models as m
 from raftctl.client.sync_client import BlockingAdministration
 
-OUTPUT_PATH = Path(__file__).parents[2] / "docs" / "reference.md"
+OUTPUT_PATH = Path(__file__).parents[2] / "docs/reference/api.md"
 WIDTH = 120
 
 PREAMBLE = """# Reference of the SDK
 
-[sdk.md](sdk.md) explains the SDK with examples. `scripts/gen_reference` makes this page from the docstrings. Names
+[sdk.md](../guide/python.md) has examples. `scripts/gen_reference` makes this page from the docstrings. Names
 that end with `_s`, `_ms` and `_bytes` are seconds, milliseconds and bytes. `AsyncClient` has the methods of `Client`,
 as coroutines and asynchronous generators. Import the classes and the errors from `raftctl`.
 """
@@ -154,6 +154,6 @@ if __name__ == "__main__":
     markdown = "\n".join(render_reference()) + "\n"
     if "--check" in sys.argv:
         if OUTPUT_PATH.read_text(encoding="utf-8") != markdown:
-            sys.exit("docs/reference.md does not match the docstrings; try: scripts/gen_reference")
+            sys.exit("docs/reference/api.md does not match the docstrings; try: scripts/gen_reference")
     else:
         OUTPUT_PATH.write_text(markdown, encoding="utf-8")

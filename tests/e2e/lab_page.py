@@ -118,7 +118,7 @@ def serve_lab() -> Iterator[LabPage]:
 
 
 def take_screenshot() -> None:
-    """Write the screenshot for docs/learn-raft.md."""
+    """Write the screenshot for docs/learn-raft/README.md."""
     with serve_lab() as lab:
         lab.page.resize(*PROJECTOR, scale=1.5)  # also enables animations
         lab.open(SCREENSHOT_FRAGMENT)

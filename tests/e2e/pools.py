@@ -1,6 +1,7 @@
 """Compares small programs under ``ProcessPoolExecutor`` and ``RaftExecutor``.
 
-``python -m tests.e2e.pools`` prints the table rows for docs/rules/sdk.md. It discovers the cluster as `raftctl` does.
+``python -m tests.e2e.pools`` prints the table rows for docs/reference/python.md.
+It discovers the cluster as `raftctl` does.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
 
 @pytest.mark.timeout(600)  # the test runs about thirty commands, one after the other
 def test_the_first_hour_is_as_documented(home: Path, tmp_path: Path) -> None:
-    replay_steps(parse_steps(ROOT / "docs" / "first-hour.md"), home, tmp_path)
+    replay_steps(parse_steps(ROOT / "docs/getting-started/tutorial.md"), home, tmp_path)
 
 
 @pytest.mark.nightly  # its commands need half a minute of CPU time
@@ -66,9 +66,9 @@ def test_programs_run_as_their_guide_shows(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # the machine of the guide has no GPUs
-    replay_steps(parse_steps(ROOT / "docs" / "running.md"), home, tmp_path)
+    replay_steps(parse_steps(ROOT / "docs/guide/programs.md"), home, tmp_path)
 
 
 @pytest.mark.timeout(600)
 def test_the_exercises_show_what_is_documented(home: Path, tmp_path: Path) -> None:
-    replay_steps(parse_steps(ROOT / "docs" / "learn-raft.md"), home, tmp_path)
+    replay_steps(parse_steps(ROOT / "docs/learn-raft/README.md"), home, tmp_path)

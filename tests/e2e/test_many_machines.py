@@ -1,4 +1,4 @@
-"""Replays ``docs/many-machines.md`` on several hosts."""
+"""Replays ``docs/deployment/multi-node.md`` on several hosts."""
 
 import asyncio
 import re
@@ -14,7 +14,7 @@ from tests.support.hosts import Host, network
 from tests.support.process_cluster import wait_for_log
 from tests.support.waiting import wait_until
 
-OPERATIONS = ROOT / "docs" / "operations.md"
+OPERATIONS = ROOT / "docs/deployment/operations.md"
 
 
 def join(hosts: dict[str, Host], command: str, new: str) -> str:

@@ -1,4 +1,4 @@
-"""The runbook entries in ``docs/operations.md`` that no other test covers."""
+"""The runbook entries in ``docs/deployment/operations.md`` that no other test covers."""
 
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.runbook import rows
@@ -23,7 +23,10 @@ def test_the_tasks_of_a_slow_leader_end_there(cluster: ClusterFactory, patient: 
         made.run("doctor", code=None)
         made.run("node", "thaw", slow)
         found = made.json("doctor", code=None)
-        return any(one["see"] == "docs/operations.md#slow-node" and slow in one["message"] for one in found)
+        return any(
+            one["see"] == "docs/deployment/operations.md#slow-node" and slow in one["message"]
+            for one in found
+        )
 
     wait_until(is_named, 120, "doctor names the slow node")
     made.run("cluster", "wait", "--for", "healthy")

@@ -1,4 +1,4 @@
-"""The recipes in docs/recipes.md, except the sample sheet and Snakemake, which tests/external covers."""
+"""The recipes in docs/guide/recipes.md, except the sample sheet and Snakemake, which tests/external covers."""
 
 import gzip
 from dataclasses import replace
@@ -80,7 +80,7 @@ def test_the_rest_of_a_job_runs_with_another_command(cluster: ClusterFactory, tm
     wait_until((tmp_path / "hangs").exists, 60, "the third task")
     for name in "abcd":
         (tmp_path / name).touch()
-    section = parse_steps(ROOT / "docs" / "running.md", "Correcting a job")
+    section = parse_steps(ROOT / "docs/guide/programs.md", "Correcting a job")
     replay_steps(
         [Command(step.line, "...\n") for step in section if isinstance(step, Command)], one.home, tmp_path
     )
@@ -95,7 +95,7 @@ def test_a_colleague_gets_one_gpu_for_each_task(
         "import os, sys\nprint(os.environ['CUDA_VISIBLE_DEVICES'], file=open(sys.argv[2] + '.gpu', 'w'))"
     )
     monkeypatch.setenv("HOME", str(tmp_path))
-    text = (ROOT / "docs" / "recipes.md").read_text(encoding="utf-8").partition("## A shared machine")[2]
+    text = (ROOT / "docs/guide/recipes.md").read_text(encoding="utf-8").partition("## A shared machine")[2]
     (home / "raftctl").mkdir(mode=0o700, exist_ok=True)
     (home / "raftctl" / "config.toml").write_text(text.split("```toml")[1].partition("```")[0])
     replay_steps(

@@ -58,7 +58,7 @@ TURNING_CUBE = """<scene version="3.0.0"><default name="angle" value="0"/>
 
 def test_the_recipes_for_mitsuba_are_as_documented(cluster: ClusterFactory, tmp_path: Path) -> None:
     (tmp_path / "scene.xml").write_text(TURNING_CUBE)
-    recipes = takewhile(lambda step: isinstance(step, Command), parse_steps(ROOT / "docs" / "rendering.md"))
+    recipes = takewhile(lambda step: isinstance(step, Command), parse_steps(ROOT / "docs/guide/rendering.md"))
     replay_steps(recipes, cluster(1, name="default").home, tmp_path)
     assert (tmp_path / "frame.png").read_bytes().startswith(b"\x89PNG")
     assert len({(tmp_path / "frames" / f"{angle}.exr").read_bytes() for angle in (0, 20, 40)}) == 3

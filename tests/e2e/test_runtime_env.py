@@ -23,7 +23,7 @@ from tests.support.fake_uv import UV
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.sdk_programs import remote_environment
 
-DOCUMENT = ROOT / "docs" / "rules" / "sdk.md"
+DOCUMENT = ROOT / "docs/reference/python.md"
 
 
 @pytest.mark.parametrize("title", [title for title in pools.CASES if title != pools.LARGE])

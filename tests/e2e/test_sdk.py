@@ -27,7 +27,7 @@ from tests.support.process_cluster import ClusterFactory, ProcessCluster, plain_
 from tests.support.sdk_programs import DEADLINE_S, run_python
 from tests.support.waiting import wait_until
 
-DOCUMENTS = (ROOT / "docs" / "sdk.md", ROOT / "docs" / "rules" / "sdk.md")
+DOCUMENTS = (ROOT / "docs/guide/python.md", ROOT / "docs/reference/python.md")
 EXAMPLES = ROOT / "docs" / "examples"
 _PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```output\n(.*?)^```", re.MULTILINE | re.DOTALL)
 

@@ -1,4 +1,4 @@
-"""The sample sheet of docs/recipes.md. Only ``scripts/nightly`` runs this file, because it needs bwa and samtools."""
+"""The sample sheet of docs/guide/recipes.md. Needs bwa and samtools."""
 
 import os
 import subprocess

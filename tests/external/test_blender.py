@@ -1,4 +1,4 @@
-"""The recipes of docs/rendering.md with a real Blender and ffmpeg, while the leader is killed.
+"""The recipes of docs/guide/rendering.md with a real Blender and ffmpeg, while the leader is killed.
 
 Only ``scripts/nightly`` runs this file, because it needs these two programs. It leaves the frames side by side in
 ``build/blender.png``; ``docs/images/blender.png`` is a copy.
@@ -70,7 +70,7 @@ def test_an_animation_has_the_pixels_of_one_blender(cluster: ClusterFactory, tmp
     expected = pixels(tmp_path, "alone/f_%04d.png")
     assert len(set(expected)) == FRAMES
 
-    page = list(parse_steps(ROOT / "docs" / "rendering.md"))
+    page = list(parse_steps(ROOT / "docs/guide/rendering.md"))
     [script] = [step for step in page if isinstance(step, File)]
     render, film = (step for step in page[page.index(script) :] if isinstance(step, Command))
     three = cluster(3, "--slots", "1", name="default")

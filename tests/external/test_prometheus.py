@@ -1,4 +1,4 @@
-"""The alerts of ``docs/monitoring.md`` in a real Prometheus, while a leader is killed and a disk is full.
+"""The alerts of ``docs/deployment/monitoring.md`` in a real Prometheus, while a leader is killed and a disk is full.
 
 Only ``scripts/nightly`` runs this file, because it needs root and Debian's package ``prometheus``.
 """

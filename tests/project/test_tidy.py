@@ -30,7 +30,7 @@ KILL_BY_NAME = re.compile(r"\b(p" + "kill|kill" + r"all)\b")
 MACHINE_PATH = re.compile(r"(?<![\w.~$}-])/(wo" + "rk|ro" + "ot|ho" + "me|Us" + r"ers|tmp/v)/")
 ELSEWHERE = re.compile(r"\.\./shared|shared" + "/design")
 
-# Names that must not be used, each with the name to use instead (docs/glossary.md). A name is an identifier, or
+# Forbidden names and their replacements (docs/reference/glossary.md). A name is an identifier, or
 # a part of one between underscores.
 FORBIDDEN_NAMES = {
     "checkquorum": "check_quorum",
@@ -217,7 +217,7 @@ def test_names_are_the_terms_of_the_project() -> None:
                 found.append(
                     f"{relative_name(path)}:{line}: {name} ({said[0] if said else 'units are _ms, _bytes, _count'})"
                 )
-    assert_none(found, "one word per concept (docs/glossary.md#names-in-the-code)")
+    assert_none(found, "one word per concept (docs/reference/glossary.md#names-in-the-code)")
 
 
 def identifiers(path: Path) -> Iterator[tuple[int, str]]:

@@ -1,4 +1,4 @@
-"""Replays the commands in docs/many-machines.md on several hosts."""
+"""Replays the commands in docs/deployment/multi-node.md on several hosts."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.support import ROOT
 from tests.support.hosts import Host
 
-PAGE = ROOT / "docs" / "many-machines.md"
+PAGE = ROOT / "docs/deployment/multi-node.md"
 
 INITIAL_MEMBERS = ("m1", "m2", "m3")
 

@@ -61,8 +61,8 @@ def parse_steps(page: Path, heading: str = "") -> Iterator[File | Command]:
 
 
 def recipe(heading: str) -> Iterator[File | Command]:
-    """Yield the steps of a section of docs/recipes.md."""
-    return parse_steps(ROOT / "docs" / "recipes.md", heading)
+    """Yield the steps of a section of docs/guide/recipes.md."""
+    return parse_steps(ROOT / "docs/guide/recipes.md", heading)
 
 
 def normalize_output(output: str) -> str:

@@ -1,4 +1,4 @@
-"""Reads ``docs/monitoring.md``, its alert and dashboard files, and a cluster's metrics."""
+"""Reads ``docs/deployment/monitoring.md``, its alert and dashboard files, and a cluster's metrics."""
 
 import json
 import re
@@ -8,7 +8,7 @@ from typing import Any
 from tests.support import ROOT
 from tests.support.process_cluster import ProcessCluster
 
-PAGE = ROOT / "docs" / "monitoring.md"
+PAGE = ROOT / "docs/deployment/monitoring.md"
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
 DASHBOARD = ROOT / "docs" / "monitoring" / "dashboard.json"
 

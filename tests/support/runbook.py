@@ -1,10 +1,10 @@
-"""Parses the runbook table in ``docs/operations.md``."""
+"""Parses the runbook table in ``docs/deployment/operations.md``."""
 
 import re
 from dataclasses import dataclass
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs" / "operations.md"
+PAGE = Path(__file__).parents[2] / "docs/deployment/operations.md"
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Task kinds for prime numbers; docs/writing-tasks.md explains them.
+"""Task kinds for prime numbers; docs/guide/task-kinds.md explains them.
 
 Servers import this module to check submissions. So import slow libraries only in the functions that need them.
 """

@@ -1,1 +1,1 @@
-"""Differential tests against the tools that we replace. See ``docs/differences.md``."""
+"""Differential tests against the tools that we replace. See ``docs/reference/differences.md``."""

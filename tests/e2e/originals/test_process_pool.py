@@ -192,7 +192,7 @@ SAME = {
             with Executor(1) as ex: print(ex.submit(work).result())""",
 }
 
-# Each has a row in docs/differences.md. The program, what it prints with a pool, and what it prints with a cluster.
+# Each has a row in docs/reference/differences.md. Values: program, pool output, cluster output.
 DIFFERENT = {
     "max_tasks_per_child is refused": (
         "def main(): print(tried(lambda: Executor(1, max_tasks_per_child=1).shutdown()))",

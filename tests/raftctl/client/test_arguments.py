@@ -31,7 +31,8 @@ ROOT = Path(__file__).parents[3]
 
 def test_the_classes_and_errors_of_the_reference_are_in_raftctl() -> None:
     reference = "".join(
-        (ROOT / "docs" / name).read_text() for name in ("reference.md", "sdk.md", "rules/sdk.md")
+        (ROOT / "docs" / name).read_text()
+        for name in ("reference/api.md", "guide/python.md", "reference/python.md")
     )
     named = set(re.findall(r"\b[A-Z]\w+", " ".join(re.findall(r"`[^`\n]+`", reference))))
     sources = repository_files("raftctl/client/**/*.py", "raftd/errors/**/*.py", "raftctl/errors.py")
@@ -60,7 +61,7 @@ def test_examples_and_plugins_that_submit_work_import_only_raftctl() -> None:
 
 
 def test_all_that_is_public_in_a_client_is_in_the_reference(cluster: ThreadedCluster) -> None:
-    documented = set(re.findall(r"\*\*`(\w+)`", (ROOT / "docs/reference.md").read_text()))
+    documented = set(re.findall(r"\*\*`(\w+)`", (ROOT / "docs/reference/api.md").read_text()))
     with Client(cluster.endpoints) as client:
         assert {name for name in dir(client) if name[0] != "_"} - documented == {"admin", "cluster"}
 

@@ -101,7 +101,7 @@ def test_a_situation_is_named_with_the_words_of_the_page(
 ) -> None:
     FAULTS[situation](cluster)
     found = [one for one in shell("doctor", "-o", "json").value if one["see"]]
-    assert {one["see"] for one in found} == {f"docs/operations.md#{situation}"}
+    assert {one["see"] for one in found} == {f"docs/deployment/operations.md#{situation}"}
     assert {mask_numbers(one["message"]) for one in found} <= set(rows()[situation].messages)
 
 
@@ -122,7 +122,7 @@ def test_a_lost_majority_is_named(
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     found = json.loads(capsys.readouterr().out)
     ((message, see),) = ((one["message"], one["see"]) for one in found if one["see"])
-    assert see == "docs/operations.md#two-disks-lost"
+    assert see == "docs/deployment/operations.md#two-disks-lost"
     assert rows()[Runbook.MAJORITY_LOST].messages[0] in mask_numbers(message)
 
 
@@ -148,7 +148,7 @@ def test_an_entry_that_has_ended_a_majority_is_named(
     errors = [one for one in json.loads(capsys.readouterr().out) if one["level"] == "error"]
     assert all(error.message in one["message"] for one in errors)
     ((message, hint, see),) = ((one["message"], one["try"], one["see"]) for one in errors if one["try"])
-    assert (hint.endswith("--accept-loss"), see) == (True, "docs/operations.md#failed-entry")
+    assert (hint.endswith("--accept-loss"), see) == (True, "docs/deployment/operations.md#failed-entry")
     assert rows()[Runbook.FAILED_ENTRY].messages[0] in mask_numbers(message)
 
 

@@ -1,4 +1,4 @@
-"""Installs the example package of docs/writing-tasks.md into a directory, without pip or a network."""
+"""Installs the example package of docs/guide/task-kinds.md into a directory, without pip or a network."""
 
 import shutil
 import tomllib

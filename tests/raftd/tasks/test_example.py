@@ -1,4 +1,4 @@
-"""The example package of docs/writing-tasks.md: its own tests, its kinds, and the page's code blocks."""
+"""The example package of docs/guide/task-kinds.md: its own tests, its kinds, and the page's code blocks."""
 
 import os
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.raftd.tasks.example import PACKAGE, ROOT, install
 
-PAGE = ROOT / "docs" / "writing-tasks.md"
+PAGE = ROOT / "docs/guide/task-kinds.md"
 
 
 def python(target: Path, *arguments: str) -> "subprocess.CompletedProcess[str]":

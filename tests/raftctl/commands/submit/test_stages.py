@@ -1,4 +1,4 @@
-"""The sample sheet recipe in docs/recipes.md: three samples through three stages, with fake programs."""
+"""The sample sheet recipe in docs/guide/recipes.md: three samples through three stages, with fake programs."""
 
 import io
 import json
