@@ -27,6 +27,7 @@ from raftd.scheduler.state.model import TaskState
 from raftd.services.worker import WorkerService
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import Purpose, RpcFailed
+from raftd.wire.stream import StatusTracker
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import EFFORT
 
@@ -76,6 +77,7 @@ class HostileWorker:
             call: Any = channel.stream_stream("/raftd.v1.Scheduler/Attach")(
                 metadata=self.caller.metadata(self.remote)
             )
+            tracker = StatusTracker(call)
             owed = sum(len(one.ended) for one in messages) + 1
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await call.write(first.SerializeToString())
@@ -86,7 +88,7 @@ class HostileWorker:
                     answer = pb.AttachDown.FromString(data)
                     owed -= len(answer.recorded) + (answer.renewal.sequence == 77)
                 call.cancel()
-            return str(await call.details()) if owed > 0 else ""
+            return str((await tracker.status()).details()) if owed > 0 else ""
 
         async def hurry() -> str:
             talking = asyncio.create_task(talk())
