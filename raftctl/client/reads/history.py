@@ -6,6 +6,7 @@ Uses such as plotting need many rows, and one object per attempt would cost far 
 from __future__ import annotations
 
 from array import array
+from collections.abc import Sequence
 from contextlib import aclosing
 
 from raftctl.base.record import Record
@@ -64,16 +65,16 @@ class AttemptHistory(Record):
         next_index: the log index to pass to `AsyncClient.watch` to continue this history.
     """
 
-    task_ids: array[int]
-    numbers: array[int]
-    nodes: array[int]
-    slots: array[int]
-    started_at_ms: array[int]
-    ended_at_ms: array[int]
-    outcomes: array[int]
-    job_ids: array[int]
-    array_indexes: array[int]
-    names: array[int]
+    task_ids: Sequence[int]
+    numbers: Sequence[int]
+    nodes: Sequence[int]
+    slots: Sequence[int]
+    started_at_ms: Sequence[int]
+    ended_at_ms: Sequence[int]
+    outcomes: Sequence[int]
+    job_ids: Sequence[int]
+    array_indexes: Sequence[int]
+    names: Sequence[int]
     texts: tuple[str, ...]
     next_index: int
 
