@@ -37,8 +37,7 @@ def test_the_classes_and_errors_of_the_reference_are_in_raftctl() -> None:
     named = set(re.findall(r"\b[A-Z]\w+", " ".join(re.findall(r"`[^`\n]+`", reference))))
     sources = repository_files("raftctl/client/**/*.py", "raftd/errors/**/*.py", "raftctl/errors.py")
     ours = {name for path in sources for name in re.findall(r"(?m)^class (\w+)", path.read_text())}
-    only_for_commands = {"Destination", "FollowerReads"}
-    assert named & ours - set(raftctl.__all__) == only_for_commands
+    assert named & ours <= set(raftctl.__all__)
     with pytest.raises(AttributeError):
         _ = raftctl.Clinet  # type: ignore[attr-defined]  # mypy reports this comment if it accepts the name
 
@@ -60,10 +59,9 @@ def test_examples_and_plugins_that_submit_work_import_only_raftctl() -> None:
             assert imported <= {"raftctl", "raftctl.joblib"}, path
 
 
-def test_all_that_is_public_in_a_client_is_in_the_reference(cluster: ThreadedCluster) -> None:
-    documented = set(re.findall(r"\*\*`(\w+)`", (ROOT / "docs/reference/api.md").read_text()))
+def test_a_client_exposes_no_internal_attributes(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
-        assert {name for name in dir(client) if name[0] != "_"} - documented == {"admin", "cluster"}
+        assert {name for name in vars(client) if name[0] != "_"} == {"admin", "cluster"}
 
 
 def test_a_submission_takes_plain_values() -> None:

@@ -1,0 +1,189 @@
+"""Sphinx extension that generates the SDK, command and settings references from their declarations."""
+
+import inspect
+import re
+import shutil
+import textwrap
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import Any
+
+import typer.main
+from sphinx.application import Sphinx
+from sphinx.environment import BuildEnvironment
+from sphinx.util import logging
+
+import raftctl
+from raftctl.cli.root import get_root
+from raftctl.client.sync_client import BlockingAdministration
+from raftd.app import cli as raftd_cli
+from raftd.base.config import ENVIRONMENT_PREFIX, SETTINGS
+from raftd.scheduler.rules.settings import SETTING_RANGES
+from raftd.scheduler.state.model import Settings
+
+logger = logging.getLogger(__name__)
+
+PUBLIC_OBJECTS = {
+    **{f"raftctl.{name}": getattr(raftctl, name) for name in raftctl.__all__},
+    "raftctl.client.sync_client.BlockingAdministration": BlockingAdministration,
+}
+
+CLASS_PAGES = {
+    raftctl.RaftExecutor: "RaftExecutor",
+    raftctl.Future: "Future",
+    raftctl.Client: "Client",
+    BlockingAdministration: "Client.admin",
+    raftctl.AsyncClient: "AsyncClient",
+    raftctl.LocalCluster: "LocalCluster",
+}
+"""The classes that have their own page, and its title."""
+
+Pages = dict[str, Iterable[str]]
+"""reStructuredText blocks by page title."""
+
+
+def heading(title: str, underline: str) -> str:
+    return f"{title}\n{underline * len(title)}"
+
+
+def public_members(cls: type) -> list[str]:
+    """Return the enum members, methods and properties that this project defines for a class, in source order."""
+    kinds = (Enum, property, classmethod, staticmethod)
+    names = [
+        name
+        for base in reversed(cls.__mro__)
+        if base.__module__.startswith(("raftd.", "raftctl."))
+        for name, member in vars(base).items()
+        if not name.startswith("_") and (inspect.isfunction(member) or isinstance(member, kinds))
+    ]
+    return list(dict.fromkeys(names))
+
+
+def sdk_pages() -> Pages:
+    pages = defaultdict(list, {title: [] for title in CLASS_PAGES.values()})
+    for name, value in PUBLIC_OBJECTS.items():
+        short_name = name.rpartition(".")[2]
+        if not inspect.isclass(value):
+            pages["Data types"].append(f".. py:data:: {short_name}\n   :value: {value}")
+            continue
+        # For a class that is exported under another name, autodoc would print only "alias of ...".
+        value.__name__ = value.__qualname__ = short_name
+        members = public_members(value)
+        options = f"\n   :undoc-members:\n   :members: {', '.join(members)}" if members else ""
+        if issubclass(value, BaseException):
+            pages["Exceptions"].append(f".. autoexception:: {name}\n   :show-inheritance:{options}")
+        else:
+            pages[CLASS_PAGES.get(value, "Data types")].append(f".. autoclass:: {name}{options}")
+    return {
+        title: [".. currentmodule:: raftctl", ".. highlight:: python", *blocks]
+        for title, blocks in pages.items()
+    }
+
+
+def make_context(command: Any, name: str, parent: Any = None) -> Any:
+    return command.context_class(command, parent, name, terminal_width=80)
+
+
+def subcommand_contexts(context: Any) -> Iterator[Any]:
+    """Yield a context for each visible subcommand."""
+    group = context.command
+    for name in group.list_commands(context) if hasattr(group, "list_commands") else ():
+        command = group.get_command(context, name)
+        if not command.hidden:
+            yield make_context(command, name, context)
+
+
+def render_help(context: Any) -> str:
+    return f"::\n\n{textwrap.indent(context.get_help(), '   ')}"
+
+
+def render_command(context: Any) -> Iterator[str]:
+    """Render a command's help, followed by a section for each subcommand."""
+    yield render_help(context)
+    for child in subcommand_contexts(context):
+        yield heading(child.command_path, "-")
+        yield from render_command(child)
+
+
+def command_pages() -> Pages:
+    root = make_context(get_root(), "raftctl")
+    contexts = sorted(subcommand_contexts(root), key=lambda context: context.command_path)
+    contexts.append(make_context(typer.main.get_command(raftd_cli.app), "raftd"))
+    return {
+        "raftctl": [render_help(root)],
+        **{context.command_path: render_command(context) for context in contexts},
+    }
+
+
+def render_setting(name: str, *paragraphs: str) -> str:
+    return f".. confval:: {name}\n\n" + textwrap.indent("\n\n".join(paragraphs), "   ")
+
+
+def render_cluster_settings() -> Iterator[str]:
+    attributes = re.sub(r"\n {8}", " ", inspect.getdoc(Settings))  # join continuation lines
+    descriptions = dict(re.findall(r"(?m)^ {4}(\w+): (.*)", attributes))
+    for name in Settings.__struct_fields__:
+        text, default, limits = descriptions[name], getattr(Settings(), name), SETTING_RANGES[name]
+        if isinstance(default, Enum):
+            choices = ", ".join(choice.name.lower() for choice in type(default))
+            values = f"Default: {default.name.lower()}. Choices: {choices}."
+        else:
+            values = f"Default: {default:,}. Range: {limits.minimum:,} to {limits.maximum:,}."
+        yield render_setting(name, text[0].upper() + text[1:], values)
+
+
+def render_node_settings() -> Iterator[str]:
+    for name, setting in SETTINGS.items():
+        usage = f"``{setting.option}`` or ``{ENVIRONMENT_PREFIX}{name.upper()}``: {setting.syntax[1]}."
+        yield render_setting(name, setting.help, usage)
+
+
+def settings_pages() -> Pages:
+    return {"Cluster settings": render_cluster_settings(), "Node settings": render_node_settings()}
+
+
+SECTIONS = {
+    "docs/reference/api": ("Full reference", sdk_pages),
+    "docs/reference/cli": ("Command reference", command_pages),
+    "docs/reference/settings": ("All settings", settings_pages),
+}
+"""For each hand-written parent page, the heading to append and the pages to list under it."""
+
+
+def page_name(title: str) -> str:
+    return re.sub(r"\W", "-", title.lower())
+
+
+def write_pages(app: Sphinx) -> None:
+    directory = app.srcdir / "docs/reference/generated"
+    if directory.exists():
+        shutil.rmtree(directory)
+    directory.mkdir()
+    for _, get_pages in SECTIONS.values():
+        for title, blocks in get_pages().items():
+            text = "\n\n".join([heading(title, "="), *blocks])
+            (directory / f"{page_name(title)}.rst").write_text(f"{text}\n", encoding="utf-8")
+
+
+def link_pages(app: Sphinx, page: str, source: list[str]) -> None:
+    if page in SECTIONS:
+        section_title, get_pages = SECTIONS[page]
+        entries = "\n".join(f"generated/{page_name(title)}" for title in get_pages())
+        source[0] += f"\n## {section_title}\n\n```{{toctree}}\n:maxdepth: 1\n\n{entries}\n```\n"
+
+
+def check_public_names(app: Sphinx, env: BuildEnvironment) -> None:
+    """Warn about public names that are not on the site, because autodoc skips some objects silently."""
+    expected = set(PUBLIC_OBJECTS)
+    for name, value in PUBLIC_OBJECTS.items():
+        if inspect.isclass(value):
+            expected.update(f"{name}.{member}" for member in public_members(value))
+    for name in sorted(expected - env.domains.python_domain.objects.keys()):
+        logger.warning("%s is missing from the SDK reference", name)
+
+
+def setup(app: Sphinx) -> None:
+    app.connect("builder-inited", write_pages)
+    app.connect("source-read", link_pages)
+    app.connect("env-check-consistency", check_public_names)
