@@ -172,8 +172,8 @@ def ctrl_c(directory: Path, pool: str) -> str:
             "the calls that ran have ended, and write no more files",
         )
     if count_markers(directory, "began") == CALLS:
-        return "the program first runs all other calls"
-    return "the program ends at once, and other calls never start"
+        return "all queued calls run first"
+    return "the program exits immediately; queued calls never start"
 
 
 def count_unfinished() -> int:
@@ -200,10 +200,10 @@ def kill_client(directory: Path, pool: str) -> str:
                 "they end",
             )
             os.killpg(process.pid, signal.SIGKILL)  # raises if no process survived
-            return "its processes are left, and wait forever"
+            return "its processes are orphaned and hang"
     wait_until(lambda: not count_unfinished(), DEADLINE_S, "all end")
     return (
-        "its calls run to their end"
+        "its calls run to completion"
         if count_markers(directory, "ended") == CALLS
         else "its calls are cancelled"
     )
