@@ -38,7 +38,7 @@ def test_a_nightly_job_has_a_lock_and_runs_by_hand_once_a_day(
     # Run every second, and let the day not change between two commands.
     schedule, by_hand, runs, logs = (
         replace(step, line=step.line.replace("30 2 * * *", "* * * * * *").replace("%F", "today"))
-        for step in recipe("A nightly job")
+        for step in recipe("Nightly cron job")
         if isinstance(step, Command)
     )
     replay_steps([schedule, by_hand, by_hand], one.home, tmp_path)
@@ -64,7 +64,7 @@ def test_a_mail_says_how_a_job_or_a_run_has_failed(
     write_script(tmp_path / "mail", 'cat > "$2.part" && mv "$2.part" "$2.mail"')
     write_script(tmp_path / "backup.sh", "echo the disk is full >&2; exit 1")
     job = Command("raftctl run -dq --name conv --array 1-3 test {} != 2", "j1\n")
-    replay_steps([job, *recipe("A mail when work ends")], one.home, tmp_path)
+    replay_steps([job, *recipe("Email notifications")], one.home, tmp_path)
     wait_until(lambda: len(list(tmp_path.glob("*.mail"))) == 2, 120, "both mails")
     assert "2 succeeded, 1 failed" in (tmp_path / "conv.mail").read_text()
     assert "the disk is full" in (tmp_path / "backup.mail").read_text()
@@ -95,12 +95,10 @@ def test_a_colleague_gets_one_gpu_for_each_task(
         "import os, sys\nprint(os.environ['CUDA_VISIBLE_DEVICES'], file=open(sys.argv[2] + '.gpu', 'w'))"
     )
     monkeypatch.setenv("HOME", str(tmp_path))
-    text = (ROOT / "docs/guide/recipes.md").read_text(encoding="utf-8").partition("## A shared machine")[2]
+    text = (ROOT / "docs/guide/recipes.md").read_text(encoding="utf-8").partition("## Shared GPU server")[2]
     (home / "raftctl").mkdir(mode=0o700, exist_ok=True)
     (home / "raftctl" / "config.toml").write_text(text.split("```toml")[1].partition("```")[0])
-    replay_steps(
-        [Command("export RAFTCTL_CLUSTER=", ""), *recipe("A shared machine with GPUs")], home, tmp_path
-    )
+    replay_steps([Command("export RAFTCTL_CLUSTER=", ""), *recipe("Shared GPU server")], home, tmp_path)
     assert (tmp_path / "0.1.gpu").stat().st_mode & 0o777 == 0o664
     assert {(tmp_path / f"{rate}.gpu").read_text() for rate in (0.1, 0.01)} <= {"4\n", "5\n"}
     assert [task["owner"] for task in ProcessCluster("default", home).tasks()] == ["anna", "anna"]

@@ -29,7 +29,7 @@ def test_one_retry_completes_the_sample_whose_reads_were_missing(
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     one = cluster(1, name="default")
 
-    *submit, wait, repair, retry, wait_again = recipe("A sample sheet")
+    *submit, wait, repair, retry, wait_again = recipe("Sample sheet pipeline")
     replay_steps(submit, one.home, tmp_path)
     # Two more stages show that --in takes a file from the retry.
     keep = ("--after-each=count", "--out={s}.txt", "cp", f"{tmp_path}/{{s}}.txt", ".")

@@ -32,7 +32,7 @@ def stage(shell: Shell, name: str, *options: str) -> None:
 def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
-    sheet, *commands = recipe("A sample sheet")
+    sheet, *commands = recipe("Sample sheet pipeline")
     assert isinstance(sheet, File)
     Path(sheet.name).write_text(sheet.content)
     # Let the stages also pass files on, as they must on machines without a shared disk.
