@@ -1,5 +1,5 @@
-# Alerts for Prometheus. docs/deployment/monitoring.md explains how to use them, and what to do after each one.
-# An expression keeps the label `job`, so that one Prometheus can watch several clusters.
+# Prometheus alerting rules. See docs/deployment/monitoring.md for setup and how to respond.
+# Every expression keeps the `job` label, so that one Prometheus can watch several clusters.
 groups:
   - name: raftd
     rules:
@@ -9,7 +9,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is unreachable"
 
       - alert: RaftdNoLeader
         expr: max by (job) (raftd_raft_has_leader) == 0
@@ -33,7 +33,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.follower }} lacks {{ $value }} log entries"
+          summary: "{{ $labels.follower }} lags by {{ $value }} log entries"
 
       - alert: RaftdDiskFull
         expr: raftd_disk_full == 1
@@ -41,7 +41,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "the disk of {{ $labels.instance }} is full"
+          summary: "{{ $labels.instance }} is out of disk space"
 
       - alert: RaftdDiskAlmostFull
         expr: raftd_disk_free_bytes / raftd_disk_size_bytes < 0.1
@@ -49,7 +49,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} free space"
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} free disk space"
 
       - alert: RaftdNodeUnhealthy
         expr: raftd_node_unhealthy == 1
@@ -57,7 +57,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} gets no tasks: {{ $labels.cause }}; fix its disk or installation"
+          summary: "{{ $labels.instance }} is unhealthy: {{ $labels.cause }}; fix its disk or installation"
 
       - alert: RaftdTooFewCopies
         expr: max by (job) (raftd_lacking_blobs{state="too_few_copies"}) > 0
@@ -65,7 +65,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} blobs of {{ $labels.job }} have too few copies"
+          summary: "{{ $value }} blobs in {{ $labels.job }} are under-replicated"
 
       - alert: RaftdBlobsLost
         expr: max by (job) (raftd_lacking_blobs{state="lost"}) > 0
@@ -73,7 +73,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} blobs of {{ $labels.job }} are lost"
+          summary: "{{ $value }} blobs in {{ $labels.job }} are lost"
 
       - alert: RaftdSlowDisk
         expr: histogram_quantile(0.99, rate(raftd_log_fsync_seconds_bucket[5m])) > 0.5
@@ -81,7 +81,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "writes to the log of {{ $labels.instance }} take up to {{ $value | humanizeDuration }}"
+          summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
 
       - alert: RaftdSlowNode
         expr: raftd_event_loop_delay_seconds > 0.5
@@ -89,7 +89,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} answers up to {{ $value | humanizeDuration }} late"
+          summary: "{{ $labels.instance }} has an event loop lag of {{ $value | humanizeDuration }}"
 
       - alert: RaftdCertificateNotRenewed
         expr: >-
@@ -99,7 +99,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          summary: "the certificate for {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
 
       - alert: RaftdNoTaskStarts
         expr: >-
@@ -109,7 +109,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} tasks of {{ $labels.job }} wait, and none runs"
+          summary: "{{ $value }} tasks in {{ $labels.job }} are queued, but none is running"
 
       - alert: RaftdManyTasksFail
         expr: >-
@@ -119,4 +119,4 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "more tasks of {{ $labels.job }} fail than succeed"
+          summary: "more tasks in {{ $labels.job }} are failing than succeeding"

@@ -100,7 +100,7 @@ def test_no_member_leaves_with_the_only_good_copy(cluster: ClusterFactory, patie
 @pytest.mark.parametrize(("rate", "size_bytes"), [("2mbit", 4_000_000), ("100mbit", 200_000_000)])
 def test_files_cross_a_slow_link_once_for_each_copy(tmp_path: Path, rate: str, size_bytes: int) -> None:
     with network(*INITIAL_MEMBERS, "w1", directory=tmp_path) as hosts:
-        settings, _ = replay_commands(hosts, documented_commands(PAGE, "Three machines"))
+        settings, _ = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
         m1, w1 = hosts["m1"], hosts["w1"]
         m1.run(f"{settings}; raftctl cluster invite workers --role worker; scp workers.join m1.join w1:")
         m1.run(f"{settings}; for name in m1 m2 m3; do raftctl node cordon $name; done")

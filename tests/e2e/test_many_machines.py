@@ -15,6 +15,7 @@ from tests.support.process_cluster import wait_for_log
 from tests.support.waiting import wait_until
 
 OPERATIONS = ROOT / "docs/deployment/operations.md"
+BACKUP = ROOT / "docs/deployment/backup.md"
 
 
 def join(hosts: dict[str, Host], command: str, new: str) -> str:
@@ -32,10 +33,10 @@ def join(hosts: dict[str, Host], command: str, new: str) -> str:
 @pytest.mark.hosts
 def test_three_empty_machines_run_a_task_and_others_join(tmp_path: Path) -> None:
     with network(*INITIAL_MEMBERS, "m4", "laptop", "w1", directory=tmp_path) as hosts:
-        settings, output = replay_commands(hosts, documented_commands(PAGE, "Three machines"))
+        settings, output = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
         assert re.search(r"^m[123]$", output, re.MULTILINE), output
 
-        (add,) = [line for _, line in documented_commands(PAGE, "More members") if "node add m4" in line]
+        (add,) = [line for _, line in documented_commands(PAGE, "Adding members") if "node add m4" in line]
         assert "voters: m1, m2, m3, m4" in join(hosts, f"{settings}; {add}", "m4")
 
         export = ("m1", "export RAFTCTL_JOIN_FILE=m1.join")
@@ -51,9 +52,11 @@ def test_three_empty_machines_run_a_task_and_others_join(tmp_path: Path) -> None
 @pytest.mark.hosts
 def test_a_cluster_moves_to_other_machines_while_it_works(tmp_path: Path) -> None:
     with network(*INITIAL_MEMBERS, "m4", "m5", "m6", directory=tmp_path) as hosts:
-        settings, _ = replay_commands(hosts, documented_commands(PAGE, "Three machines"))
+        settings, _ = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
         task_id = hosts["m1"].run(f"{settings}; raftctl submit -o name shell -- sleep 1").strip()
-        *replacements, last = (line for _, line in documented_commands(OPERATIONS, "Move to other machines"))
+        *replacements, last = (
+            line for _, line in documented_commands(OPERATIONS, "Migrating to new machines")
+        )
         for line in replacements:
             join(hosts, line, line.split()[-1])
         hosts["m1"].run(last)
@@ -72,7 +75,7 @@ def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
     (tmp_path / "hosts").mkdir()
     with network(*INITIAL_MEMBERS, directory=tmp_path / "hosts") as hosts:
         task_id = asyncio.run(make_backup(hosts["m1"].home / "monday.backup"))
-        commands = list(documented_commands(OPERATIONS, "On several machines"))
+        commands = list(documented_commands(BACKUP, "Restoring on multiple machines"))
         (_, start) = next(one for one in commands if one[1].startswith("raftd "))
         first = commands.index(("m1", start))
         replay_commands(hosts, commands[:first])

@@ -72,7 +72,7 @@ def test_a_cluster_is_started_used_and_deleted_over_ssh(tmp_path: Path) -> None:
         ]
         assert not list(tmp_path.glob("*/.local/state/raftd"))
 
-        (_, up), *more = documented_commands(PAGE, "Over ssh")
+        (_, up), *more = documented_commands(PAGE, "Deploying over SSH")
         assert "\n  w2: raft/bin/raftd not found" in desk(up, 7)
         (hosts["desk"].home / "train.py").write_text("print('trained')")
         assert "--in train.py" in desk("raftctl run python train.py", 2)

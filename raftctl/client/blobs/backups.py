@@ -62,7 +62,7 @@ def _check_task_records(path: Path) -> None:
     if check_restorable(path, accept_loss=True).lost_task_count:
         raise StorageError(
             "the node sent a corrupt backup: raftd 0.4.0 cannot safely back up a busy cluster",
-            hint="wait until the cluster is idle, or upgrade it first (docs/deployment/operations.md#backups-from-040)",
+            hint="wait until the cluster is idle, or upgrade it first (docs/deployment/backup.md#backups-from-040)",
         )
 
 
