@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from scripts.lib.bench import peers, release, report, rounds, systems, work
+from scripts.lib.bench import peers, release, report, rounds, systems, work, workload_comparison
 
 CALLS = {
     "version": "Ray 1",
@@ -120,7 +120,20 @@ def test_a_figure_is_slower_than_the_release_if_all_rounds_but_one_say_so(
 
 def test_the_measuring_process_imports_no_internals() -> None:
     """It also runs against the last release, whose internal modules have other names."""
-    program = "import sys; sys.modules.update(raftd=None, raftctl=None); import scripts.lib.bench.rounds"
+    program = "import sys; sys.modules.update(raftd=None, raftctl=None)\n"
+    program += "from scripts.lib.bench import rounds, workloads"
     subprocess.run([sys.executable, "-c", program], cwd=peers.ROOT, check=True)
     imports = re.findall(r"(?:from|import) (raft[\w.]+)", inspect.getsource(systems.RaftScheduler))
     assert set(imports) == {"raftctl"}
+
+
+def test_remeasuring_a_workload_keeps_other_rows_and_sections(tmp_path: Path) -> None:
+    page, microbenchmarks = tmp_path / "performance.md", f"{report.BEGIN}\nold\n{report.END}\n"
+    page.write_text(f"{workload_comparison.BEGIN}\n{report.END}\n{microbenchmarks}")
+    for key, wall_ms in (("trees", 1110), ("svc", 2220), ("trees", 3330)):
+        usage = {"wall_ms": wall_ms, "cpu_ms": 500, "peak_mib": 70}
+        workload_comparison.publish({key: {"machine": {}, "systems": {report.OURS: [usage]}}}, tmp_path)
+    text = page.read_text()
+    assert re.findall(r"\| ([\d.]+) s \|", text) == ["3.33", "2.22"]
+    assert text.count("0.50 s, 70 MiB") == 2
+    assert text.endswith(microbenchmarks)

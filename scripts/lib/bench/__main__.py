@@ -7,7 +7,17 @@ import os
 import sys
 import tempfile
 
-from scripts.lib.bench import clusters, leader, overload, peers, pool, release, state, steady
+from scripts.lib.bench import (
+    clusters,
+    leader,
+    overload,
+    peers,
+    pool,
+    release,
+    state,
+    steady,
+    workload_comparison,
+)
 
 BENCHMARKS = {
     benchmark.__name__.removeprefix("bench_"): benchmark
@@ -43,9 +53,13 @@ def main() -> None:
         description="Measure how fast the project is on this machine. No running cluster is used or changed.\n"
         f"Without a NAME, all of these run, except the last:\n{names}\n\n"
         "`scripts/bench peers` compares the project with other systems, and writes docs/performance.md.\n"
+        "`scripts/bench peers workloads` does the same with real workloads instead of microbenchmarks.\n"
         "`raftctl bench` measures a cluster that is already running.",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="benchmarks to run")
+    if sys.argv[1:3] == ["peers", "workloads"]:
+        workload_comparison.main(sys.argv[3:])
+        return
     if sys.argv[1:2] == ["peers"]:
         peers.main(sys.argv[2:])
         return

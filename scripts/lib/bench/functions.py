@@ -1,7 +1,9 @@
 """Functions that the systems under test run in their workers."""
 
+import importlib
 import os
 import time
+from collections.abc import Callable
 from typing import Any
 
 MB = 1_000_000
@@ -27,6 +29,29 @@ def get_length(array: Any) -> int:
 def invert(array: Any) -> Any:
     """Return a different array of the same size."""
     return ~array
+
+
+def checksum(array: Any) -> int:
+    """Read every byte of an array."""
+    return int(array.view("u8").sum())
+
+
+def overwrite(array: Any) -> int:
+    """Modify every byte in place. The result reveals whether another call's changes are visible."""
+    array += 1
+    return int(array[-1])
+
+
+def overwrite_copy(array: Any) -> int:
+    """Overwrite a private copy of an array."""
+    return overwrite(array.copy())
+
+
+def call_with_imports(modules: list[str], function: Callable[[Any], Any], value: Any) -> Any:
+    """Import modules to warm up a worker, then call `function`."""
+    for module in modules:
+        importlib.import_module(module)
+    return function(value)
 
 
 def spin(duration_ms: float) -> None:

@@ -187,7 +187,7 @@ class Installer:
             return None
         if not requirements.packages:
             return Path(sys.executable)
-        return self._make_environment(name, requirements.packages)
+        return self.make_environment(name, requirements.packages)
 
     def _install_programs(self, package: str) -> bool:
         micromamba = shutil.which("micromamba")
@@ -199,7 +199,8 @@ class Installer:
         argv = (micromamba, verb, "-y", "-q", "-p", str(prefix), "--override-channels", "-c", "conda-forge")
         return subprocess.run((*argv, package), stdout=subprocess.DEVNULL, check=False).returncode == 0
 
-    def _make_environment(self, name: str, packages: Sequence[str]) -> Path | None:
+    def make_environment(self, name: str, packages: Sequence[str]) -> Path | None:
+        """Return the interpreter of an environment with these packages, or log the failure and return None."""
         directory = self._directory / "-".join(packages)
         python = directory / "venv" / "bin" / "python"
         stamp = directory / "stamp"  # same convention as scripts/lib/venv.sh
@@ -230,21 +231,26 @@ def compare(
     if scale != 1:
         machine["Scale"] = f"the files have {scale:g} GB, not 1 GB"
     results: dict[str, list[dict[str, Any]]] = {name: [] for name in runners}
-    for round_index in range(rounds):
-        # Alternate the order so that no system always runs first, while neighbours stay close in time.
-        for name in reversed(runners) if round_index % 2 else runners:
-            start_s = time.monotonic()
-            result = measure(runners[name], duration_s, metrics, scale)
-            rounded = {key: round(value, 2) for key, value in result.items() if key in metrics}
-            log(
-                f"round {round_index + 1}/{rounds}, {name}: {time.monotonic() - start_s:.0f} s  {rounded or 'FAILED'}"
-            )
-            results[name].append(result)
+    for round_index, name in interleave(list(runners), rounds):
+        start_s = time.monotonic()
+        result = measure(runners[name], "rounds", str(duration_s), str(scale), *metrics)
+        rounded = {key: round(value, 2) for key, value in result.items() if key in metrics}
+        log(
+            f"round {round_index + 1}/{rounds}, {name}: {time.monotonic() - start_s:.0f} s  {rounded or 'FAILED'}"
+        )
+        results[name].append(result)
     return report.Comparison(machine, rounds, results)
 
 
-def measure(runner: Runner, duration_s: float, metrics: Sequence[str], scale: float) -> dict[str, Any]:
-    """Run one round for a system and kill any leftover processes. Return an empty dict on failure."""
+def interleave(names: Sequence[str], rounds: int) -> Iterator[tuple[int, str]]:
+    """Yield (round index, system) pairs. The order alternates so that no system always runs first."""
+    for round_index in range(rounds):
+        for name in reversed(names) if round_index % 2 else names:
+            yield round_index, name
+
+
+def measure(runner: Runner, module: str, *arguments: str) -> dict[str, Any]:
+    """Run one round of a benchmark module and kill any leftover processes. Return an empty dict on failure."""
     with tempfile.TemporaryDirectory(prefix="bench-") as home, track_processes() as marker:
         environment = {
             **{key: value for key, value in os.environ.items() if not key.startswith(("RAFTCTL_", "RAFTD_"))},
@@ -254,8 +260,7 @@ def measure(runner: Runner, duration_s: float, metrics: Sequence[str], scale: fl
             "XDG_STATE_HOME": home,
             MARKER_VARIABLE: marker,
         }
-        arguments = (runner.system, str(duration_s), str(scale), *metrics)
-        command = (str(runner.python), "-m", "scripts.lib.bench.rounds", *arguments)
+        command = (str(runner.python), "-m", f"scripts.lib.bench.{module}", runner.system, *arguments)
         with open(Path(home, "errors"), "w+", encoding="utf-8") as errors:
             try:
                 process = subprocess.run(

@@ -161,7 +161,7 @@ def render_tables(comparison: Comparison) -> str:
         dict.fromkeys(result["version"] for rows in comparison.results.values() for result in rows if result)
     )
     machine = {**comparison.machine, "Versions": versions, "Rounds": str(comparison.rounds)}
-    lines += _render_table(["", ""], [[name, value] for name, value in machine.items()])
+    lines += render_table(["", ""], [[name, value] for name, value in machine.items()])
     return "\n".join(lines)
 
 
@@ -169,11 +169,11 @@ def render_speedups(comparison: Comparison) -> str:
     """Render a table of this project's speedup over each other system."""
     keys = [key for key in METRICS if comparison.systems(key)]
     rows = [
-        [TITLES[system], *(_format_spread(comparison.speedups(system, key), _format_ratio) for key in keys)]
+        [TITLES[system], *(format_spread(comparison.speedups(system, key), _format_ratio) for key in keys)]
         for system in comparison.results
         if system != OURS
     ]
-    return "\n".join(_render_table(["Speed, relative to", *(f">{key}" for key in keys)], rows))
+    return "\n".join(render_table(["Speed, relative to", *(f">{key}" for key in keys)], rows))
 
 
 def _render_baselines(comparison: Comparison) -> Iterator[str]:
@@ -184,15 +184,13 @@ def _render_baselines(comparison: Comparison) -> Iterator[str]:
             METRICS[key][0],
             baseline,
             *(
-                _format_spread(_divide_by_baseline(comparison, system, key), _format_ratio)
+                format_spread(_divide_by_baseline(comparison, system, key), _format_ratio)
                 for system in systems
             ),
         ]
         for key, baseline in BASELINES.items()
     ]
-    yield from _render_table(
-        ["Work", "As a multiple of", *(f">{TITLES[system]}" for system in systems)], rows
-    )
+    yield from render_table(["Work", "As a multiple of", *(f">{TITLES[system]}" for system in systems)], rows)
 
 
 def _divide_by_baseline(comparison: Comparison, system: str, key: str) -> list[float]:
@@ -212,16 +210,17 @@ def _render_metrics(
         [
             TITLES[system],
             *(
-                _format_spread(comparison.values(system, key), formatter)
+                format_spread(comparison.values(system, key), formatter)
                 for key, (_, formatter) in columns.items()
             ),
         ]
         for system in comparison.systems(*columns)
     ]
-    yield from _render_table(["System", *(f">{title}" for title, _ in columns.values())], rows)
+    yield from render_table(["System", *(f">{title}" for title, _ in columns.values())], rows)
 
 
-def _format_spread(values: Sequence[float], formatter: Callable[..., str]) -> str:
+def format_spread(values: Sequence[float], formatter: Callable[..., str]) -> str:
+    """Format the median and range of several rounds."""
     return formatter(median(values), min(values), max(values)) if values else "-"
 
 
@@ -237,10 +236,10 @@ def _render_cpu_times(comparison: Comparison) -> Iterator[str]:
             if cpu_ms := comparison.cpu_ms(system, workload):
                 cells = [f"{cpu_ms[role]:.3f}" if role in cpu_ms else "-" for role in ROLES]
                 rows.append([title, TITLES[system], *cells, f"{sum(cpu_ms.values()):.3f}"])
-    yield from _render_table(["Milliseconds of", "System", *(f">{role}" for role in ROLES), ">sum"], rows)
+    yield from render_table(["Milliseconds of", "System", *(f">{role}" for role in ROLES), ">sum"], rows)
 
 
-def _render_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
+def render_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Yield a Markdown table. A ``>`` prefix on a header right-aligns the column."""
     yield f"| {' | '.join(header.removeprefix('>') for header in headers)} |"
     yield f"|{'|'.join('---:' if header.startswith('>') else '---' for header in headers)}|"
@@ -248,16 +247,19 @@ def _render_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Iter
         yield f"| {' | '.join(row)} |"
 
 
+def replace_section(page: Path, begin: str, text: str) -> None:
+    """Replace everything between the `begin` marker and the next `END` marker."""
+    before, rest = page.read_text(encoding="utf-8").split(begin)
+    _, after = rest.split(END, 1)
+    page.write_text(f"{before}{begin}\n\n{text}\n\n{END}{after}", encoding="utf-8")
+
+
 def write(comparison: Comparison, docs: Path) -> None:
     """Update the generated section of performance.md and the chart."""
     comparison = replace(
         comparison, results={name: rows for name, rows in comparison.results.items() if name != BEFORE}
     )
-    page = docs / "performance.md"
-    text = page.read_text(encoding="utf-8")
-    before, rest = text.split(BEGIN)
-    after = rest.split(END)[1]
-    page.write_text(f"{before}{BEGIN}\n\n{render_tables(comparison)}\n\n{END}{after}", encoding="utf-8")
+    replace_section(docs / "performance.md", BEGIN, render_tables(comparison))
     (docs / "images" / "performance.svg").write_text(render_chart(comparison), encoding="utf-8")
 
 

@@ -16,7 +16,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
-from functools import cache
+from functools import cache, cached_property
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -100,18 +100,18 @@ class FunctionSystem(CallSystem):
 class ExecutorSystem(FunctionSystem):
     """A system that implements ``concurrent.futures.Executor``."""
 
-    _executor: Executor
+    executor: Executor
 
     def map(self, numbers: range, size: int | None) -> list[int]:
         if size is None:
             return self.map_each(square, numbers)
-        return list(self._executor.map(square, numbers, chunksize=size))
+        return list(self.executor.map(square, numbers, chunksize=size))
 
     def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
-        return [future.result() for future in [self._executor.submit(function, item) for item in values]]
+        return [future.result() for future in [self.executor.submit(function, item) for item in values]]
 
     def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
-        return list(self._executor.map(function, values))
+        return list(self.executor.map(function, values))
 
 
 class TransferSystem(System):
@@ -169,20 +169,20 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
         import raftctl
 
         self._sdk = raftctl
-        _raftctl("cluster", "up", "-n", str(WORKERS), "--slots", "1")
+        run_raftctl("cluster", "up", "-n", str(WORKERS), "--slots", "1")
         self._connect()
 
     def _connect(self) -> None:
-        self._nodes = json.loads(_raftctl("node", "list", "-o", "json"))
-        self._client, self._executor = self._sdk.AsyncClient(), self._sdk.RaftExecutor()
+        self._nodes = json.loads(run_raftctl("node", "list", "-o", "json"))
+        self._client, self.executor = self._sdk.AsyncClient(), self._sdk.RaftExecutor()
 
     async def _disconnect(self) -> None:
-        self._executor.shutdown()
+        self.executor.shutdown()
         await self._client.close()
 
     async def stop(self) -> None:
         await self._disconnect()
-        _raftctl("cluster", "down", "--purge")
+        run_raftctl("cluster", "down", "--purge")
 
     def version(self) -> str:
         return f"raft-scheduler {self._sdk.__version__}"
@@ -202,17 +202,17 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
 
     def run_array_with_cli(self, count: int) -> None:
         """Run a job array of `count` no-op programs through the CLI."""
-        _raftctl("run", "--array", f"1-{count}", "true")
+        run_raftctl("run", "--array", f"1-{count}", "true")
 
     def run_array_with_sdk(self, count: int) -> None:
         """Run the same array through the SDK, in a new interpreter so that startup costs are comparable."""
         subprocess.run((sys.executable, "-c", _ARRAY_PROGRAM, str(count)), check=True)
 
     def send_file(self, path: Path) -> int:
-        return int(_raftctl("run", "--in", str(path), "wc", "-c", str(path)).split()[0])
+        return int(run_raftctl("run", "--in", str(path), "wc", "-c", str(path)).split()[0])
 
     def fetch_file(self, path: Path) -> int:
-        _raftctl("run", "--out", "fetched", "mv", str(path.absolute()), "fetched")
+        run_raftctl("run", "--out", "fetched", "mv", str(path.absolute()), "fetched")
         return Path("fetched").stat().st_size
 
     async def store(self) -> None:
@@ -229,12 +229,13 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
         if signum is signal.SIGSTOP:
             os.kill(leader, signal.SIGKILL)
         await self._disconnect()
-        _raftctl("cluster", "start")
+        run_raftctl("cluster", "start")
         self._connect()
         return elapsed_ms
 
 
-def _raftctl(*argv: str) -> bytes:
+def run_raftctl(*argv: str) -> bytes:
+    """Run a ``raftctl`` command and return its stdout."""
     return subprocess.run(
         (sys.executable, "-m", "raftctl", *argv),
         stdin=subprocess.DEVNULL,
@@ -339,7 +340,6 @@ class Ray(FunctionSystem):
 
     async def start(self) -> None:
         import ray
-        from ray.util.multiprocessing import Pool
 
         os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
         ray.init(
@@ -351,7 +351,13 @@ class Ray(FunctionSystem):
             _temp_dir=os.getcwd(),
         )
         self._ray, self._remote = ray, cache(ray.remote)
-        self._pool = Pool(WORKERS)
+
+    @cached_property
+    def _pool(self) -> Any:
+        """The pool, started on demand so that its processes do not count towards other workloads' memory."""
+        from ray.util.multiprocessing import Pool
+
+        return Pool(WORKERS)
 
     async def stop(self) -> None:
         self._ray.shutdown()
@@ -390,7 +396,7 @@ class Dask(FunctionSystem):
         return f"Dask {version('distributed')}"
 
     def map(self, numbers: range, size: int | None) -> list[int]:
-        from dask import bag  # type: ignore[import-not-found]  # installed only in Dask's environment
+        from dask import bag
 
         if size is None:
             return self.map_each(square, numbers)
@@ -467,10 +473,10 @@ class Pool(ExecutorSystem):
     """The standard library's ``ProcessPoolExecutor``: no network and no persistence."""
 
     async def start(self) -> None:
-        self._executor = ProcessPoolExecutor(WORKERS)
+        self.executor = ProcessPoolExecutor(WORKERS)
 
     async def stop(self) -> None:
-        self._executor.shutdown()
+        self.executor.shutdown()
 
     def version(self) -> str:
         return f"Python {sys.version.split()[0]}"
