@@ -268,3 +268,11 @@ def test_a_follower_that_lacks_compacted_entries_gets_no_appends() -> None:
     assert cluster[2].terms == [1, 1, 1, 2]
     assert cluster[3].terms == []
     assert cluster[3].leader == 1
+
+
+def test_an_append_that_starts_below_the_commit_index_is_processed() -> None:
+    peer = Peer(1, THREE, log=make_log(1, 1, 1, 1), hard_state=HardState(2, 0, 3))
+    reply = reply_to(peer, append((1, 1), 1, commit=2))
+    assert (reply.match_index, peer.terms, peer.commit) == (2, [1, 1, 1, 1], 3)
+    reply = reply_to(peer, append((1, 1), 1, 1, 2, 2))
+    assert (reply.match_index, peer.terms, peer.commit) == (5, [1, 1, 1, 2, 2], 3)

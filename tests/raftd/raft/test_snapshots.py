@@ -461,3 +461,24 @@ def test_a_node_that_got_a_snapshot_can_lead_and_send_it() -> None:
     cluster.tick(3)
     assert cluster.logs_agree()
     assert cluster[4].raw.status().snapshot_index == 6
+
+
+def test_a_heartbeat_reply_acknowledges_only_an_entry_in_the_leaders_log() -> None:
+    cluster = CoreCluster(3, logs={node: make_log(1) for node in (1, 2, 3)})
+    cluster.isolate(3)
+    leader = cluster.elect(1)[1].detach()
+    progress = leader.raw.state.tracker.progress[3]
+    progress.become_snapshot(leader.take_snapshot().index)
+    leader.step(AppendEntriesReply(3, 1, 2, True, hint_index=2, hint_term=1, heartbeat=True))
+    assert (progress.state, progress.match_index) == (ProgressState.SNAPSHOT, 0)
+    leader.step(AppendEntriesReply(3, 1, 2, True, hint_index=2, hint_term=2, heartbeat=True))
+    assert (progress.state, progress.match_index) == (ProgressState.REPLICATE, 2)
+
+
+def test_a_heartbeat_reply_reports_only_durable_entries() -> None:
+    peer = Peer(1, THREE, log=make_log(1))
+    peer.write_through = False
+    peer.step(AppendEntries(2, 1, 1, 1, 1, (Entry(1, 2, EntryType.NORMAL, b"a"),), 0))
+    [reply] = peer.step(AppendEntries(2, 1, 1, 1, 1, (), 0, heartbeat=True))
+    assert isinstance(reply, AppendEntriesReply)
+    assert (peer.terms, reply.hint_index) == ([1, 1], 1)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftd.raft.messages import AppendEntries, RequestVote, TimeoutNow
+from raftd.raft.messages import AppendEntries, RequestVote, RequestVoteReply, TimeoutNow
 from raftd.raft.types import (
     Configuration,
     Entry,
@@ -204,3 +204,15 @@ def test_a_transfer_to_the_leader_itself_cancels_another_one() -> None:
     transfer(cluster, 1)
     cluster.propose(1, b"x")
     assert cluster[1].commit == 2
+
+
+def test_a_pre_candidate_obeys_timeout_now_and_discards_its_pre_votes() -> None:
+    peer = Peer(1, Configuration((1, 2, 3, 4, 5)), log=make_log(1))
+    peer.campaign()
+    peer.step(RequestVoteReply(3, 1, 2, granted=True, pre_vote=True))
+    assert (peer.role, peer.term) == (Role.PRE_CANDIDATE, 1)
+    peer.step(TimeoutNow(2, 1, 1))
+    peer.step(RequestVoteReply(2, 1, 2, granted=True))
+    assert (peer.role, peer.term) == (Role.CANDIDATE, 2)
+    peer.step(RequestVoteReply(4, 1, 2, granted=True))
+    assert (peer.role, peer.term) == (Role.LEADER, 2)
