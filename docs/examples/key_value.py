@@ -1,8 +1,8 @@
-"""A replicated key-value store on ``raftd.raft`` alone. It needs no cluster: ``python key_value.py``.
+"""A replicated key-value store built on ``raftd.raft`` alone. It needs no cluster: ``python key_value.py``.
 
-The Raft core has no clock, no disk and no network. Its host gives it ticks and messages, and carries out each ``Ready``
-that it returns. ``Node.work`` is such a host; ``raftd/node/loop.py`` is the real one. Here, a list is the disk, a queue
-is the network, and there are no snapshots and no changes of the membership.
+The Raft core is sans-I/O: a host feeds it ticks and messages, and processes each ``Ready`` that it returns. ``Node`` is
+a minimal host; ``raftd/node/loop.py`` is the real one. This example models the disk as a list and the network as a
+queue, and omits snapshots and membership changes.
 """
 
 import itertools
@@ -20,7 +20,7 @@ MEMBERS = Configuration(voters=(1, 2, 3))
 
 
 class Disk:
-    """What must survive a crash: the term, the vote and the log. The core reads it as a ``LogReader``."""
+    """Persistent state: the term, the vote and the log. The core reads it as a ``LogReader``."""
 
     first_index = 1
 
@@ -29,7 +29,7 @@ class Disk:
         self.log: list[Entry] = []
 
     def write(self, ready: Ready) -> None:
-        if ready.entries:  # they replace everything from their index on
+        if ready.entries:  # new entries overwrite any conflicting suffix
             self.log[ready.entries[0].index - 1 :] = ready.entries
         if ready.hard_state is not None:
             self.hard_state = ready.hard_state
@@ -42,7 +42,7 @@ class Disk:
         return self.log[index - 1].term if index else 0
 
     def entries(self, low: int, high: int, max_bytes: int) -> Sequence[Entry]:
-        return self.log[low - 1 : high - 1][:1]  # one entry is within every limit
+        return self.log[low - 1 : high - 1][:1]  # a single entry is exempt from max_bytes
 
 
 class Node:
@@ -51,23 +51,23 @@ class Node:
     def __init__(self, node_id: NodeId) -> None:
         self.id = node_id
         self.disk = Disk()
-        config = Config(node_id, jitter=random.Random(node_id).randrange)  # the same timeouts in each run
+        config = Config(node_id, jitter=random.Random(node_id).randrange)  # deterministic timeouts
         self.raft = RawNode(config, MEMBERS, self.disk.hard_state, self.disk)
         self.values: dict[str, str] = {}
         self.applied = 0
-        self.confirmed_reads: dict[ReadContext, int] = {}  # the index that each must wait for
+        self.confirmed_reads: dict[ReadContext, int] = {}  # read index per request
         self.dropped_reads: set[ReadContext] = set()
 
-    def work(self, network: deque[Message]) -> None:
-        """Do what the core asks for, in the order of ``raftd/raft/ready.py``."""
+    def process_ready(self, network: deque[Message]) -> None:
+        """Process each Ready in the order specified by ``raftd/raft/ready.py``."""
         while self.raft.has_ready():
             ready = self.raft.ready()
-            network.extend(ready.messages)  # these promise nothing that the disk lacks
+            network.extend(ready.messages)  # safe to send before the write
             self.disk.write(ready)
             network.extend(ready.messages_after_persist)  # votes and acknowledgements need the write
             self.raft.persisted(ready.number)
             for entry in ready.committed_entries:
-                if entry.data:  # the first entry of each leader is empty
+                if entry.data:  # skip a new leader's no-op
                     self.values.update(json.loads(entry.data))
                 self.applied = entry.index
                 self.raft.applied(entry.index)
@@ -76,37 +76,37 @@ class Node:
 
 
 class Cluster:
-    """Three nodes, their network and their clock. Messages from and to the node ``cut_off`` are lost."""
+    """Three nodes, their network and their clock. Messages to and from the ``isolated`` node are dropped."""
 
     def __init__(self) -> None:
         self.nodes = {node_id: Node(node_id) for node_id in MEMBERS.voters}
         self.network: deque[Message] = deque()
-        self.cut_off: NodeId | None = None
-        self.read_numbers = itertools.count()
+        self.isolated: NodeId | None = None
+        self.read_ids = itertools.count()
 
     def run_until(self, done: Callable[[], object]) -> None:
-        """Let time pass. Each message takes one tick."""
+        """Tick until ``done`` returns true. Each message takes one tick."""
         while not done():
             while self.network:
                 message = self.network.popleft()
-                if self.cut_off not in (message.sender, message.receiver):
+                if self.isolated not in (message.sender, message.receiver):
                     self.nodes[message.receiver].raft.step(message)
             for node in self.nodes.values():
                 node.raft.tick()
-                node.work(self.network)
+                node.process_ready(self.network)
 
     def leaders(self) -> list[Node]:
         return [node for node in self.nodes.values() if node.raft.status().role is Role.LEADER]
 
     def put(self, leader: Node, key: str, value: str) -> bool:
-        """Propose a write. Return whether it was committed: a later leader can put another entry at its index."""
+        """Propose a write. Return whether it was committed: a later leader can overwrite the entry."""
         proposed = leader.raft.propose(json.dumps({key: value}).encode())
         self.run_until(lambda: leader.applied >= proposed.index)
         return leader.disk.term(proposed.index) == proposed.term
 
     def get(self, leader: Node, key: str) -> str | None:
-        """Read linearizably (thesis §6.4). Return None if no majority confirms that this node still leads."""
-        read = next(self.read_numbers)
+        """Read linearizably (thesis §6.4). Return None if no quorum confirms this node's leadership."""
+        read = next(self.read_ids)
         leader.raft.read_index(read)
         self.run_until(lambda: read in leader.confirmed_reads or read in leader.dropped_reads)
         if read in leader.dropped_reads:
@@ -119,20 +119,20 @@ def main() -> None:
     cluster = Cluster()
     cluster.run_until(cluster.leaders)
     [old] = cluster.leaders()
-    print(f"node {old.id} leads, and writes red:", cluster.put(old, "colour", "red"))
+    print(f"node {old.id} is the leader and writes red:", cluster.put(old, "colour", "red"))
 
-    cluster.cut_off = old.id
-    print(f"node {old.id} is cut off, and reads:", cluster.get(old, "colour"))
+    cluster.isolated = old.id
+    print(f"node {old.id} is partitioned and reads:", cluster.get(old, "colour"))
 
     cluster.run_until(cluster.leaders)
     [new] = cluster.leaders()
-    print(f"node {new.id} leads, and reads:", cluster.get(new, "colour"))
+    print(f"node {new.id} is the leader and reads:", cluster.get(new, "colour"))
     print(f"node {new.id} writes blue:", cluster.put(new, "colour", "blue"))
     print(f"node {old.id} still has:", old.values)
 
-    cluster.cut_off = None
+    cluster.isolated = None
     cluster.run_until(lambda: old.applied == new.applied)
-    print(f"node {old.id} is back, and has:", old.values)
+    print(f"node {old.id} has rejoined and has:", old.values)
 
 
 if __name__ == "__main__":

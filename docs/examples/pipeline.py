@@ -1,6 +1,6 @@
-"""Run programs that need each other's files: three create a file each, and the last one joins them.
+"""A task graph (DAG): three programs each write a file, and a fourth concatenates them.
 
-The programs can run on different machines. The cluster takes the files from one task to the next.
+The cluster transfers the files between tasks, so no shared file system is needed.
 """
 
 from raftctl import Client, Graph, GraphTask, Submission

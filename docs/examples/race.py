@@ -1,6 +1,6 @@
-"""Try several ways to solve a problem at the same time, use the first answer, and stop the others.
+"""Race several calls, take the first result, and cancel the rest.
 
-The problem here is to find a divisor of a number, and each call begins elsewhere.
+Each call searches for a divisor from a different starting point.
 """
 
 from raftctl import Client
@@ -8,19 +8,19 @@ from raftctl import Client
 NUMBER = 1_000_003 * 1_000_033
 
 
-def search(first: int) -> int:
-    """Return a divisor of NUMBER that is at least `first`."""
-    while NUMBER % first:
-        first += 2
-    return first
+def search(start: int) -> int:
+    """Return a divisor of NUMBER that is at least `start`."""
+    while NUMBER % start:
+        start += 2
+    return start
 
 
 def main() -> None:
     with Client() as client:
-        calls = [client.call(search, first) for first in (3, 500_001, 1_000_001)]
-        winner = next(client.as_completed(calls))
+        futures = [client.call(search, start) for start in (3, 500_001, 1_000_001)]
+        winner = next(client.as_completed(futures))
         print(f"{NUMBER} = {winner.result()} * {NUMBER // winner.result()}")
-        client.cancel(*(call for call in calls if not call.done()))
+        client.cancel(*(future for future in futures if not future.done()))
 
 
 if __name__ == "__main__":

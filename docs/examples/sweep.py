@@ -1,8 +1,8 @@
-"""A parameter sweep: compute the peak of an epidemic for every pair of two rates.
+"""A parameter sweep: compute an epidemic's peak over a grid of infection and recovery rates.
 
-This is a program for ``concurrent.futures`` with one line changed: the import of the executor. It runs on the same
-cluster as ``raftctl`` commands: the one in RAFTCTL_CLUSTER, the one chosen with ``raftctl cluster use``, or
-``default``. Its nodes must allow tasks of the kind ``python``. If a node fails, the program continues.
+Only the executor import differs from a plain ``concurrent.futures`` program, yet it survives node failures. Like
+``raftctl``, it selects the cluster from RAFTCTL_CLUSTER, then ``raftctl cluster use``, then ``default``. The nodes must
+allow ``python`` tasks.
 """
 
 import argparse
@@ -15,26 +15,26 @@ from raftctl import (
 
 
 def peak(infection: float, recovery: float, steps: int) -> float:
-    """Return the largest fraction of a population that is ill at the same time (Kermack and McKendrick's equations)."""
+    """Return the peak infected fraction in the Kermack-McKendrick SIR model."""
     dt = 100.0 / steps
-    healthy, ill = 0.999, 0.001
-    highest = ill
+    susceptible, infected = 0.999, 0.001
+    highest = infected
     for _ in range(steps):
-        infected = infection * healthy * ill * dt
-        healthy -= infected
-        ill += infected - recovery * ill * dt
-        highest = max(highest, ill)
+        new_cases = infection * susceptible * infected * dt
+        susceptible -= new_cases
+        infected += new_cases - recovery * infected * dt
+        highest = max(highest, infected)
     return highest
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--size", type=int, default=8, help="number of values of each rate")
+    parser.add_argument("--size", type=int, default=8, help="number of values per rate")
     parser.add_argument(
         "--steps",
         type=int,
         default=200_000,
-        help="steps of one simulation; more steps are more precise and slower",
+        help="time steps per simulation; more are slower but more accurate",
     )
     options = parser.parse_args()
 

@@ -1,6 +1,6 @@
-"""Count the words in many files: one call for each file, and the results are added up as they arrive.
+"""Map-reduce word count, with one call per file.
 
-python words.py FILE...
+Usage: python words.py FILE...
 """
 
 import sys

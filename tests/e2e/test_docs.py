@@ -60,6 +60,11 @@ def test_the_first_hour_is_as_documented(home: Path, tmp_path: Path) -> None:
     replay_steps(parse_steps(ROOT / "docs/getting-started/tutorial.md"), home, tmp_path)
 
 
+@pytest.mark.timeout(600)
+def test_the_cheat_sheet_recipes_handle_names_with_spaces(home: Path, tmp_path: Path) -> None:
+    replay_steps(parse_steps(ROOT / "docs/getting-started/cheat-sheet.md"), home, tmp_path)
+
+
 @pytest.mark.nightly  # its commands need half a minute of CPU time
 @pytest.mark.timeout(900)
 def test_programs_run_as_their_guide_shows(

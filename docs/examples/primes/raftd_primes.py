@@ -1,6 +1,6 @@
 """Task kinds for prime numbers; docs/guide/task-kinds.md explains them.
 
-Servers import this module to check submissions. So import slow libraries only in the functions that need them.
+Nodes import this module to validate submissions, so keep slow imports inside the functions that need them.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from raftd.tasks.context import TaskCancelled, TaskContext, TaskFailed
 from raftd.tasks.registry import Args, task
 
 MAX_NUMBER = 10**9
-PROGRESS_EVERY = 1_000
+PROGRESS_INTERVAL = 1_000
 
 
-def _bounds(args: Sequence[str]) -> tuple[int, int]:
+def _parse_bounds(args: Sequence[str]) -> tuple[int, int]:
     if len(args) != 2 or not all(arg.isascii() and arg.isdecimal() and len(arg) <= 10 for arg in args):
         raise InvalidArguments(
-            "give two whole numbers: FROM TO", hint="raftctl submit count-primes -- 0 1000"
+            "expected two non-negative integers: FROM TO", hint="raftctl submit count-primes -- 0 1000"
         )
     low, high = int(args[0]), int(args[1])
     if not low <= high <= MAX_NUMBER:
@@ -33,13 +33,13 @@ def _bounds(args: Sequence[str]) -> tuple[int, int]:
 
 
 def check_bounds(args: Sequence[str]) -> None:
-    """Check the arguments in the server, at submission. `raftctl submit` shows the error."""
-    _bounds(args)
+    """Validate the arguments on the leader at submission. `raftctl submit` shows the error."""
+    _parse_bounds(args)
 
 
 def _primes(ctx: TaskContext, low: int, high: int) -> Iterator[int]:
     for number in range(max(low, 2), high + 1):
-        if number % PROGRESS_EVERY == 0:
+        if number % PROGRESS_INTERVAL == 0:
             ctx.progress((number - low) / max(1, high - low), f"at {number}")
         if all(number % divisor for divisor in range(2, int(number**0.5) + 1)):
             yield number
@@ -48,15 +48,15 @@ def _primes(ctx: TaskContext, low: int, high: int) -> Iterator[int]:
 @task("count-primes", check=check_bounds)
 def count_primes(ctx: TaskContext, args: Args) -> str:
     """Count the primes between two numbers."""
-    low, high = _bounds(args)
+    low, high = _parse_bounds(args)
     found = sum(1 for _ in _primes(ctx, low, high))
     return json.dumps({"from": low, "to": high, "primes": found})
 
 
 @task("list-primes", check=check_bounds)
 def list_primes(ctx: TaskContext, args: Args) -> str:
-    """Write the primes to a blob, and return its digest. If the task is stopped, log how far it was."""
-    low, high = _bounds(args)
+    """Write the primes to a blob, and return its digest. Log the count so far if cancelled."""
+    low, high = _parse_bounds(args)
     found = 0
     path = ctx.workdir / "primes"  # private, and deleted when the attempt ends
     with path.open("w") as file:
@@ -68,7 +68,7 @@ def list_primes(ctx: TaskContext, args: Args) -> str:
             ctx.log(f"stopped after {found} primes")  # clean up here, within the grace period
             raise
     if not found:
-        raise TaskFailed("there is no prime in this range", json.dumps({"from": low, "to": high}).encode())
+        raise TaskFailed("no primes in this range", json.dumps({"from": low, "to": high}).encode())
     return json.dumps({"primes": found, "blob": ctx.blobs.put(path)})
 
 
@@ -76,7 +76,7 @@ def _check_publish(args: Sequence[str]) -> None:
     if len(args) != 1 or not args[0].startswith("/"):
         raise InvalidArguments(
             "publish takes the absolute path of a file; pass the content with --stdin",
-            hint="echo 42 | raftctl submit publish --stdin - -- /srv/shared/answer",
+            hint="echo 42 | raftctl submit publish --stdin - -- /srv/shared/result",
         )
 
 
@@ -84,23 +84,23 @@ def _check_publish(args: Sequence[str]) -> None:
 def publish(ctx: TaskContext, args: Args) -> str:
     """Write the payload to a shared file, unless a later attempt has already written it.
 
-    A task may run more than once: if a node seems lost, its attempt may still run when the next one starts. The later
-    attempt has a higher fencing token. The file stores the highest token, so that an earlier attempt is refused.
+    Execution is at-least-once, and an attempt on an unreachable node may overlap with its successor. A sidecar file
+    records the highest fencing token, so that stale attempts are rejected.
     """
     path = Path(args[0])
-    mine = [int(part) for part in ctx.fencing_token.split(".")]
-    with (path.parent / f"{path.name}.token").open("a+") as guard:
-        fcntl.flock(guard, fcntl.LOCK_EX)
-        guard.seek(0)
-        greatest = json.loads(guard.read() or "[0, 0]")
-        if mine < greatest:
+    token = [int(part) for part in ctx.fencing_token.split(".")]
+    with (path.parent / f"{path.name}.token").open("a+") as token_file:
+        fcntl.flock(token_file, fcntl.LOCK_EX)
+        token_file.seek(0)
+        highest = json.loads(token_file.read() or "[0, 0]")
+        if token < highest:
             raise TaskFailed(f"token {ctx.fencing_token} is older than what was published")
-        # Write the token before the content. If the attempt crashes in between, only earlier attempts are refused.
-        guard.truncate(0)
-        guard.write(json.dumps(mine))
-        guard.flush()
-        os.fsync(guard.fileno())
-        fresh = path.with_name(f"{path.name}.{ctx.fencing_token}")
-        fresh.write_bytes(ctx.payload)
-        fresh.replace(path)
+        # Persist the token first, so that stale attempts stay fenced off even if this one crashes.
+        token_file.truncate(0)
+        token_file.write(json.dumps(token))
+        token_file.flush()
+        os.fsync(token_file.fileno())
+        temporary = path.with_name(f"{path.name}.{ctx.fencing_token}")
+        temporary.write_bytes(ctx.payload)
+        temporary.replace(path)
     return f"{len(ctx.payload)} bytes"

@@ -13,10 +13,10 @@ def test_a_write_survives_its_leader_and_the_old_leader_answers_no_read(
 ) -> None:
     runpy.run_path(str(EXAMPLE), run_name="__main__")
     assert capsys.readouterr().out.splitlines() == [
-        "node 2 leads, and writes red: True",
-        "node 2 is cut off, and reads: None",
-        "node 1 leads, and reads: red",
+        "node 2 is the leader and writes red: True",
+        "node 2 is partitioned and reads: None",
+        "node 1 is the leader and reads: red",
         "node 1 writes blue: True",
         "node 2 still has: {'colour': 'red'}",
-        "node 2 is back, and has: {'colour': 'blue'}",
+        "node 2 has rejoined and has: {'colour': 'blue'}",
     ]

@@ -1,4 +1,4 @@
-"""Tests of the task kinds, without a cluster. Run `python -m pytest` after installing this package and raftd."""
+"""Unit tests for the task kinds. Run `python -m pytest` after installing this package and raftd."""
 
 import json
 from pathlib import Path
@@ -19,12 +19,12 @@ def test_primes_are_counted_and_progress_is_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("args", [(), ("1",), ("2", "1"), ("0", "-1"), ("0", "x"), ("0", "9999999999")])
-def test_wrong_arguments_are_refused_at_submit(args: tuple[str, ...]) -> None:
+def test_invalid_arguments_are_rejected(args: tuple[str, ...]) -> None:
     with pytest.raises(InvalidArguments):
         raftd_primes.count_primes.check(args)
 
 
-def test_a_list_is_a_blob(tmp_path: Path) -> None:
+def test_list_primes_stores_a_blob(tmp_path: Path) -> None:
     slot = LocalSlot(tmp_path)
     result = json.loads(slot.run(raftd_primes.list_primes, "10", "20"))
     assert slot.blob(result["blob"]) == b"11\n13\n17\n19\n"
@@ -33,15 +33,15 @@ def test_a_list_is_a_blob(tmp_path: Path) -> None:
     assert json.loads(failed.value.result) == {"from": 24, "to": 28}
 
 
-def test_a_stopped_list_logs_its_progress(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cancellation_logs_progress(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     slot = LocalSlot(tmp_path, stop_at=0.5)
     with pytest.raises(TaskCancelled):
         slot.run(raftd_primes.list_primes, "0", "4000")
     assert capsys.readouterr().err == "stopped after 303 primes\n"
 
 
-def test_only_the_latest_attempt_publishes(tmp_path: Path) -> None:
-    slot, path = LocalSlot(tmp_path / "slot"), tmp_path / "answer"
+def test_a_stale_attempt_cannot_publish(tmp_path: Path) -> None:
+    slot, path = LocalSlot(tmp_path / "slot"), tmp_path / "result"
     slot.run(raftd_primes.publish, str(path), payload=b"first", fencing_token="1.9")
     slot.run(raftd_primes.publish, str(path), payload=b"second", fencing_token="1.10")
     with pytest.raises(TaskFailed, match="older"):
