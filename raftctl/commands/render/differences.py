@@ -5,9 +5,13 @@ or sampler setting is therefore reported unless it is known to be harmless.
 """
 
 import shlex
+import shutil
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from xml.etree.ElementTree import Element
+
+from raftctl.commands.render.scenes import UNWRAPPED
 
 _POLARIZING_TYPES = frozenset({"circular", "measured_polarized", "polarizer", "pplastic", "retarder"})
 _POLARIZED_VARIANT = "scalar_spectral_polarized"
@@ -18,7 +22,8 @@ _HANDLED_SETTINGS = frozenset({"width", "height", "sample_count", "file_format",
 
 def find_differences(elements: Sequence[Element]) -> list[str]:
     """Return one message per scene feature that is changed or ignored."""
-    notes = []
+    wrappers = (element.get("value") for element in elements if element.get("name") == UNWRAPPED)
+    notes = [f"only the integrator inside {kind} is rendered, without extra channels" for kind in wrappers]
     if polarizing := _find_types(elements, _POLARIZING_TYPES):
         notes.append(f"tiles have no polarization, so these materials look wrong: {', '.join(polarizing)}")
     if _has_spectra(elements):
@@ -26,26 +31,28 @@ def find_differences(elements: Sequence[Element]) -> list[str]:
     first, *rest = (element for element in elements if element.tag == "sensor")
     if rest:
         notes.append(f"only the first of the {1 + len(rest)} sensors is rendered")
-    notes += _describe_overrides(first)
+    notes += _describe_overrides(first, elements)
     if any(node.tag == "integrator" and node.find("*[@name='timeout']") is not None for node in elements):
         notes.append("the integrator timeout is ignored")
     return notes
 
 
-def _describe_overrides(sensor: Element) -> Iterator[str]:
+def _describe_overrides(sensor: Element, elements: Sequence[Element]) -> Iterator[str]:
     """Describe overridden film and sampler settings. Absent elements imply Mitsuba's defaults."""
-    for xpath, label, default, override in (
-        ("film", "film", "hdrfilm", "hdrfilm"),
-        ("film/rfilter", "pixel filter", "gaussian", "box"),
-        ("sampler", "sampler", "independent", "independent"),
+    filters = {element.get("id"): element for element in elements if element.tag == "rfilter"}
+    reference = sensor.find("film/ref")
+    rfilter = sensor.find("film/rfilter") if reference is None else filters.get(reference.get("id"))
+    for element, label, default, override in (
+        (sensor.find("film"), "film", "hdrfilm", "hdrfilm"),
+        (rfilter, "pixel filter", "gaussian", "box"),
+        (sensor.find("sampler"), "sampler", "independent", "independent"),
     ):
-        element = sensor.find(xpath)
         if (kind := default if element is None else element.get("type")) != override:
             yield f"the {label} is {override} instead of {kind}"
     for tag in ("film", "sampler"):
         for setting in sensor.findall(f"{tag}/*"):
             name, value = setting.get("name", setting.tag), setting.get("value", "")
-            is_handled = setting.tag == "rfilter" or name in _HANDLED_SETTINGS
+            is_handled = setting.tag in ("rfilter", "ref") or name in _HANDLED_SETTINGS
             if not is_handled and (name, value) != ("pixel_format", "rgb"):
                 yield f"the {tag}'s {name}{value and '='}{value} is ignored"
 
@@ -57,9 +64,19 @@ def suggest_mitsuba(scene: Path, parameters: Mapping[str, str], elements: Sequen
     if _find_types(elements, _POLARIZING_TYPES | {"stokes"}):
         variant = _POLARIZED_VARIANT
     caveat = "" if elements else f" (if it has spectra or polarization, use -m {_POLARIZED_VARIANT})"
-    defines = (f"-D{name}={value}" for name, value in parameters.items())
-    argv = ("raftctl", "run", "mitsuba", "-m", variant, *defines, str(scene))
-    return f"run Mitsuba directly to render the scene unchanged{caveat}: {shlex.join(argv)}"
+    defines = [f"-D{name}={value}" for name, value in parameters.items()]
+    program, args = "mitsuba", ["-m", variant, *defines, str(scene)]
+    if elements and not any(element.tag == "integrator" for element in elements):
+        # Tiles default to the path tracer. Mitsuba's command has neither a default nor an option for it.
+        script = (
+            f'import sys, mitsuba as mi; mi.set_variant("{variant}"); _, xml, exr, *defines = sys.argv; '
+            'scene = mi.load_file(xml, **dict(d[2:].split("=", 1) for d in defines)); '
+            'mi.Bitmap(mi.render(scene, integrator=mi.load_dict(dict(type="path")))).write(exr)'
+        )
+        program, args = "python", ["-c", script, str(scene), str(scene.with_suffix(".exr")), *defines]
+    if not shutil.which("mitsuba"):  # pipx and uv put only our own commands on the PATH
+        program = str(Path(sys.executable).with_name(program))
+    return f"run Mitsuba directly to render the scene unchanged{caveat}: raftctl run {shlex.join([program, *args])}"
 
 
 def _find_types(elements: Sequence[Element], types: frozenset[str]) -> list[str]:

@@ -2,6 +2,8 @@
 
 References are rewritten to archive names (``files/<digest>-<name>``), so local paths are neither needed nor disclosed.
 Archives are reproducible (sorted, uncompressed, with fixed timestamps), so the same scene always yields the same blob.
+
+Nodes accept no search paths, wrapper integrators, or references to films and samplers, so these are resolved here.
 """
 
 from __future__ import annotations
@@ -22,11 +24,14 @@ from raftd.errors import InvalidRequest
 from raftd.tasks.render import bundle
 from raftd.tasks.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML_BYTES, filename_attribute
 
-ROOT_NAME: Final = "scene.xml"
-MAX_INCLUDE_DEPTH: Final = 15
+UNWRAPPED: Final = "raftctl_unwrapped"
+"""The name of an otherwise unused ``<default>`` that records the type of a removed wrapper integrator."""
+_WRAPPERS: Final = frozenset({"aov", "moment"})
+"""Integrators that only add channels to a nested integrator's image. ``stokes`` also needs a polarized variant."""
 _NO_PARAMETERS: Final[Mapping[str, str]] = MappingProxyType({})
 _EPOCH: Final = (1980, 1, 1, 0, 0, 0)
 _UNSAFE_CHARS = re.compile(r"[^A-Za-z0-9._-]+")
+_SearchPath = tuple[Path, ...]
 
 
 class BundleError(ValueError):
@@ -45,23 +50,22 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> 
     """Pack a scene into a bundle.
 
     Args:
-        scene: the XML file. References resolve relative to it, as in Mitsuba, then relative to the referencing file.
+        scene: the XML file. See `_Packer` for how its references are resolved.
         parameters: overrides for the scene's ``<default>`` values.
 
     Returns:
         The zip archive. Submit its BLAKE3 digest as ``--scene blob:DIGEST``.
 
     Raises:
-        BundleError: the XML is invalid, a file is missing, a file name contains a parameter (``$name``), or one of the
-            `parameters` is unknown.
+        BundleError: the XML is invalid, a file is missing, or a parameter is unknown.
         OSError: a file cannot be read.
     """
-    files: dict[str, bytes] = {}
     try:
-        files[ROOT_NAME] = _pack_document(scene, scene.parent, files, {}, depth=0, parameters=parameters)
+        return _build_zip(_Packer(scene, parameters).pack())
+    except InvalidRequest as error:
+        raise BundleError(f"{scene}: {error.message}") from None
     except RecursionError:
         raise BundleError(f"{scene}: its elements are nested too deeply") from None
-    return _build_zip(files)
 
 
 def _set_parameters(tree: ET.Element, parameters: Mapping[str, str], document: Path) -> None:
@@ -106,59 +110,113 @@ def read_frame_settings(elements: Sequence[ET.Element]) -> dict[str, int]:
     return settings
 
 
-def _pack_document(
-    document: Path,
-    root: Path,
-    files: dict[str, bytes],
-    include_cache: dict[Path, bytes],
-    depth: int,
-    parameters: Mapping[str, str] = _NO_PARAMETERS,
-) -> bytes:
-    """Add every file that a document references to `files`, and return the XML rewritten to use archive names.
+class _Packer:
+    """Reads a scene and its includes, and rewrites them for a bundle.
 
-    `include_cache` prevents exponential blowup: 15 files that each include the next ten times would take years.
+    Names resolve as in Mitsuba 3.9. A ``<path>`` is prepended to the search path until its document ends, and a
+    document's directory is prepended during each of its includes. Plugins open their files (``<string>``) only after
+    parsing, so they see the root document's final search path.
     """
-    if depth > MAX_INCLUDE_DEPTH:
-        raise BundleError(
-            f"{document}: includes nested over {MAX_INCLUDE_DEPTH} deep; does a file include itself?"
-        )
+
+    def __init__(self, scene: Path, overrides: Mapping[str, str]) -> None:
+        self._scene = scene
+        self._parameters = bundle.Parameters()
+        self._objects: dict[str, ET.Element] = {}  # films and samplers by id
+        # Also a cache: without one, 15 files that each include the next ten times would take years.
+        self._includes: dict[tuple[Path, _SearchPath], ET.Element] = {}
+        # Each element that names a file, with its document and search path. An include follows its contents.
+        self._references: list[tuple[ET.Element, str, Path, _SearchPath]] = []
+        self._root = _parse(scene)
+        _set_parameters(self._root, overrides, scene)
+        self._final_paths = self._scan(self._root, scene, (), depth=0)
+
+    def pack(self) -> dict[str, bytes]:
+        """Return the bundle's files by archive name."""
+        files = {}
+        for element, attribute, document, paths in self._references:
+            source = self._resolve(
+                element, attribute, document, self._final_paths if element.tag == "string" else paths
+            )
+            if source.suffix.casefold() not in DATA_SUFFIXES:
+                raise BundleError(
+                    f"{document}: {source.name} is not scene data (allowed: {' '.join(sorted(DATA_SUFFIXES))})"
+                )
+            if element.tag == "include":
+                content = self._rewrite(self._includes[source, paths])
+            else:
+                content = read_file(source, max_bytes=MAX_UNPACKED_BYTES)
+            name = _archive_name(source, content)
+            files[name] = content
+            element.set(attribute, name)
+        return files | {bundle.ROOT_NAME: self._rewrite(self._root)}
+
+    def _scan(self, tree: ET.Element, document: Path, paths: _SearchPath, depth: int) -> _SearchPath:
+        """Collect a document's parameters, objects and file references, and return its final search path."""
+        if depth > bundle.MAX_INCLUDE_DEPTH:
+            raise BundleError(
+                f"{document}: includes nested over {bundle.MAX_INCLUDE_DEPTH} deep; does a file include itself?"
+            )
+        if len(self._includes) > bundle.MAX_FILES:
+            raise BundleError(f"{self._scene}: includes more than {bundle.MAX_FILES} files")
+        for element in tree.iter():
+            if element.tag == "default":
+                self._parameters.values.setdefault(self._get(element, "name"), self._get(element, "value"))
+            elif element.tag == "path":
+                paths = (self._resolve(element, "value", document, (document.parent, *paths)), *paths)
+            elif element.tag in ("film", "sampler"):
+                self._objects[self._get(element, "id")] = element
+            elif element.tag == "alias" and (target := self._get(element, "id")) in self._objects:
+                self._objects[self._get(element, "as")] = self._objects[target]
+            elif element.tag == "include":
+                # Without a <path>, keep the order of 0.4.0, so that existing scenes keep their bundles.
+                inner_paths = (document.parent, *paths) if paths else ()
+                source = self._resolve(element, "filename", document, inner_paths)
+                if (source, inner_paths) not in self._includes:
+                    self._scan(included := _parse(source), source, inner_paths, depth + 1)
+                    self._includes[source, inner_paths] = included
+                self._references.append((element, "filename", document, inner_paths))
+            elif attribute := filename_attribute(element):
+                self._references.append((element, attribute, document, paths))
+        return paths
+
+    def _get(self, element: ET.Element, attribute: str) -> str:
+        return self._parameters.expand(self._scene, element.get(attribute, ""))
+
+    def _resolve(self, element: ET.Element, attribute: str, document: Path, paths: _SearchPath) -> Path:
+        name = self._get(element, attribute)
+        kind, exists = ("directory", Path.is_dir) if element.tag == "path" else ("file", Path.is_file)
+        for directory in (*paths, self._scene.parent, document.parent, Path()):
+            if exists(directory / name):
+                return directory / name
+        raise BundleError(f"{document}: {kind} not found: {name}")
+
+    def _rewrite(self, tree: ET.Element) -> bytes:
+        """Serialize a document without the constructs that nodes reject."""
+        tree[:] = [self._unwrap(element) for element in tree if element.tag != "path"]
+        for sensor in tree.findall("sensor"):
+            for index, child in enumerate(sensor):
+                if child.tag == "ref":
+                    # The duplicate id is harmless, because nodes replace inline films and samplers.
+                    sensor[index] = self._objects.get(self._get(child, "id"), child)
+        return bytes(ET.tostring(tree, encoding="utf-8", xml_declaration=True))
+
+    def _unwrap(self, element: ET.Element) -> ET.Element:
+        nested = element.findall("integrator")
+        if len(nested) != 1 or (kind := self._get(element, "type")) not in _WRAPPERS:
+            return element
+        integrator = self._unwrap(nested[0])
+        ET.SubElement(integrator, "default", name=UNWRAPPED, value=kind)
+        return integrator
+
+
+def _parse(document: Path) -> ET.Element:
     try:
         tree = ET.fromstring(read_file(document, max_bytes=MAX_XML_BYTES))
     except (ET.ParseError, ValueError, LookupError) as error:
         raise BundleError(f"{document}: not well-formed XML: {error}") from error
     if tree.tag != "scene":
         raise BundleError(f"{document}: not a Mitsuba scene: its root element is <{tree.tag}>")
-    _set_parameters(tree, parameters, document)
-    for element in tree.iter():
-        if element.tag == "path":
-            raise BundleError(f"{document}: search paths (<path>) are not supported; use relative paths")
-        attribute = filename_attribute(element)
-        if attribute is None:
-            continue
-        source = _resolve_file(element.get(attribute, ""), document, root)
-        if element.tag != "include":
-            content = read_file(source, max_bytes=MAX_UNPACKED_BYTES)
-        elif not (content := include_cache.get(source, b"")):
-            content = include_cache[source] = _pack_document(source, root, files, include_cache, depth + 1)
-        name = _archive_name(source, content)
-        if Path(name).suffix.casefold() not in DATA_SUFFIXES:
-            raise BundleError(
-                f"{document}: {source.name} is not scene data (allowed: {' '.join(sorted(DATA_SUFFIXES))})"
-            )
-        files[name] = content
-        element.set(attribute, name)
-    rewritten: bytes = ET.tostring(tree, encoding="utf-8", xml_declaration=True)
-    return rewritten
-
-
-def _resolve_file(name: str, document: Path, root: Path) -> Path:
-    if not name or "$" in name:
-        raise BundleError(f"{document}: invalid file name {name!r}: expected a path without parameters")
-    for directory in (root, document.parent):
-        candidate = directory / name
-        if candidate.is_file():
-            return candidate
-    raise BundleError(f"{document}: file not found: {name}")
+    return tree
 
 
 def _archive_name(source: Path, content: bytes) -> str:

@@ -216,9 +216,7 @@ class _SceneParser:
         self.trees: dict[Path, ET.Element] = {}
         self.elements: list[ET.Element] = []
         self._root = root
-        self._parameters: dict[str, str] = {}
-        # In characters. Without a budget, nested parameters could expand exponentially.
-        self._expansion_budget = MAX_XML_BYTES
+        self._parameters = Parameters()
         self.read(ROOT_NAME)
 
     def find(self, tag: str) -> list[ET.Element]:
@@ -242,12 +240,11 @@ class _SceneParser:
         for element in tree.iter():
             self.elements.append(element)
             for attribute, value in element.attrib.items():
-                if "$" in value:
-                    element.set(attribute, self._replace_parameters(source, value))
+                element.set(attribute, self._parameters.expand(source, value))
             if element.tag == "path":
                 raise InvalidRequest("the scene adds a search path; use paths relative to the scene")
             if element.tag == "default":
-                self._parameters.setdefault(element.get("name", ""), element.get("value", ""))
+                self._parameters.values.setdefault(element.get("name", ""), element.get("value", ""))
             elif (key := filename_attribute(element)) is not None:
                 file = _resolve_inside(self._root, source, element.get(key, ""))
                 if element.tag == "include":
@@ -255,15 +252,25 @@ class _SceneParser:
                 element.set(key, str(file))
         return target
 
-    def _replace_parameters(self, source: Path, text: str) -> str:
+
+class Parameters:
+    """Scene parameters, which ``<default>`` defines and ``$name`` references."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, str] = {}
+        # In characters. Without a budget, nested parameters could expand exponentially.
+        self._expansion_budget = MAX_XML_BYTES
+
+    def expand(self, source: Path, text: str) -> str:
+        """Substitute the parameters in an attribute value of the document `source`."""
+        if "$" not in text:
+            return text
         # Longest name first, so that $sample does not match inside $samples.
-        for name in sorted(self._parameters, key=len, reverse=True):
-            count = text.count(f"${name}")
-            self._expansion_budget -= count * len(self._parameters[name])
+        for name in sorted(self.values, key=len, reverse=True):
+            self._expansion_budget -= text.count(f"${name}") * len(self.values[name])
             if self._expansion_budget < 0:
                 raise InvalidRequest(f"the parameters of {source.name} are longer than {MAX_XML_BYTES} bytes")
-            if count:
-                text = text.replace(f"${name}", self._parameters[name])
+            text = text.replace(f"${name}", self.values[name])
         if "$" in text:
             raise InvalidRequest(f"{source.name} uses a parameter that has no <default>: {text[:80]!r}")
         return text

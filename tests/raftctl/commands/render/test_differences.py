@@ -1,10 +1,12 @@
 """``raftctl render`` warnings about scenes that tiles cannot reproduce exactly."""
 
+import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from raftctl.commands.render.differences import find_differences
+from raftctl.commands.render.differences import find_differences, suggest_mitsuba
 from raftctl.commands.render.scenes import make_bundle, read_bundle
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -83,7 +85,7 @@ def test_the_command_prints_the_changes_and_the_other_way(
     wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="not implemented")
     notes, _, error = rendering.result().err.partition("error:")
-    other_way = f"raftctl run mitsuba -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
+    other_way = f"mitsuba -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
     assert all(word in notes for word in ("polarization", "height", other_way))
     assert other_way in error
 
@@ -97,7 +99,7 @@ def test_the_command_prints_the_changes_and_the_other_way(
         ('<bsdf type="$material"/>', '<string name="filename" value="big.ply"/>', "big.ply exceeds"),
         ('"perspective"', '"distant"', "'distant'"),
         ('"diffuse"', '"my_plugin"', "my_plugin"),
-        ("</scene>", '<path value="."/></scene>', "<path>"),
+        ("</scene>", '<path value="gone"/></scene>', "not found: gone"),
     ],
 )
 def test_a_refused_scene_is_not_submitted_and_the_other_way_is_named(
@@ -108,5 +110,19 @@ def test_a_refused_scene_is_not_submitted_and_the_other_way_is_named(
     ran = shell("render", str(write_scene(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
     assert ran.code == ExitCode.USAGE
     assert named in ran.err
-    assert "raftctl run mitsuba" in ran.err
+    assert "mitsuba -m" in ran.err
     assert not cluster.tasks
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("integrator", ["", '<integrator type="path"/>'])
+def test_the_suggested_command_renders_the_scene(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, integrator: str
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    scene = write_scene(tmp_path, '<integrator type="path"></integrator>', integrator)
+    scene.write_text(scene.read_text().replace("diffuse", "must be overridden"))
+    parameters = {"material": "plastic"}
+    hint = suggest_mitsuba(scene, parameters, read_bundle(make_bundle(scene, parameters)))
+    subprocess.run(shlex.split(hint.partition("raftctl run ")[2]), check=True, timeout=120)
+    assert scene.with_suffix(".exr").stat().st_size

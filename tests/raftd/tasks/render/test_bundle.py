@@ -80,10 +80,14 @@ def test_a_bundle_includes_files_outside_of_the_scenes_directory(tmp_path: Path)
     ("old", "new", "message"),
     [
         ("meshes/triangle.ply", "meshes/gone.ply", "file not found: meshes/gone.ply"),
-        ("meshes/triangle.ply", "$mesh", "expected a path without parameters"),
+        ("meshes/triangle.ply", "$mesh", "has no <default>"),
         ("parts/camera.xml", "scene.xml", "nested over 15 deep"),
         ("</scene>", "", "not well-formed XML"),
-        ('<scene version="3.0.0">', '<scene version="3.0.0"><path value="/"/>', "search paths (<path>)"),
+        (
+            '<scene version="3.0.0">',
+            '<scene version="3.0.0"><path value="gone"/>',
+            "directory not found: gone",
+        ),
     ],
 )
 def test_the_error_for_a_scene_that_cannot_be_packed_names_the_reason(

@@ -1,0 +1,111 @@
+"""Client-side scene rewriting: search paths, wrapper integrators and references."""
+
+import io
+from pathlib import Path
+
+import pytest
+
+from raftctl.commands.render.differences import find_differences
+from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
+from raftd.tasks.render import bundle, tile
+from raftd.tasks.render.frame import TileRect
+
+MESH = '<shape type="obj"><string name="filename" value="a.obj"/></shape>'
+SPECTRUM = '<emitter type="constant"><spectrum name="radiance" filename="a.spd"/></emitter>'
+INCLUDE = '<include filename="a.xml"/>'
+PART = '<include filename="parts/part.xml"/>'
+A, B = '<path value="a"/>', '<path value="b"/>'
+
+FILM = '<film type="hdrfilm" id="f"><integer name="width" value="6"/><rfilter type="box"/></film>'
+SAMPLER = '<sampler type="independent" id="s"><integer name="sample_count" value="3"/></sampler>'
+SENSOR = f'<sensor type="perspective">{FILM}{SAMPLER}</sensor>'
+REFERRING_SENSOR = '<sensor type="perspective"><ref id="f"/><ref name="sampler" id="s"/></sensor>'
+HIDDEN = '<integrator type="path" name="image"><boolean name="hide_emitters" value="true"/></integrator>'
+
+
+def write_scene(directory: Path, body: str, part: str = "") -> Path:
+    (directory / "parts").mkdir(exist_ok=True)
+    (directory / "parts/part.xml").write_text(f'<scene version="3.0.0">{part}</scene>')
+    (directory / "scene.xml").write_text(f'<scene version="3.0.0">{body}</scene>')
+    return directory / "scene.xml"
+
+
+@pytest.mark.parametrize(
+    ("body", "part", "expected"),
+    [
+        (A + B + MESH, "", "scene/b"),
+        (A + MESH + B, "", "scene/b"),
+        (A + SPECTRUM + B, "", "scene/a"),
+        (A + '<path value="c"/>' + MESH, "", "scene/a/c"),
+        ('<path value="../common"/>' + MESH, "", "common"),
+        ('<path value="common"/>' + MESH, "", "common"),
+        (A + PART, SPECTRUM, "scene"),
+        (A + INCLUDE, "", "scene"),
+        (A + PART, INCLUDE, "scene/parts"),
+        (PART, INCLUDE, "scene"),  # as in 0.4.0; all other cases are as in Mitsuba 3.9
+        (PART + A, MESH, "scene/a"),
+        (PART + MESH, A, "scene"),
+        (PART + '<path value="$dir"/>' + MESH, '<default name="dir" value="b"/>', "scene/b"),
+        ('<default name="dir" value="b"/>' + MESH.replace("a.obj", "$dir/a.obj"), "", "scene/b"),
+    ],
+)
+def test_search_path_precedence(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str, part: str, expected: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for directory in ("common", "scene", "scene/a", "scene/a/c", "scene/b", "scene/parts"):
+        Path(directory).mkdir()
+        for name in ("a.obj", "a.spd", "a.xml"):
+            Path(directory, name).write_text(f"<scene>[{directory}]</scene>")
+    data = make_bundle(write_scene(tmp_path / "scene", body + SENSOR, part))
+    assert f"[{expected}]".encode() in data
+    assert find_differences(read_bundle(data)) in ([], ["spectra are reduced to RGB"])
+
+
+@pytest.mark.parametrize(
+    ("body", "part", "notes"),
+    [
+        (SENSOR + PART, f'<integrator type="moment">{HIDDEN}</integrator>', ["moment"]),
+        (
+            SENSOR + '<default name="outer" value="aov"/>' + PART,
+            f'<integrator type="$outer"><integrator type="moment">{HIDDEN}</integrator></integrator>',
+            ["moment", "aov"],
+        ),
+        (HIDDEN + FILM + PART + SAMPLER, REFERRING_SENSOR, []),
+        (HIDDEN + SENSOR + REFERRING_SENSOR, "", ["2 sensors"]),
+        (HIDDEN + FILM + SAMPLER + '<alias id="s" as="t"/>' + REFERRING_SENSOR.replace('"s"', '"t"'), "", []),
+        (
+            HIDDEN + '<rfilter type="tent" id="r"/>' + PART,
+            SENSOR.replace('<rfilter type="box"/>', '<ref id="r"/>'),
+            ["tent"],
+        ),
+    ],
+)
+def test_wrapped_and_referenced_objects_keep_their_settings(
+    tmp_path: Path, body: str, part: str, notes: list[str]
+) -> None:
+    data = make_bundle(write_scene(tmp_path, body + '<emitter type="constant"/>', part))
+    elements = read_bundle(data)
+    assert read_frame_settings(elements) == {"width": 6, "samples": 3}
+    assert all(word in note for word, note in zip(notes, find_differences(elements), strict=True))
+    scene = tile.load_xml(bundle.prepare(bundle.unpack(io.BytesIO(data), tmp_path / "node"), 2, 2, 16))
+    assert not any(scene.render(TileRect(0, 0, 2, 2), 1, 0)), "the integrator hides the emitter"
+
+
+@pytest.mark.parametrize(("kind", "inner"), [("aov", ""), ("moment", HIDDEN * 2), ("stokes", HIDDEN)])
+def test_wrappers_without_exactly_one_rgb_image_are_rejected(tmp_path: Path, kind: str, inner: str) -> None:
+    scene = write_scene(tmp_path, f'{SENSOR}<integrator type="{kind}">{inner}</integrator>')
+    with pytest.raises(BundleError, match=kind):
+        read_bundle(make_bundle(scene))
+
+
+def test_includes_with_exponentially_many_search_paths_are_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bundle, "MAX_FILES", 50)
+    for level in range(12):
+        body = "".join(f'<path value="{name}"/><include filename="{level + 1}.xml"/>' for name in (".", ".."))
+        (tmp_path / f"{level}.xml").write_text(f"<scene>{body}</scene>")
+    (tmp_path / "12.xml").write_text("<scene/>")
+    with pytest.raises(BundleError, match="more than 50"):
+        make_bundle(tmp_path / "0.xml")
