@@ -24,6 +24,7 @@ from raftd.errors import InvalidRequest
 from raftd.tasks.render import bundle
 from raftd.tasks.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML_BYTES, filename_attribute
 
+ROOT_NAME: Final = "scene.xml"
 UNWRAPPED: Final = "raftctl_unwrapped"
 """The name of an otherwise unused ``<default>`` that records the type of a removed wrapper integrator."""
 _WRAPPERS: Final = frozenset({"aov", "moment"})
@@ -148,7 +149,7 @@ class _Packer:
             name = _archive_name(source, content)
             files[name] = content
             element.set(attribute, name)
-        return files | {bundle.ROOT_NAME: self._rewrite(self._root)}
+        return files | {ROOT_NAME: self._rewrite(self._root)}
 
     def _scan(self, tree: ET.Element, document: Path, paths: _SearchPath, depth: int) -> _SearchPath:
         """Collect a document's parameters, objects and file references, and return its final search path."""
