@@ -204,8 +204,8 @@ def _reject_stale(state: RaftState, message: Message) -> None:
 def _enter_term(state: RaftState, message: Message) -> bool:
     """Advance to a message's higher term, and return whether to handle the message.
 
-    Pre-vote requests and granted pre-votes never change the term. Vote requests are ignored while a leader is active,
-    except during a leadership transfer.
+    Pre-vote requests and granted pre-votes do not change the term here. Vote requests are ignored while a leader is
+    active, except during a leadership transfer.
     """
     if message.term - state.term > MAX_TERM_RISE:
         return False

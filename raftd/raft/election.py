@@ -166,6 +166,8 @@ def handle_request_vote(state: RaftState, message: RequestVote) -> None:
         or (state.vote == NO_NODE and state.leader == NO_NODE)
         or (message.pre_vote and message.term > state.term)
     )
+    if message.pre_vote and message.term == state.term and not state.configuration.is_voter(state.id):
+        may_vote = False  # only a rejection makes the sender adopt this term along with the commit index
     granted = may_vote and state.log.is_up_to_date(message.last_log_index, message.last_log_term)
     # Tell the candidate which of its entries are committed. A voter that grants its vote can omit this: either the
     # candidate wins and commits them itself, or the voter can become leader. A removed node cannot, and may be the only
@@ -206,6 +208,9 @@ def learn_commit(state: RaftState, message: RequestVote | RequestVoteReply) -> N
     """
     log = state.log
     learned = log.matches(message.commit, message.commit_term) and log.commit_to(message.commit)
+    if learned and isinstance(message, RequestVote) and message.term - 1 > state.term:
+        # Adopt the pre-candidate's own term: leaders of earlier terms may conflict with the committed entries.
+        state.become_follower(message.term - 1, NO_NODE, Event.HEARD_LATER_TERM)
     campaigning = state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
     if learned and campaigning and log.has_unapplied_configuration():
         state.become_follower(state.term, NO_NODE, Event.LEARNED_CHANGE)

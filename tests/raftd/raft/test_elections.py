@@ -433,3 +433,18 @@ def test_a_leader_with_a_quorum_ignores_vote_requests_at_every_tick() -> None:
         cluster.tick(1)
         cluster[1].step(vote_request(cluster[1].term + 1, 9, 1))
         assert cluster.leaders() == [1]
+
+
+def test_a_commit_learned_from_a_pre_vote_fences_off_deposed_leaders() -> None:
+    """Figure 8: entry 2 is from term 1 but was committed in term 3, so the leader of term 2 may conflict with it."""
+    peer = voter(1, 1)
+    peer.step(RequestVote(2, 1, 4, 2, 1, pre_vote=True, commit=2, commit_term=1))
+    peer.step(AppendEntries(3, 1, 2, 1, 1, tuple(make_log(1, 2)[1:]), 0))
+    assert (peer.term, peer.commit, peer.terms) == (3, 2, [1, 1])
+
+
+def test_a_granted_pre_vote_reports_no_commit_from_a_later_term() -> None:
+    removed = Peer(1, Configuration((2, 3)), log=make_log(1, 1), hard_state=HardState(3, 0, 2))
+    assert removed.step(RequestVote(2, 1, 3, 2, 1, pre_vote=True)) == [
+        RequestVoteReply(1, 2, 3, granted=False, pre_vote=True, commit=2, commit_term=1)
+    ]
