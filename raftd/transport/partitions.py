@@ -12,6 +12,7 @@ does not start new ones (``peer_client``), and the server aborts those in progre
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -83,7 +84,8 @@ class FaultTable:
             listener()
 
     def _read(self) -> frozenset[Cut]:
-        if self._file is None:
+        # This runs for every message. The file is usually missing, and ``access`` is cheaper than a failed ``open``.
+        if self._file is None or (not self._cuts and not os.access(self._file, os.F_OK)):
             return self._cuts
         try:
             content = _read_cuts_file(self._file)
