@@ -1,4 +1,4 @@
-"""Recent node utilization and *Log* lines for ``status --watch``. Callers supply the time."""
+"""Recent node utilization, finished work and *Log* lines for ``status --watch``. Callers supply the time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from raftctl.client.models import Change
+from raftctl.client.models import Change, Job, Task
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.headline import join_names
@@ -19,6 +19,7 @@ from raftctl.views.style import BUSY_COLOUR, STATE_STYLES
 
 RETENTION_S = 120
 MAX_LINES = 200
+MAX_FINISHED = 10
 PIN_MS = 8_000
 """How long a *Log* line is protected from being displaced by lower-ranked lines."""
 STATUS_TTL_S = 4
@@ -36,6 +37,7 @@ class LogLine(NamedTuple):
     label: str
     style: str
     text: str
+    task: Task | None
 
 
 @dataclass(slots=True)
@@ -68,12 +70,15 @@ class History:
         self.widths: dict[str, Counter[str]] = defaultdict(Counter)
         self._buckets: dict[int, _Bucket] = defaultdict(_Bucket)
         self._lines: dict[int, deque[LogLine]] = defaultdict(lambda: deque(maxlen=MAX_LINES))
+        self._work: dict[str, Task | Job] = {}
         self._sequence = count()
         self._term = 0
 
     def record_view(self, view: ClusterView, now: int) -> None:
-        """Record node utilization and any newly elected leader."""
+        """Record node utilization, finished tasks and any newly elected leader."""
         status, unhealthy = view.status, find_unhealthy(view)
+        self.record_work(*status.recent)
+        self._work = self.select_finished()
         busy = {node.name: node.slots - node.slots_free for node in status.nodes if view.problem is None}
         for second in range(now // 1000, now // 1000 + STATUS_TTL_S):
             self._buckets[second].busy = {**busy, **dict.fromkeys(unhealthy)}
@@ -91,17 +96,19 @@ class History:
             self._log(now, rank, "", f"term {status.term}", "yellow", f"{status.leader} elected{votes}")
 
     def record_change(self, change: Change, now: int) -> None:
-        """Record a change if it affects *Executing* or *Free Nodes*."""
+        """Record a change if it affects *Executing*, *Free Nodes* or *Jobs*."""
         task, kind, node, index = change.task, change.change, change.node, str(change.index)
         if kind.startswith("node_"):
             text = f"{node} is {kind.removeprefix('node_')}: {change.message}".removesuffix(": ")
             self._log(now, CLUSTER, index, "Node", "yellow", text)
+        if task is not None:
+            self.record_work(task)
         if task is None or not node or (attempt := task.last_attempt) is None:
             return
         subject = f"{task.task_id} on {node}"
         if kind == "running":
             suffix = f", attempt {attempt.number}" if attempt.number > 1 else ""
-            self._log(now, ROUTINE, index, "Occupy", BUSY_COLOUR, subject + suffix)
+            self._log(now, ROUTINE, index, "Occupy", BUSY_COLOUR, subject + suffix, task)
         elif kind in ("succeeded", "failed", "cancelled", "retrying"):
             bucket = self._buckets[now // 1000]
             failed = attempt.outcome not in ("succeeded", "cancelled", "withdrawn", "not_started")
@@ -111,16 +118,32 @@ class History:
                 run_ms = min(max(attempt.ended_at_ms - attempt.started_at_ms, 1), 1000)
                 bucket.slot_time_s[node] += run_ms / 1000 * task.slots
             text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {shorten_reason(attempt.reason)}"
+            rank = FAILURE if failed else ROUTINE
             style = "red" if failed else STATE_STYLES.get(attempt.outcome, "")
-            self._log(now, FAILURE if failed else ROUTINE, index, "Vacate", style, text.removesuffix(": "))
+            self._log(now, rank, index, "Vacate", style, text.removesuffix(": "), task)
+
+    def record_work(self, *work: Task | Job) -> None:
+        """Record the current state of jobs and standalone tasks."""
+        for item in work:
+            if isinstance(item, Job):
+                self._work[item.job_id] = item
+            elif not item.job_id:
+                self._work[item.task_id] = item
+
+    def select_finished(self) -> dict[str, Task | Job]:
+        """Return the most recently finished jobs and standalone tasks by id, newest first."""
+        finished = [(item.finished_at_ms, id_) for id_, item in self._work.items() if item.finished_at_ms]
+        return {id_: self._work[id_] for _, id_ in sorted(finished, reverse=True)[:MAX_FINISHED]}
 
     def record_gap(self, now: int) -> None:
         """Record a gap in the change stream."""
         text = "missed some events that are no longer retained"
         self._log(now, CLUSTER, "", "Gap", "yellow", text)
 
-    def _log(self, now: int, rank: int, *cells: str) -> None:
-        self._lines[rank].append(LogLine(next(self._sequence), now, rank, *cells))
+    def _log(
+        self, now: int, rank: int, index: str, label: str, style: str, text: str, task: Task | None = None
+    ) -> None:
+        self._lines[rank].append(LogLine(next(self._sequence), now, rank, index, label, style, text, task))
         self._buckets[now // 1000].line_count += 1
 
     def select_lines(self, rows: int, now: int) -> tuple[list[LogLine], int]:

@@ -8,17 +8,17 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 from rich.text import Text
 
-from raftctl.base.durations import format_elapsed
+from raftctl.base.durations import format_age, format_elapsed
 from raftctl.base.hints import qualify
 from raftctl.base.text import pluralize, sanitize
 from raftctl.client.errors import Unavailable
-from raftctl.client.models import NodeRow, now_ms
+from raftctl.client.models import Job, NodeRow, Task, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import status, style
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.failures import truncate_title
 from raftctl.views.headline import STALE_NOTICE, build_headline
-from raftctl.views.history import RETENTION_S, History
+from raftctl.views.history import RETENTION_S, History, LogLine
 from raftctl.views.occupancy import find_unhealthy, list_warnings
 from raftctl.views.status import Details, Section
 from raftctl.views.tasks import format_next_run
@@ -89,7 +89,8 @@ def render_screen(
     if columns < MIN_COLUMNS or lines < MIN_LINES:
         return [header, _fit(f"Enlarge the terminal to {MIN_COLUMNS}x{MIN_LINES}.", columns)][:lines]
     nodes = status.list_nodes(view)
-    jobs = _render_jobs(view, details, history, columns, now_ms(state.read) + age_ms)
+    cluster_now = now_ms(state.read) + age_ms
+    jobs = _render_jobs(view, details, history, columns, cluster_now)
     rows = allocate_rows(
         lines,
         members=sum(node.is_member for node in nodes),
@@ -126,7 +127,8 @@ def render_screen(
         note = f"{state.pending} pending, {state.succeeded} succeeded, {state.failed} failed{stale}"
         total = len(jobs) + state.job_count - len(state.jobs)
         hint = "" if rows["Log"] else "Log hidden"
-        screen += _draw_panel("Jobs", note, jobs, columns, rows["Jobs"], total, hint)
+        jobs += _render_finished(view, history, max(rows["Jobs"] - total, 0), columns, cluster_now)
+        screen += _draw_panel("Jobs", note, jobs or [Text("none", "dim")], columns, rows["Jobs"], total, hint)
     else:
         screen[1] = _draw_border("╭╮", style.render_heading("Nodes"), columns, "Jobs and Log hidden")
     return screen + (_render_log(history, rows["Log"], columns, now) if rows["Log"] else [])
@@ -194,12 +196,38 @@ def _render_jobs(view: ClusterView, details: Details, history: History, width: i
     for task in status.list_recent_failures(view, now)[:1]:
         title = f"{task.task_id} {truncate_title(task, width // 5)}  "
         body.append(Text.assemble(("Latest failure: ", "dim"), title, (shorten_reason(task.reason), "red")))
-    return body or [Text("none", "dim")]
+    return body
+
+
+def _render_finished(view: ClusterView, history: History, rows: int, width: int, now: int) -> list[Text]:
+    """Render finished jobs and standalone tasks for the spare *Jobs* rows, skipping those that already have a row."""
+    shown = {row.job_id for row in view.status.jobs}
+    shown |= {task.task_id for task in status.list_recent_failures(view, now)[:1]}
+    cells = [
+        (id_, work.title, _render_outcome(work), Text(format_age(work.finished_at_ms, now), "dim"))
+        for id_, work in history.select_finished().items()
+        if id_ not in shown
+    ]
+    section = Section("Finished", dict.fromkeys(("ID", "TASK", "OUTCOME", ">AGE"), True), cells)
+    return _tabulate(section, rows, width, history)[1:]
+
+
+def _render_outcome(work: Task | Job) -> Text:
+    if isinstance(work, Task):
+        return style.colorize(str(work.state))
+    counts = {"succeeded": work.succeeded, "failed": work.failed, "cancelled": work.cancelled}
+    return Text(", ").join(
+        Text(f"{n} {state}", style.STATE_STYLES[state]) for state, n in counts.items() if n
+    )
 
 
 def _render_log(history: History, rows: int, width: int, now: int) -> list[Text]:
+    def describe(line: LogLine) -> Text:
+        title = truncate_title(line.task, width // 2) if line.task else ""
+        return Text.assemble(f"{sanitize(line.text):<{len('t1000 on n1: succeeded')}}  ", (title, "dim"))
+
     lines, rate = history.select_lines(rows, now)
-    cells = [(Text(line.log_index, "dim"), Text(line.label, line.style), line.text) for line in lines]
+    cells = [(Text(line.log_index, "dim"), Text(line.label, line.style), describe(line)) for line in lines]
     section = Section("Log", dict.fromkeys((">INDEX", "WHAT", "NOTE"), True), cells)
     body = _tabulate(section, rows, width, history)
     note = f"sampled from {rate} events/s" if rate > rows else ""

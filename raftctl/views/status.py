@@ -402,7 +402,10 @@ def render_warnings(view: ClusterView) -> list[Text]:
     """Render one line per cluster-wide problem, most severe first."""
     errors = [f"{error.message}; try: {error.hint}" for error in view.different_states.values()]
     errors += [f"{view.lacking_blobs}; try: raftctl doctor"] * bool(view.lacking_blobs)
-    errors += ["; try: ".join(describe_fault(node)) for node in list_nodes(view) if node.fault]
+    if faulty := [node for node in list_nodes(view) if node.fault]:
+        first, names = faulty[0], join_names([node.name for node in faulty])
+        group = f"{names} are unhealthy ({first.name}: {sanitize(first.fault)})", "raftctl doctor"
+        errors.append("; try: ".join(group if faulty[1:] else describe_fault(first)))
     warnings = [format_partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
     return [
         *style.render_log_loss(find_truncated_nodes(view.infos.values())),

@@ -8,6 +8,8 @@ from functools import partial
 import pytest
 from rich.cells import cell_len
 
+from raftctl import Client, Submission
+from raftctl.views.history import MAX_FINISHED
 from tests.e2e.live_screen import LiveScreen, strip_colours, watch_status
 from tests.support import ROOT
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
@@ -129,3 +131,34 @@ def test_lost_workers_among_60_are_named_or_counted(
         since = wait_for(screens, lambda frame: count_nodes(frame, "down") == 22)
         wait_for(screens, lambda frame: "tasks keep running" in frame and " restart" not in frame)
         check_since(screens, since, lambda frame: count_nodes(frame, TROUBLE) >= 22)
+
+
+def test_the_quickstart_shows_a_tile_that_finished_before_the_watch(
+    cluster: ClusterFactory, patient: tuple[str, str]
+) -> None:
+    five = cluster(5, *patient)
+    five.run("submit", "render-tile", "42")
+    five.run("wait", "t1")
+    expected = re.compile(
+        r"Jobs .*\n│ t1 +render-tile 42 +succeeded (?s:.*)"
+        r"Vacate +t1 on (n\d): succeeded +render-tile 42 .*\n.* Occupy +t1 on \1.* render-tile 42 "
+    )
+    for size in SIZES[:2]:
+        with watch_status(five, *size) as screen:
+            wait_for([screen], expected.search)
+        check_layout(screen, 5)
+
+
+def test_live_events_continue_the_history_and_an_old_job_stays_listed(cluster: ClusterFactory) -> None:
+    single = cluster(1)
+    single.submit("noop", "--array", "1-2", "--require", "never=yes")
+    with Client(single.endpoints()) as client:
+        for _ in range(MAX_FINISHED):  # j1 is no longer among the newest jobs
+            client.wait_job(client.submit(Submission("noop", array=range(1))).job_id)
+    with watch_status(single, 120, 50) as screen:
+        wait_for([screen], re.compile(r"j11 +noop +1 succeeded").search)
+        single.run("cancel", "j1")
+        single.submit("noop")
+        wait_for([screen], re.compile(r"(?s)t13 +noop +succeeded.*j1 +noop +2 cancelled.*Vacate +t13").search)
+    events = re.findall(r"(Occupy|Vacate) +t(\d+) ", strip_colours(screen.frames()[-1]))
+    assert events == [(label, str(task)) for task in range(13, 2, -1) for label in ("Vacate", "Occupy")]

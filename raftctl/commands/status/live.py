@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from collections import deque
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -20,19 +21,20 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import Unavailable
-from raftctl.client.models import Change, WatchBatch, now_ms
+from raftctl.client.errors import NotFound, Unavailable
+from raftctl.client.models import Change, Status, WatchBatch, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.commands.status.details import read_details
 from raftctl.commands.status.terminal import AlternateScreen
 from raftctl.views import data
 from raftctl.views import status as views
-from raftctl.views.history import History
+from raftctl.views.history import MAX_FINISHED, History
 from raftctl.views.screen import render_screen
 
 IDLE_POLL_S = 1.0
 MIN_POLL_INTERVAL_S = 0.5
 POLL_TIMEOUT_S = 2.0
+REPLAY_MARGIN = 30  # log entries; usually enough to reach the Occupy of a finished task
 
 
 @dataclass(slots=True)
@@ -103,7 +105,7 @@ async def watch_status(options: GlobalOptions, client: AsyncClient, *, stale: bo
 
 
 async def _stream_changes(client: AsyncClient, state: _WatchState, display: _Display) -> None:
-    async for batch in client.watch():
+    async for batch in client.watch(from_index=await display.replay()):
         display.on_changes(batch)
         state.has_changed.set()
 
@@ -133,6 +135,10 @@ class _Display:
     async def run(self) -> None:
         """Run until the user quits."""
         await asyncio.Event().wait()
+
+    async def replay(self) -> int:
+        """Load recent history, if the display shows any. Return the log index to stream from, or 0 for the next."""
+        return 0
 
     def on_changes(self, batch: WatchBatch) -> None:
         """Handle a batch from the change stream."""
@@ -221,6 +227,20 @@ class _TerminalDisplay(_Display):
         self._history = History()
         self._details = views.Details()
         self._size = screen.console.size
+        self._first_status = asyncio.Future[Status]()
+        self._finished_job_ids = deque[str](maxlen=MAX_FINISHED)
+
+    async def replay(self) -> int:
+        """Replay the node's bounded change feed, starting just before the recently finished tasks."""
+        status = await self._first_status
+        oldest_index = min((task.changed_index for task in status.recent), default=0)
+        first_index = max(oldest_index - REPLAY_MARGIN, 1)
+        last_index = max(status.read.applied_index, 1)
+        async for batch in self._client.watch(from_index=first_index, to_index=last_index):
+            for change in batch.changes:
+                self._history.record_change(change, now=0)  # too old for the sparklines and the event rate
+        self._draw()
+        return last_index + 1
 
     def on_changes(self, batch: WatchBatch) -> None:
         now = now_ms()
@@ -228,12 +248,30 @@ class _TerminalDisplay(_Display):
             self._history.record_gap(now)
         for change in batch.changes:
             self._history.record_change(change, now)
+            if change.change == "job_finished":
+                self._finished_job_ids.append(change.message)
 
     async def on_status(self, lines: list[Text]) -> None:
         if (view := self._state.view) is not None and self._state.problem is None:
             self._history.record_view(view, now_ms())
             self._details = await read_details(self._client, view.status, self._details)
+            if not view.problem:
+                await self._read_jobs(stale=view.stale)
+            if not self._first_status.done():
+                self._first_status.set_result(view.status)
         self._draw()
+
+    async def _read_jobs(self, *, stale: bool) -> None:
+        """Fetch the newest jobs, and any that just finished. The next poll reports an outage."""
+        with suppress(TimeoutError, Unavailable):
+            async with asyncio.timeout(POLL_TIMEOUT_S):
+                async for job in self._client.jobs(limit=MAX_FINISHED, newest_first=True, stale=stale):
+                    self._history.record_work(job)
+                for _ in range(len(self._finished_job_ids)):
+                    with suppress(NotFound):  # already evicted
+                        job = await self._client.job(self._finished_job_ids[0], stale=stale)
+                        self._history.record_work(job)
+                    self._finished_job_ids.popleft()
 
     async def run(self) -> None:
         loop, keys = asyncio.get_running_loop(), asyncio.Queue[bytes]()

@@ -11,7 +11,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.other_tools import find_equivalent
-from raftctl.cli.output import notify
+from raftctl.cli.output import is_interactive, notify, suggest
 from raftctl.cli.suggestions import insert_separator, list_options, suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
@@ -140,6 +140,9 @@ async def submit(
         if args and args[-1] in ("--wait", "--follow"):
             notify(options, f"note: {args[-1]} is passed to the program; to wait, put it before `shell`")
         warn_detached(options, submission, ident)
+    if is_interactive() and not options.for_scripts and not submission.cron:
+        command = f"logs -f {ident}" if kind == "shell" else f"wait {ident} && raftctl result {ident}"
+        suggest(options, f"try: raftctl status --watch\n     raftctl {command}")
 
 
 async def _submit_file(

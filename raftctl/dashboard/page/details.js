@@ -245,6 +245,7 @@ function drawTile(canvas, data) {
   const [x, y, width, height] = [readUint32(28), readUint32(32), readUint32(36), readUint32(40)]
   if (canvas.width !== imageWidth || canvas.height !== imageHeight) {
     Object.assign(canvas, { width: imageWidth, height: imageHeight })
+    canvas.style.maxHeight = `${100 * imageHeight / imageWidth}cqw` // letterboxing would look like missing tiles
   }
   const tile = new ImageData(width, height)
   const linear = new Float32Array(data, HEADER_BYTES, width * height * 3)

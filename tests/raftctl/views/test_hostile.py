@@ -38,15 +38,6 @@ def hostile(value: Any) -> Any:
     return value
 
 
-def hostile_view() -> Any:
-    """Return a hostile cluster view with one unhealthy node. `hostile` alone would give every node a fault."""
-    cluster = hostile(view(stale=True))
-    first, *others = cluster.status.nodes
-    nodes = (first, *(replace(node, fault="") for node in others))
-    infos = {name: replace(info, fault="") for name, info in cluster.infos.items()}
-    return replace(cluster, status=replace(cluster.status, nodes=nodes), infos=infos)
-
-
 TASK = replace(
     task(1, m.TaskState.FAILED, attempt(reason="boom"), reason="boom"),
     name="nap",
@@ -63,7 +54,7 @@ EXPLANATION = Explanation(
 )
 
 VIEWS: dict[str, Callable[[], RenderableType]] = {
-    "status": lambda: status.render_status(hostile_view(), hostile("default"), NOW),
+    "status": lambda: status.render_status(hostile(view(stale=True)), hostile("default"), NOW),
     "task": lambda: tasks.render_task(hostile(TASK), NOW),
     "task line": lambda: tasks.render_row(hostile(TASK), NOW, 200),
     "jobs": lambda: tasks.render_jobs([hostile(JOB)], NOW),

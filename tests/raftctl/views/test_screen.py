@@ -15,7 +15,7 @@ from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.headline import build_headline
 from raftctl.views.history import PIN_MS, History
 from raftctl.views.screen import MIN_LINES, allocate_rows, render_screen
-from raftctl.views.status import Details
+from raftctl.views.status import Details, render_warnings
 from raftctl.views.style import to_ascii
 from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, task, view
 
@@ -171,3 +171,23 @@ def test_failures_and_elections_stay_in_the_log_for_a_while() -> None:
         ("", "term 4", "n3 elected with votes from n1, n2 and n4"),
     ]
     assert [line.log_index for line in history.select_lines(2, NOW + PIN_MS)[0]] == ["499", "498"]
+
+
+def test_finished_tasks_fill_only_the_spare_job_rows() -> None:
+    history = History()
+    for number in (101, 102, 103):
+        history.record_work(replace(task(number, m.TaskState.CANCELLED), finished_at_ms=NOW + number))
+
+    def list_finished(job_count: int) -> list[str]:
+        jobs = view().status.jobs[:job_count]
+        seen = make_view(jobs=jobs, job_count=job_count, pending=0, failures=(), schedules=())
+        return re.findall(r"(t10\d) .* cancelled", "\n".join(render_lines(seen, history=history)))
+
+    assert [list_finished(count) for count in (0, 1, 7)] == [["t103", "t102"], ["t103"], []]
+
+
+def test_unhealthy_nodes_share_one_warning() -> None:
+    nodes = tuple(replace(node_row(f"w{number}"), fault=f"disk {number} hangs") for number in range(60))
+    [warning] = render_warnings(make_view(nodes=nodes))
+    assert "w0, w1 and 58 more" in warning
+    assert "disk 0 hangs" in warning

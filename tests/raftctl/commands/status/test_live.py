@@ -132,3 +132,25 @@ def test_a_command_ends_when_its_reader_does(cluster: ThreadedCluster, words: tu
     with spawn_command(cluster, *words, reads=1) as running:
         assert running.end() == ExitCode.ERROR
         assert (len(running.out), running.err) == (1, [])
+
+
+def test_finished_tasks_are_listed_after_a_snapshot_cleared_the_history(cluster: ThreadedCluster) -> None:
+    cluster.submit(name="earlier")
+    cluster.end("t1")
+    cluster.reset_change_feeds()
+    with spawn_command(cluster, "status", "--watch", terminal=(40, 120)) as watching:
+        assert "succeeded" in watching.line("earlier")
+        cluster.submit()
+        cluster.end("t2")
+        assert "t2 on n1" in watching.line("Vacate")
+        assert not any("Gap" in line for line in watching.out)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("terminal", [None, (24, 80)])
+def test_submit_suggests_watching_only_in_a_terminal(
+    cluster: ThreadedCluster, terminal: tuple[int, int] | None
+) -> None:
+    with spawn_command(cluster, "submit", "noop", terminal=terminal) as submitting:
+        assert submitting.end() == 0
+        assert ("status --watch" in "".join(submitting.out + submitting.err)) == bool(terminal)
