@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import copy
+import operator
 from collections.abc import Callable
 from multiprocessing import get_context
 from typing import Any
@@ -25,7 +26,7 @@ from raftctl.client import memmaps
 
 try:
     import joblib  # type: ignore[import-untyped]  # joblib has no types
-    from joblib.parallel import FallbackToBackend, ParallelBackendBase  # type: ignore[import-untyped]  # the same
+    from joblib import parallel as backends
 except ModuleNotFoundError as missing:
     if missing.name != "joblib":
         raise
@@ -37,9 +38,11 @@ Batch = Callable[[], Any]
 _TARGET_OPTIONS = ("cluster", "address", "token")
 
 
-class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
+class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # type: ignore[misc]  # untyped bases
     """Runs joblib batches on the cluster. Takes the same arguments as `RaftExecutor`."""
 
+    MIN_IDEAL_BATCH_DURATION = 0.5
+    """Batches grow until a round trip takes this many seconds. On a busy cluster, one call exceeds joblib's 0.2."""
     supports_retrieve_callback = True
     default_n_jobs = -1
     parallel: Any = None
@@ -61,7 +64,7 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
             # `Parallel` objects under one `parallel_config` share a backend, but each needs its own executor.
             backend = copy.copy(self)
             backend.parallel = parallel
-            raise FallbackToBackend(backend)
+            raise backends.FallbackToBackend(backend)
         count = self.effective_n_jobs(n_jobs)
         self._options: dict[str, Any] = {
             "max_workers": None if n_jobs == -1 else count,
@@ -71,7 +74,14 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
             **{name: hints[name] for name in ("initializer", "initargs") if name in hints},
         }
         self._start_executor()
+        self.reset_batch_stats()
         return count
+
+    def compute_batch_size(self) -> int:
+        """Batch short calls like joblib's default backend, unless retries, timeouts or resources apply per call."""
+        if self._pool.submitter.allows_chunking and self.parallel.timeout is None:
+            return int(super().compute_batch_size())
+        return 1
 
     def _start_executor(self) -> None:
         self._executor = raftctl.RaftExecutor(**self._options)
@@ -81,6 +91,8 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
         self, func: Batch, callback: Callable[[concurrent.futures.Future[Any]], object] | None = None
     ) -> concurrent.futures.Future[Any]:
         """Schedule a batch and return its future, which is passed to `callback` on completion."""
+        if operator.length_hint(func) > 1:  # a large batch does not imply a large call
+            self._pool.submitter.muted_functions.add(memmaps.joblib_batch.__name__)
         is_local = self._pool.submitter.runtime_env.is_local
         with memmaps.in_calls(is_local=is_local):
             future = self._executor.submit(memmaps.joblib_batch, func, is_local)

@@ -128,6 +128,7 @@ class RaftExecutor(concurrent.futures.Executor):
 
         Args:
             max_workers: the maximum number of concurrent calls. By default, all cluster slots can be used.
+                Omit it unless you need the limit: further calls wait in the client, which slows down short calls.
             mp_context: a ``multiprocessing`` context. With "spawn" or "forkserver", each interpreter imports the main
                 module and looks up its functions and classes by name.
             initializer: called in each interpreter before its first call. A failure breaks the executor.

@@ -74,7 +74,7 @@ class CallSubmitter:
         # assignment.
         self._messages: tuple[PackedEnv | None, dict[str, pb.Submission]] = (None, {})
         self._batch_state = threading.local()  # empty outside `batch`
-        self._warned: set[str] = set()  # function names with a large-call warning
+        self.muted_functions: set[str] = set()  # names that get no further large-call warning
 
     def prepare_map(
         self, fn: Callable[..., Any], rows: Iterator[tuple[Any, ...]]
@@ -166,8 +166,8 @@ class CallSubmitter:
         except Exception as error:  # pickling runs user code, which can raise anything
             futures.fail_call(future, error)
             return Call(future, pb.Submission(), NO_CALL)
-        if pickled.size_bytes > LARGE_CALL_BYTES and message.name not in self._warned:
-            self._warned.add(message.name)
+        if pickled.size_bytes > LARGE_CALL_BYTES and message.name not in self.muted_functions:
+            self.muted_functions.add(message.name)
             log.warning(_LARGE_CALL_WARNING, message.name, pickled.size_bytes / 1_000_000)
         # A multiprocessing manager deletes an object along with its last proxy, which may be an argument.
         refs = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None

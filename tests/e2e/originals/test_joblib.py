@@ -252,3 +252,20 @@ def test_n_jobs_is_a_limit(cluster: Callable[..., ProcessCluster]) -> None:
         print(max(each(work, range(8), pre_dispatch="all")) <= 2)
     """
     LOKY.assert_same(cluster(1, "--slots", "4"), program)
+
+
+@pytest.mark.ci
+def test_short_calls_share_tasks_unless_an_option_applies_per_call(shared_pair: ProcessCluster) -> None:
+    program = """
+        from raftd.tasks.context import current_context
+        raftctl.joblib.RaftBackend.MIN_IDEAL_BATCH_DURATION = 1e6  # every call counts as short, on any machine
+        def count_tasks(values=range(12), **options):
+            return len(set(each(lambda _: current_context().task_id, values, **options)))
+        # Two of these arguments exceed the threshold of the large-call warning, but no single call does.
+        print(count_tasks(bytes(600_000) for _ in range(20)) < 20, count_tasks(timeout=600))
+        for option in ({"retries": 1}, {"limits": {"database": 2}}):
+            with parallel_config(BACKEND, **option):
+                print(count_tasks(), count_tasks(batch_size=6, pre_dispatch="all"))
+    """
+    observed = LOKY.run_on_cluster(shared_pair, program)
+    assert (observed.stdout.splitlines(), observed.stderr) == (["True 12", "12 2", "12 2"], "")
