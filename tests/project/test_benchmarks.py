@@ -52,7 +52,7 @@ def test_the_tables_show_medians_ranges_and_cpu_time(comparison: report.Comparis
         "| etcd | 1.0 ms (0.5 to 2.0) | 5,000 (2,500 to 10,000) | 9,000 (4,500 to 18,000) | 1.50 s (0.75 to 3.00) |"
         " - |" in lines
     )
-    assert "| a call in a loop of `submit` | Ray | - | - | - | 0.500 | 0.250 | 0.750 |" in lines
+    assert "| call in a `submit` loop | Ray | - | - | - | 0.500 | 0.250 | 0.750 |" in lines
     assert "| Versions | Ray 1, etcd 3 |" in lines
 
 

@@ -229,7 +229,7 @@ def compare(
     """Measure all systems in interleaved rounds. A failed round yields an empty result."""
     machine = describe_machine()
     if scale != 1:
-        machine["Scale"] = f"the files have {scale:g} GB, not 1 GB"
+        machine["Scale"] = f"files are {scale:g} GB, not 1 GB"
     results: dict[str, list[dict[str, Any]]] = {name: [] for name in runners}
     for round_index, name in interleave(list(runners), rounds):
         start_s = time.monotonic()
@@ -319,9 +319,9 @@ def describe_machine() -> dict[str, str]:
         "Date": datetime.now(UTC).strftime("%-d %B %Y"),
         "Processor": f"{os.cpu_count()} cores, {model}",
         "Memory": f"{total_kib / 2**20:.0f} GiB",
-        "Disk": f"a write of 4 KiB with fsync takes {percentile(times_ms, 50):.2f} ms "
+        "Disk": f"4 KiB write and fsync: {percentile(times_ms, 50):.2f} ms "
         f"(p99 {percentile(times_ms, 99):.1f} ms)",
-        "Load before": f"{os.getloadavg()[0]:.1f} runnable processes",
+        "Initial load average": f"{os.getloadavg()[0]:.1f}",
         "System": f"Linux {platform.release().partition('-')[0]}, Python {platform.python_version()}",
     }
 

@@ -20,8 +20,8 @@ TITLES = {
     "etcd": "etcd",
     "ray": "Ray",
     "dask": "Dask",
-    "celery": "Celery, fsync each time",
-    "celery-everysec": "Celery, fsync each second",
+    "celery": "Celery, fsync always",
+    "celery-everysec": "Celery, fsync every second",
     "pool": "ProcessPoolExecutor",
     "joblib": "joblib",
     "hyperqueue": "HyperQueue",
@@ -103,8 +103,8 @@ def _format_range(texts: Sequence[str], unit: str = "") -> str:
 
 CALLS = {
     "map": ("`map`, per second", format_rate),
-    "submit": ("Loop of `submit`, per second", format_rate),
-    "batches": ("Batches chosen by hand, per second", format_rate),
+    "submit": ("`submit` loop, per second", format_rate),
+    "batches": ("Manual batches, per second", format_rate),
     "call_ms": ("One call at a time", format_duration),
 }
 SHORT_CALLS = {
@@ -112,27 +112,30 @@ SHORT_CALLS = {
     "half_busy_ms": ("Minimum task duration for 50% utilization", format_duration),
 }
 VALUES = {
-    "argument_ms": ("An argument of 100 MB", format_duration),
-    "result_ms": ("A result of 100 MB", format_duration),
-    "shared_ms": ("One array of 20 MB for 200 calls", format_duration),
-    "values_ms": ("50 calls that take and return 1 MB", format_duration),
+    "argument_ms": ("100 MB argument", format_duration),
+    "result_ms": ("100 MB result", format_duration),
+    "shared_ms": ("20 MB array shared by 200 calls", format_duration),
+    "values_ms": ("50 calls with 1 MB in and out", format_duration),
 }
-FILES = {"in_ms": ("`--in` of 1 GB", format_duration), "out_ms": ("`--out` of 1 GB", format_duration)}
+FILES = {
+    "in_ms": ("1 GB input (`--in`)", format_duration),
+    "out_ms": ("1 GB output (`--out`)", format_duration),
+}
 PROGRAMS = {
     "programs": ("Programs per second", format_rate),
     "array": ("`run --array 1-1000 true`, per second", format_rate),
-    "array_sdk": ("The same with the SDK", format_rate),
+    "array_sdk": ("Same array via the SDK", format_rate),
 }
 COMMITS = {
-    "commit_ms": ("One client", format_duration),
+    "commit_ms": ("Latency, one client", format_duration),
     "commits_64": ("64 callers, per second", format_rate),
     "commits_256": ("256 callers, per second", format_rate),
     "failover_ms": ("Failover, killed leader", format_duration),
-    "silent_ms": ("Failover, silent leader", format_duration),
+    "silent_ms": ("Failover, unresponsive leader", format_duration),
 }
 TABLES: dict[str, Mapping[str, tuple[str, Callable[..., str]]]] = {
     "Python calls": CALLS,
-    "Calls of some milliseconds": SHORT_CALLS,
+    "Task granularity": SHORT_CALLS,
     "Large values": VALUES,
     "Files": FILES,
     "Programs": PROGRAMS,
@@ -141,10 +144,10 @@ TABLES: dict[str, Mapping[str, tuple[str, Callable[..., str]]]] = {
 METRICS = {key: column for columns in TABLES.values() for key, column in columns.items()}
 
 BASELINES = {
-    **dict.fromkeys(VALUES, "the time of a process pool"),
-    **dict.fromkeys(FILES, "the time of `cp` and `sync`"),
-    "array": "the speed of the SDK",
-    "busy": "the ideal speed",
+    **dict.fromkeys(VALUES, "time with a process pool"),
+    **dict.fromkeys(FILES, "time with `cp` and `sync`"),
+    "array": "throughput via the SDK",
+    "busy": "ideal speed",
 }
 """Baseline descriptions for the metrics that are also reported as ratios."""
 
@@ -156,12 +159,12 @@ def render_tables(comparison: Comparison) -> str:
         if comparison.systems(*columns):
             lines += [f"### {title}", "", *_render_metrics(comparison, columns), ""]
     lines += ["### Baselines", "", *_render_baselines(comparison), ""]
-    lines += ["### CPU time", "", *_render_cpu_times(comparison), "", "### Machine", ""]
+    lines += ["### CPU time", "", *_render_cpu_times(comparison), "", "### Microbenchmark environment", ""]
     versions = ", ".join(
         dict.fromkeys(result["version"] for rows in comparison.results.values() for result in rows if result)
     )
     machine = {**comparison.machine, "Versions": versions, "Rounds": str(comparison.rounds)}
-    lines += render_table(["", ""], [[name, value] for name, value in machine.items()])
+    lines += render_table(["Property", "Value"], [[name, value] for name, value in machine.items()])
     return "\n".join(lines)
 
 
@@ -190,7 +193,7 @@ def _render_baselines(comparison: Comparison) -> Iterator[str]:
         ]
         for key, baseline in BASELINES.items()
     ]
-    yield from render_table(["Work", "As a multiple of", *(f">{TITLES[system]}" for system in systems)], rows)
+    yield from render_table(["Benchmark", "Relative to", *(f">{TITLES[system]}" for system in systems)], rows)
 
 
 def _divide_by_baseline(comparison: Comparison, system: str, key: str) -> list[float]:
@@ -226,9 +229,9 @@ def format_spread(values: Sequence[float], formatter: Callable[..., str]) -> str
 
 def _render_cpu_times(comparison: Comparison) -> Iterator[str]:
     workloads = {
-        "submit": "a call in a loop of `submit`",
-        "commit": "a commit, one client",
-        "commits_256": "a commit, 256 callers",
+        "submit": "call in a `submit` loop",
+        "commit": "commit, one client",
+        "commits_256": "commit, 256 callers",
     }
     rows = []
     for workload, title in workloads.items():
@@ -236,7 +239,7 @@ def _render_cpu_times(comparison: Comparison) -> Iterator[str]:
             if cpu_ms := comparison.cpu_ms(system, workload):
                 cells = [f"{cpu_ms[role]:.3f}" if role in cpu_ms else "-" for role in ROLES]
                 rows.append([title, TITLES[system], *cells, f"{sum(cpu_ms.values()):.3f}"])
-    yield from render_table(["Milliseconds of", "System", *(f">{role}" for role in ROLES), ">sum"], rows)
+    yield from render_table(["CPU ms per", "System", *(f">{role}" for role in ROLES), ">total"], rows)
 
 
 def render_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
@@ -267,10 +270,10 @@ def write(comparison: Comparison, docs: Path) -> None:
 
 PANELS = {
     "map": ("Python calls per second with map and default settings (higher is better)", format_rate),
-    "submit": ("Python calls per second in a loop of submit (higher is better)", format_rate),
-    "batches": ("Python calls per second in batches chosen by hand (higher is better)", format_rate),
+    "submit": ("Python calls per second in a submit loop (higher is better)", format_rate),
+    "batches": ("Python calls per second with manual batches (higher is better)", format_rate),
     "call_ms": ("one Python call at a time (lower is better)", format_duration),
-    "argument_ms": ("a Python call with an argument of 100 MB (lower is better)", format_duration),
+    "argument_ms": ("a Python call with a 100 MB argument (lower is better)", format_duration),
     "programs": ("programs per second, three at a time (higher is better)", format_rate),
     "commits_256": ("commits per second, 256 callers (higher is better)", format_rate),
     "commit_ms": ("one commit at a time (lower is better)", format_duration),
