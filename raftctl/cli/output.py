@@ -10,6 +10,7 @@ prevents terminal injection through untrusted strings such as task names.
 from __future__ import annotations
 
 import contextlib
+import locale
 import os
 import select
 import shutil
@@ -182,26 +183,29 @@ class _ProgressLine:
 
     def __init__(self) -> None:
         self._live: Live | None = None
+        self._drawn: object = None
         self.is_suspended = False
 
     def show(self, renderable: RenderableType) -> None:
-        """Update the line, creating it if necessary."""
+        """Redraw the line if it changed, creating it if necessary. A spinner also redraws itself."""
         if self.is_suspended:
             return
-        if self._live is not None:
-            self._live.update(renderable)
-            return
         from rich.live import Live
+        from rich.spinner import Spinner
 
-        self._live = Live(
-            renderable,
-            console=make_console(stderr=True),
-            refresh_per_second=_REFRESHES_PER_S,
-            transient=True,
-            redirect_stdout=False,  # unnecessary, because the line is removed before printing
-            redirect_stderr=False,
-        )
-        self._live.start()
+        if self._live is None:
+            self._drawn = None
+            self._live = Live(
+                console=make_console(stderr=True),
+                auto_refresh=isinstance(renderable, Spinner),
+                refresh_per_second=_REFRESHES_PER_S,
+                transient=True,
+                redirect_stdout=False,  # unnecessary, because the line is removed before printing
+                redirect_stderr=False,
+            )
+            self._live.start()
+        previous, self._drawn = self._drawn, list(self._live.console.render(renderable))
+        self._live.update(renderable, refresh=self._drawn != previous)
 
     def remove(self) -> None:
         """Erase the line and restore the cursor."""
@@ -281,6 +285,19 @@ def stdout_width() -> int:
 def _pipe_width() -> int:
     columns = os.environ.get("COLUMNS", "")
     return min(max(int(columns), 40), UNLIMITED_WIDTH) if columns.isdecimal() else UNLIMITED_WIDTH
+
+
+def supports_images(*, stderr: bool = False) -> bool:
+    """Return whether stdout or stderr is a terminal with colour and Unicode."""
+    if not (sys.stderr if stderr else sys.stdout).isatty():
+        return False
+    console = make_console(stderr=stderr)
+    return console.color_system is not None and not console.no_color and supports_unicode(console)
+
+
+def supports_unicode(console: Console) -> bool:
+    """Return whether both the console and the locale use Unicode. Python writes UTF-8 even in the C locale."""
+    return all(name.lower().startswith("utf") for name in (console.encoding, locale.getencoding()))
 
 
 def is_interactive() -> bool:

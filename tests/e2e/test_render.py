@@ -1,13 +1,18 @@
 """A distributed render matches a single-process one despite a killed leader and a partition."""
 
+import re
+import signal
 import subprocess
 import sys
 from itertools import takewhile
 from pathlib import Path
 
+from tests.e2e.live_screen import strip_colours
+from tests.e2e.render_preview import parse_frames, start_render
 from tests.support import ROOT
 from tests.support.doc_examples import Command, parse_steps, replay_steps
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.terminal import Terminal
 from tests.support.waiting import wait_until
 
 FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64")
@@ -42,6 +47,31 @@ def test_a_picture_is_the_same_after_nodes_were_killed_and_isolated(
     )
     five.run("render", *FRAME, "--assemble", reference, "-o", str(tmp_path / "reference.png"))
     assert (tmp_path / "cluster.png").read_bytes() == (tmp_path / "reference.png").read_bytes()
+
+
+def test_preview_shows_a_killed_nodes_tile_being_taken_over(five: ProcessCluster) -> None:
+    """Both commands attach to one job. Its tiles take minutes, so none finishes before the kill."""
+    args = ("--tiles", "2x1", "--samples", "65536", "--request-id", "preview")
+    with start_render(five, 80, 24, *args) as small, start_render(five, 120, 40, *args) as large:
+
+        def wait_for_label(pattern: str) -> list[str]:
+            def find(terminal: Terminal) -> list[str]:
+                return re.findall(f"▀({pattern})▀", strip_colours([terminal.text()]))
+
+            wait_until(lambda: find(small[1]) and find(large[1]), 120, f"the label {pattern}")
+            return find(small[1])
+
+        victim = wait_for_label(r"n\d")[-1]
+        five.run("kill", victim)
+        wait_for_label(rf"{victim}→n\d")
+        for process, _ in (small, large):
+            process.send_signal(signal.SIGINT)
+            assert process.wait(60) != 0
+    for (_, terminal), size in ((small, (71, 20)), (large, (120, 34))):
+        assert {(frame[0].cell_len, len(frame) - 1) for frame in parse_frames(terminal)} == {size}
+        screen = "".join(terminal.screen())
+        assert "▀" not in screen
+        assert re.search(r"raftctl wait (j\d+) && raftctl result \1 -o render.png", screen)
 
 
 TURNING_CUBE = """<scene version="3.0.0"><default name="angle" value="0"/>

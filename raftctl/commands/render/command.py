@@ -6,17 +6,20 @@ import shlex
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from msgspec.structs import replace
 
+from raftctl import views
 from raftctl.base.durations import format_duration
-from raftctl.base.text import pluralize
+from raftctl.base.identifiers import is_selector
+from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.input_files import read_file
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
@@ -25,20 +28,33 @@ from raftctl.client.errors import TaskFailed, Unavailable
 from raftctl.client.models import Accepted, ArrayRange, AttemptOutcome, Submission, Task, TaskState
 from raftctl.commands.render import image
 from raftctl.commands.render.differences import find_differences, suggest_mitsuba
-from raftctl.commands.render.image import FrameOptions, Tile, TileError
+from raftctl.commands.render.image import Tile, TileError
 from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
 from raftctl.commands.submit.option_values import parse_pair
 from raftctl.commands.submit.send import send
-from raftctl.commands.waiting.messages import post_submit_error, report_detached
+from raftctl.commands.submit.task_options import Detach, Name, Priority
+from raftctl.commands.waiting.messages import (
+    post_submit_error,
+    report_detached,
+    warn_accepted,
+    warn_unschedulable,
+)
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.errors import CliError, UsageError
-from raftd.errors import ExitCode, InvalidRequest
+from raftd.errors import ExitCode, InvalidRequest, RequestIdConflict
+from raftd.tasks.render.frame import FrameSpec, TileRect, parse_frame_args
 
 app = CommandGroup()
 
 DEFAULT_FILE = Path("render.png")
 MAX_CONCURRENT_FETCHES = 4
-FETCH_TIMEOUT_S = 120.0
+RUNNING_COLOUR = (95, 215, 255)
+TAKEOVER_COLOUR = (255, 215, 95)
+SCENE_PIN = "blob:scene"
+"""The file name under which tasks reference the bundle, so that it is not garbage collected after raftctl exits."""
+
+Size = tuple[int | None, int | None, int | None]
+"""A frame's width, height and sample count. None selects the default."""
 
 Scene = Annotated[
     Path | None, typer.Argument(metavar="SCENE.xml", help="A Mitsuba scene. [default: a field of spheres]")
@@ -63,6 +79,9 @@ Samples = Annotated[
 Define = Annotated[
     list[str] | None, typer.Option("--define", "-D", metavar="K=V", help="Set a scene parameter; repeatable.")
 ]
+Assemble = Annotated[
+    Path | None, typer.Option("--assemble", metavar="FILE", help="Assemble the image from this tile file.")
+]
 
 
 @app.command()
@@ -77,17 +96,15 @@ async def render(
     define: Define = None,
     seed: Seed = None,
     request_id: RequestId = "",
-    priority: Annotated[
-        int, typer.Option("--priority", metavar="N", help="Higher priorities start first.")
-    ] = 0,
-    assemble: Annotated[
-        Path | None,
-        typer.Option("--assemble", metavar="FILE", help="Assemble the image from this tile file."),
-    ] = None,
+    priority: Priority = 0,
+    name: Name = "",
+    detach: Detach = False,
+    assemble: Assemble = None,
 ) -> None:
     """Render an image, with one task per tile, and write it to -o FILE (.png or .exr).
 
-    After Ctrl-C the cluster continues to render; the same command with --request-id waits for it again.
+    A colour terminal shows the image filling in. The job is named after the scene file. After Ctrl-C or with -d, the
+    cluster continues to render, and `raftctl result JOB -o FILE` writes the image.
 
     Examples:
       raftctl render --width 800 --height 450 -o spheres.png
@@ -99,60 +116,73 @@ async def render(
     if parameters and scene is None:
         raise UsageError("--define requires SCENE", "raftctl render SCENE.xml -D NAME=VALUE")
     bundle = None if scene is None else _pack_scene(scene, parameters)
-    try:
-        image.check_output(file)
-        grid = image.parse_tiles(tiles)
-    except ValueError as error:
-        raise UsageError(str(error)) from None
-    frame = FrameOptions(width, height, samples, grid, seed)
-    failure_hint = ""
+    image.check_output(file)
+    size, failure_hint = (width, height, samples), ""
     if scene is not None and bundle is not None:
-        frame, failure_hint = _inspect_scene(options, scene, parameters, bundle, frame)
+        size, failure_hint = _inspect_scene(options, scene, parameters, bundle, size)
+        name = name or _default_name(scene)
     if assemble is not None:
         try:
-            image.assemble_file(assemble, file)
+            image.write_image(image.assemble(image.read_tiles(read_file(assemble))), file)
         except TileError as error:
             raise CliError(f"{assemble}: {error}") from None
         output.emit(options, {"output": str(file)}, [str(file)], lambda: str(file))
         return
-    if bundle is not None:
-        digest = (await client.blob_put(bundle)).digest
-        await client.blob_keep(digest)
-        frame = replace(frame, scene=f"blob:{digest}")
+    args, files = [], {}
+    for flag, value in zip(("--width", "--height", "--samples", "--seed"), (*size, seed), strict=True):
+        if value is not None:
+            args += [flag, str(value)]
     try:
-        job = await _submit(options, client, frame, priority, request_id or new_request_id())
-        summary = await _finish_render(options, client, job, file, start_s)
+        frame = parse_frame_args(["--tiles", tiles, *args])
+        if bundle is not None:
+            files[SCENE_PIN] = digest = (await client.blob_put(bundle)).digest
+            await client.blob_keep(digest)
+            args += ["--scene", f"blob:{digest}"]
+        submission = Submission(
+            kind=image.KIND,
+            args=("{}", "--tiles", f"{frame.tiles_x}x{frame.tiles_y}", *args),
+            name=name,
+            files=files,
+            priority=priority,
+            array=ArrayRange(0, frame.tile_count - 1),
+            literal_braces=True,  # scene names and parameters are not templates
+            request_id=request_id or new_request_id(),
+        )
+        job = await _submit(options, client, submission, detach=detach)
+        if detach:
+            output.suggest(options, _suggest_result(job, file))
+            return
+        summary = await _finish_render(options, client, job, frame, file, start_s)
     except (InvalidRequest, TaskFailed) as error:
-        # The cluster validates the frame size, and Mitsuba detects some errors only while rendering.
+        # Tiling limits the frame size, and Mitsuba detects some errors only while rendering.
         error.hint = failure_hint or error.hint
         raise
     output.emit(options, summary, [str(file)], lambda: format_summary(summary))
 
 
 def _inspect_scene(
-    options: GlobalOptions, scene: Path, parameters: Mapping[str, str], bundle: bytes, frame: FrameOptions
-) -> tuple[FrameOptions, str]:
-    """Validate a scene and warn how tiling changes it. Return the sized frame and the `suggest_mitsuba` hint."""
+    options: GlobalOptions, scene: Path, parameters: Mapping[str, str], bundle: bytes, size: Size
+) -> tuple[Size, str]:
+    """Validate a scene and warn how tiling changes it. Return the resolved size and the `suggest_mitsuba` hint."""
     try:
         elements = read_bundle(bundle)
     except BundleError as error:
         raise UsageError(f"{scene}: {error}", suggest_mitsuba(scene, parameters, error.elements)) from None
-    size = _resolve_size(read_frame_settings(elements), frame.width, frame.height, frame.samples)
+    size = _resolve_size(read_frame_settings(elements), size)
     notes, hint = find_differences(elements), suggest_mitsuba(scene, parameters, elements)
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
         notes.append(f"using raftctl's defaults instead of Mitsuba's for: {', '.join(unset)}")
     for note in notes and [*notes, hint]:
         output.suggest(options, f"note: {note}")
-    return FrameOptions(*size, frame.tiles, frame.seed), hint
+    return size, hint
 
 
-def _resolve_size(
-    settings: Mapping[str, int], width: int | None, height: int | None, samples: int | None
-) -> tuple[int | None, int | None, int | None]:
+def _resolve_size(settings: Mapping[str, int], size: Size) -> Size:
     """Return the frame's width, height and sample count. Options override the scene's settings.
 
     If only one dimension is given, the other preserves the scene's aspect ratio.
     """
+    width, height, samples = size
     scene_width, scene_height = settings.get("width"), settings.get("height")
     if scene_width and scene_height and width and not height:
         height = max(1, round(width * scene_height / scene_width))
@@ -174,40 +204,48 @@ def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:
         raise UsageError(str(error) if isinstance(error, UsageError) else message, hint) from None
 
 
+def _default_name(scene: Path) -> str:
+    """Return the scene's file name, adjusted so that it is not mistaken for a placeholder or a selector."""
+    name = sanitize(scene.name).replace("{", "(").replace("}", ")")
+    return f"scene-{name}" if is_selector(name) else name
+
+
 async def _submit(
-    options: GlobalOptions, client: AsyncClient, frame: FrameOptions, priority: int, request_id: str
+    options: GlobalOptions, client: AsyncClient, submission: Submission, *, detach: bool
 ) -> Accepted:
-    """Submit a job array with one task per tile, and print the request id for reattaching."""
-    submission = Submission(
-        kind=image.KIND,
-        args=tuple(frame.array_args()),
-        priority=priority,
-        array=ArrayRange(0, frame.tile_count - 1),
-        literal_braces=True,  # scene names and parameters are not templates
-        request_id=request_id,
-    )
-    [job] = await send(options, client, submission, show_ids=False)
-    continued = " (continued)" if job.duplicate else ""
-    tiles = pluralize(len(job.task_ids), "tile")
-    output.notify(options, f"{job.job_id}{continued}: {frame.size_prefix}{tiles}, request id {request_id}")
+    try:
+        [job] = await send(options, client, submission, show_ids=detach)
+    except RequestIdConflict:  # 0.4.0 submitted the same render without these fields
+        [job] = await send(options, client, replace(submission, name="", files={}), show_ids=detach)
+    if detach:
+        warn_accepted(options, [job])
+        await warn_unschedulable(options, client, [(submission, job.task_ids[0])])
     return job
 
 
+def _suggest_result(job: Accepted, file: Path) -> str:
+    path = shlex.quote(str(file))
+    return f"to write the image: raftctl wait {job.job_id} && raftctl result {job.job_id} -o {path}"
+
+
 async def _finish_render(
-    options: GlobalOptions, client: AsyncClient, job: Accepted, file: Path, start_s: float
+    options: GlobalOptions, client: AsyncClient, job: Accepted, frame: FrameSpec, file: Path, start_s: float
 ) -> dict[str, Any]:
     """Wait for the tiles, write the image to `file`, and return the summary for ``-o json``."""
-    hint = f"run it again with --request-id {job.request_id}"
+    title = f"{job.job_id} (continued)" if job.duplicate else job.job_id
+    output.notify(
+        options, f"{title}: {frame.width}x{frame.height} pixels, {pluralize(frame.tile_count, 'tile')}"
+    )
+    hint = _suggest_result(job, file)
     try:
         # Encoding needs Mitsuba, so overlap its import with rendering.
         (tasks, tiles), _ = await asyncio.gather(
-            _collect_tiles(options, client, job), asyncio.to_thread(image.load_mitsuba)
+            _collect_tiles(options, client, job, frame), asyncio.to_thread(image.load_mitsuba)
         )
-        frame = image.assemble(tiles)
-        await asyncio.to_thread(image.write_image, frame, file)
+        await asyncio.to_thread(image.write_image, image.assemble(tiles), file)
     except asyncio.CancelledError:
         report_detached(options, (job.job_id,))
-        output.notify(options, f"to continue, {hint}")
+        output.suggest(options, hint)
         raise
     except OSError as error:
         raise CliError(post_submit_error(error, job.job_id).message, hint) from error
@@ -220,15 +258,15 @@ async def _finish_render(
         "height": frame.height,
         "tiles": len(tiles),
         "elapsed_ms": round((time.monotonic() - start_s) * 1000),
-        "rendered_again": sum(map(_was_lost, tasks)),
+        "rendered_again": sum(bool(_lost_nodes(task)) for task in tasks),
         "nodes": dict(sorted(Counter(task.attempts[-1].node for task in tasks if task.attempts).items())),
     }
 
 
 async def _collect_tiles(
-    options: GlobalOptions, client: AsyncClient, job: Accepted
+    options: GlobalOptions, client: AsyncClient, job: Accepted, frame: FrameSpec
 ) -> tuple[Sequence[Task], list[Tile]]:
-    """Wait for the job, and return its tasks and their tiles.
+    """Wait for the job, with a preview if possible, and return its tasks and their tiles.
 
     Each tile is fetched as soon as it is ready, so that losing its node later is harmless.
 
@@ -237,18 +275,25 @@ async def _collect_tiles(
     """
     limit = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
     tiles: list[Tile] = []
+    canvas = None
+    if not options.quiet and output.supports_images(stderr=True):
+        canvas = views.canvas.Canvas(TileRect(0, 0, frame.width, frame.height))
 
     async def fetch(task: Task) -> None:
         async with limit:
-            if task.result is not None and task.result.blob is not None:
-                # Use a long timeout, since the node that stores the tile may be restarting.
-                data = await client.blob_get(task.result.blob.digest, timeout=FETCH_TIMEOUT_S)
-            else:
-                data = await client.result(task)
-        try:
-            tiles.append(image.read_tile(data))
-        except TileError as error:
-            raise CliError(f"invalid tile from {task.task_id}: {error}") from None
+            tile = await image.fetch_tile(client, task)
+        if (tile.frame.width, tile.frame.height) != (frame.width, frame.height):
+            raise TileError(f"invalid tile from {task.task_id}: it belongs to another frame")
+        tiles.append(tile)
+        if canvas:
+            canvas.tiles[tile.rect] = tile.pixels
+
+    def on_update(task: Task) -> None:
+        if canvas:
+            rect = frame.tile_rect(task.array_index or 0)
+            canvas.labels.pop(rect, None)
+            if label := _label_tile(task):
+                canvas.labels[rect] = label
 
     def on_ended(task: Task) -> None:
         if task.state is not TaskState.SUCCEEDED:
@@ -260,16 +305,20 @@ async def _collect_tiles(
         fetches.create_task(fetch(task))
 
     try:
-        async with show_progress(options, client, [job.job_id], {}), task_group() as fetches:
+        async with show_progress(options, client, [job.job_id], {}, canvas), task_group() as fetches:
             tasks = await client.wait(
                 job.task_ids,
                 job_id=job.job_id,
                 on_ended=on_ended,
-                on_interruption=partial(output.notify, options),
+                on_update=on_update,
+                # A message would erase the preview during failover. The progress line reports longer outages.
+                on_interruption=None if canvas else partial(output.notify, options),
             )
     except TaskFailed:
         await _cancel_remaining(client, job.job_id)
         raise
+    if canvas:  # the live preview has been erased
+        output.make_console(stderr=True).print(canvas)
     return tasks, tiles
 
 
@@ -284,10 +333,20 @@ async def _cancel_remaining(client: AsyncClient, job_id: str) -> None:
         ) from error
 
 
-def _was_lost(task: Task) -> bool:
-    """Return whether any attempt lost its node or ran out of memory."""
+def _label_tile(task: Task) -> tuple[str, tuple[int, int, int]] | None:
+    """Return a tile's preview label and its colour. A takeover stays labelled, since it may be too brief to notice."""
+    attempt = task.last_attempt
+    is_running = attempt and attempt.outcome is AttemptOutcome.RUNNING and not attempt.reserved
+    node = attempt.node if attempt and (is_running or task.state is TaskState.SUCCEEDED) else "?"
+    if lost := _lost_nodes(task):
+        return f"{lost[-1]}→{node}", TAKEOVER_COLOUR
+    return (node, RUNNING_COLOUR) if is_running else None
+
+
+def _lost_nodes(task: Task) -> list[str]:
+    """Return the node of each attempt that was lost or ran out of memory."""
     lost = (AttemptOutcome.LOST, AttemptOutcome.OUT_OF_MEMORY)
-    return any(attempt.outcome in lost for attempt in task.attempts)
+    return [attempt.node for attempt in task.attempts if attempt.outcome in lost]
 
 
 def format_summary(summary: Mapping[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""Frame options, tile decoding and image encoding for ``raftctl render``.
+"""Tile decoding and image encoding for ``raftctl render`` and ``raftctl result``.
 
 ``raftd.tasks.render.tile`` documents the tile format: a 76-byte header (magic, version, frame size, tile count and
 number, rectangle, frame digest), followed by row-major linear RGB as little-endian float32. raftctl does not import
@@ -9,7 +9,6 @@ Mitsuba is imported only to encode images, as PNG (8-bit sRGB) or OpenEXR (linea
 
 from __future__ import annotations
 
-import re
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -17,18 +16,22 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from raftctl.cli.input_files import read_file
-from raftctl.errors import CliError
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Task
+from raftctl.errors import CliError, UsageError
 from raftd.base.replacing import replacing
 from raftd.tasks.render import INSTALL, PACKAGE
+from raftd.tasks.render.frame import MAX_TILE_COUNT, TileRect
 
+KIND: Final = "render-tile"
 MAGIC: Final = b"RAFTTILE"
 FORMAT_VERSION: Final = 1
 HEADER: Final = struct.Struct("<8s9I32s")
 PIXEL_BYTES: Final = 12
+FETCH_TIMEOUT_S: Final = 120.0  # long, since the node that stores a tile may be restarting
 
 
-class TileError(ValueError):
+class TileError(CliError):
     """The tiles are corrupt or do not form exactly one frame."""
 
 
@@ -37,22 +40,18 @@ class Tile:
     """The decoded result of a render task.
 
     Attributes:
-        frame_width, frame_height: the frame size in pixels.
+        frame: the bounds of the whole frame.
         tile_count: the number of tiles in the frame.
         number: the tile's zero-based index, in row-major order.
-        x, y, width, height: the tile's rectangle in the frame, in pixels.
+        rect: the tile's bounds in the frame.
         frame_digest: identifies the frame; shared by all its tiles.
         pixels: row-major linear RGB, float32.
     """
 
-    frame_width: int
-    frame_height: int
+    frame: TileRect
     tile_count: int
     number: int
-    x: int
-    y: int
-    width: int
-    height: int
+    rect: TileRect
     frame_digest: bytes
     pixels: bytes
 
@@ -64,6 +63,18 @@ class Image:
     width: int
     height: int
     pixels: bytes
+
+
+async def fetch_tile(client: AsyncClient, task: Task) -> Tile:
+    """Download and decode a successful task's tile. Raises like `read_tile`."""
+    if task.result is not None and task.result.blob is not None:
+        data = await client.blob_get(task.result.blob.digest, timeout=FETCH_TIMEOUT_S)
+    else:
+        data = await client.result(task)
+    try:
+        return read_tile(data)
+    except TileError as error:
+        raise TileError(f"invalid tile from {task.task_id}: {error}") from None
 
 
 def read_tile(data: bytes) -> Tile:
@@ -92,29 +103,27 @@ def assemble(tiles: Iterable[Tile]) -> Image:
     Raises:
         TileError: tiles are missing, duplicated or from different frames.
     """
-    rest = iter(tiles)
-    first = next(rest, None)
-    if first is None:
+    tiles = list(tiles)
+    if not tiles:
         raise TileError("there are no tiles")
-    stride = first.frame_width * PIXEL_BYTES
-    pixels = bytearray(stride * first.frame_height)
-    placed: set[int] = set()
-    area = 0
-    for tile in (first, *rest):
-        _check_same_frame(tile, first, placed)
-        placed.add(tile.number)
-        area += tile.width * tile.height
-        row_bytes = tile.width * PIXEL_BYTES
-        for row in range(tile.height):
-            start = (tile.y + row) * stride + tile.x * PIXEL_BYTES
-            pixels[start : start + row_bytes] = tile.pixels[row * row_bytes : (row + 1) * row_bytes]
-    missing = sorted(set(range(first.tile_count)) - placed)
-    if missing:
+    first = tiles[0]
+    numbers: set[int] = set()
+    for tile in tiles:
+        _check_same_frame(tile, first, numbers)
+        numbers.add(tile.number)
+    if missing := sorted(set(range(first.tile_count)) - numbers):
         preview = ", ".join(map(str, missing[:10])) + (", ..." if len(missing) > 10 else "")
         raise TileError(f"{len(missing)} of {first.tile_count} tiles are missing: {preview}")
-    if area != first.frame_width * first.frame_height:
-        raise TileError(f"the tiles cover {area} of {first.frame_width * first.frame_height} pixels")
-    return Image(first.frame_width, first.frame_height, bytes(pixels))
+    width, height = first.frame.width, first.frame.height
+    if (area := sum(tile.rect.width * tile.rect.height for tile in tiles)) != width * height:
+        raise TileError(f"the tiles cover {area} of {width * height} pixels")
+    pixels = bytearray(area * PIXEL_BYTES)
+    for tile in tiles:
+        row_bytes = tile.rect.width * PIXEL_BYTES
+        for row in range(tile.rect.height):
+            start = ((tile.rect.y + row) * width + tile.rect.x) * PIXEL_BYTES
+            pixels[start : start + row_bytes] = tile.pixels[row * row_bytes : (row + 1) * row_bytes]
+    return Image(width, height, bytes(pixels))
 
 
 def _read_at(data: bytes, offset: int) -> tuple[Tile, int]:
@@ -130,118 +139,51 @@ def _read_at(data: bytes, offset: int) -> tuple[Tile, int]:
     end = start + width * height * PIXEL_BYTES
     if end > len(data):
         raise TileError(f"tile {number} is incomplete: {len(data) - start} of {end - start} bytes of pixels")
-    pixels = data[start:end]
-    tile = Tile(frame_width, frame_height, tile_count, number, x, y, width, height, digest, pixels)
-    _check_placement(tile)
-    return tile, end
-
-
-def _check_placement(tile: Tile) -> None:
-    inside = tile.x + tile.width <= tile.frame_width and tile.y + tile.height <= tile.frame_height
-    if not inside or tile.number >= tile.tile_count or not tile.width or not tile.height:
-        raise TileError(f"tile {tile.number} of {tile.tile_count} is outside its frame")
+    is_inside = x < x + width <= frame_width and y < y + height <= frame_height
+    if not is_inside or not number < tile_count <= MAX_TILE_COUNT:
+        raise TileError(f"tile {number} of {tile_count} is outside its frame")
+    frame, rect = TileRect(0, 0, frame_width, frame_height), TileRect(x, y, width, height)
+    return Tile(frame, tile_count, number, rect, digest, data[start:end]), end
 
 
 def _check_same_frame(tile: Tile, first: Tile, placed: set[int]) -> None:
-    shape = (tile.frame_width, tile.frame_height, tile.tile_count, tile.frame_digest)
-    if shape != (first.frame_width, first.frame_height, first.tile_count, first.frame_digest):
+    if (tile.frame, tile.tile_count, tile.frame_digest) != (
+        first.frame,
+        first.tile_count,
+        first.frame_digest,
+    ):
         raise TileError(f"tiles {first.number} and {tile.number} are from different frames")
     if tile.number in placed:
         raise TileError(f"tile {tile.number} appears twice")
-
-
-KIND = "render-tile"
-
-
-@dataclass(frozen=True, slots=True)
-class FrameOptions:
-    """Render settings for a frame. None selects the cluster default.
-
-    Attributes:
-        width, height: the frame size in pixels.
-        samples: camera rays per pixel.
-        tiles: the tile grid, as (columns, rows).
-        seed: the random seed for the scene and the noise.
-        scene: ``spheres``, or ``blob:DIGEST`` for an uploaded bundle.
-    """
-
-    width: int | None = None
-    height: int | None = None
-    samples: int | None = None
-    tiles: tuple[int, int] = (8, 8)
-    seed: int | None = None
-    scene: str | None = None
-
-    @property
-    def tile_count(self) -> int:
-        """The number of tiles, and therefore of tasks."""
-        return self.tiles[0] * self.tiles[1]
-
-    @property
-    def size_prefix(self) -> str:
-        """A message prefix such as ``"640x360 pixels, "``; empty for the default size."""
-        return f"{self.width}x{self.height} pixels, " if self.width and self.height else ""
-
-    def array_args(self) -> list[str]:
-        """Return the job array's arguments. The cluster expands ``{}`` to the tile number."""
-        args = ["{}", "--tiles", f"{self.tiles[0]}x{self.tiles[1]}"]
-        for name in ("width", "height", "samples", "seed", "scene"):
-            value = getattr(self, name)
-            if value is not None:
-                args += [f"--{name}", str(value)]
-        return args
-
-
-def parse_tiles(text: str) -> tuple[int, int]:
-    """Parse COLUMNSxROWS, such as ``8x8``. Raises ValueError if it is malformed."""
-    match = re.fullmatch(r"(?ai)(0*[1-9]\d*)x(0*[1-9]\d*)", text)
-    if match is None:
-        raise ValueError(f"invalid tiles {text!r}: expected COLUMNSxROWS, like 8x8")
-    return int(match[1]), int(match[2])
-
-
-SUFFIXES: Final = (".png", ".exr")
 
 
 def check_output(path: Path) -> None:
     """Validate the output path before rendering starts.
 
     Raises:
-        ValueError: the suffix is not .png or .exr, or the directory does not exist.
+        UsageError: the suffix is not .png or .exr, or the directory does not exist.
         OSError: the path is relative and the working directory was deleted.
         CliError: Mitsuba is not installed.
     """
     if find_spec(PACKAGE) is None:
         raise CliError(f"images require {PACKAGE}, which is not installed", INSTALL)
-    if path.suffix.lower() not in SUFFIXES:
-        raise ValueError(f"{path.name}: an image must end in .png or .exr")
+    if path.suffix.lower() not in (".png", ".exr"):
+        raise UsageError(f"{path.name}: an image must end in .png or .exr")
     if not path.absolute().parent.is_dir():
-        raise ValueError(f"{path.parent}: no such directory")
+        raise UsageError(f"{path.parent}: no such directory")
 
 
 def write_image(image: Image, path: Path) -> None:
     """Atomically write an image as PNG or EXR, depending on the suffix.
 
     Raises:
-        ValueError: see `check_output`.
+        UsageError: see `check_output`.
         OSError: the file cannot be written.
     """
     check_output(path)
     data = encode_png(image) if path.suffix.lower() == ".png" else encode_exr(image)
     with replacing(path) as file:
         file.write(data)
-
-
-def assemble_file(tiles: Path, path: Path) -> None:
-    """Assemble a tile file (see `read_tiles`) and write the image to `path`.
-
-    Raises:
-        TileError: the tiles do not form exactly one frame.
-        ValueError: see `check_output`.
-        OSError: a file cannot be read or written.
-    """
-    check_output(path)
-    write_image(assemble(read_tiles(read_file(tiles))), path)
 
 
 def encode_png(image: Image) -> bytes:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import locale
 import os
 import signal
 import sys
@@ -69,7 +68,7 @@ class AlternateScreen:
             self.console.print(renderable)
         lines = capture.get().splitlines()[: size[1]]
         # With LC_ALL=C, Python writes UTF-8 even if the terminal does not support it.
-        if not all(name.lower().startswith("utf") for name in (self.console.encoding, locale.getencoding())):
+        if not output.supports_unicode(self.console):
             lines = list(map(to_ascii, lines))
         lines += [""] * (size[1] - len(lines))
         previous = self._lines if size == self._size else []

@@ -25,7 +25,13 @@ from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.send import submit_and_wait, submit_detached
 from raftctl.commands.submit.shell_values import build_shell_argv, format_shell_line
 from raftctl.commands.submit.submission import build_submission
-from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, path_option, with_task_options
+from raftctl.commands.submit.task_options import (
+    Detach,
+    TaskCommand,
+    TaskOptions,
+    path_option,
+    with_task_options,
+)
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import UsageError
@@ -40,7 +46,6 @@ Program = Annotated[
 Args = Annotated[
     list[str] | None, typer.Argument(metavar="ARGS", help="Passed to the program, even -d, -o and --help.")
 ]
-Detach = Annotated[bool, typer.Option("--detach", "-d", help="Run in the background and print the id.")]
 Into = Annotated[str, path_option("--into", "DIR", "Download --out files to DIR (default: .).")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the commands without submitting them.")]
 Resume = Annotated[

@@ -68,10 +68,15 @@ def path_option(name: str, metavar: str, text: str) -> Any:
     return typer.Option(name, metavar=metavar, help=text, show_default=False, parser=os.path.expanduser)
 
 
+Detach = Annotated[bool, typer.Option("--detach", "-d", help="Run in the background and print the id.")]
+Name = Annotated[str, _option("--name", "NAME", "A name to use in place of the id.")]
+Priority = Annotated[int, _option("--priority", "N", "Higher values start first (default: 0).")]
+
+
 class TaskOptions(Record, kw_only=True):
     """Parsed task options. Each ``Annotated`` field declares a command-line option."""
 
-    name: Annotated[str, _option("--name", "NAME", "A name to use in place of the id.")] = ""
+    name: Name = ""
     slots: Annotated[
         int,
         typer.Option(
@@ -178,7 +183,7 @@ class TaskOptions(Record, kw_only=True):
         str | None,
         _option("--project", "DIR", "Run in a copy of this Python project (uv.lock or requirements.txt)."),
     ] = None
-    priority: Annotated[int, _option("--priority", "N", "Higher values start first (default: 0).")] = 0
+    priority: Priority = 0
     delay: Annotated[str, _option("--delay", "10s", "Wait at least this long before starting.")] = ""
     cron: Annotated[
         str | None, _option("--cron", "'30 2 * * *'", "Run on a schedule: minute hour day month weekday.")

@@ -20,9 +20,10 @@ from raftctl.client.errors import JobNotFound, RaftdError, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_hidden, reject_schedule
+from raftctl.commands.render import image
 from raftctl.commands.task import listing
 from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused
-from raftctl.commands.task.results import print_results, save_outputs
+from raftctl.commands.task.results import print_results, save_image, save_outputs
 from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_each, read_tasks
 from raftctl.commands.waiting.follow import follow_tasks
 from raftctl.commands.waiting.messages import format_submitted
@@ -145,6 +146,7 @@ async def result(
     If some tasks have not succeeded, print the results of the others, and exit with code 5.
     With -o FILE, write the result of one task to a file. With --into on a running job, download the files of its
     finished tasks, and exit with code 1.
+    A colour terminal shows render tiles as an image, and -o FILE.png or FILE.exr assembles a job's tiles.
 
     Examples:
       raftctl result last
@@ -154,6 +156,14 @@ async def result(
     task_ids = await resolve_ids(client, ids, IdKind.TASKS)
     tasks = await read_tasks(client, task_ids)
     reject_hidden(*tasks)
+    if (
+        options.output_file
+        and not into
+        and len(task_ids) > 1
+        and all(task.kind == image.KIND for task in tasks)
+    ):
+        await save_image(options, client, tasks, len(task_ids), options.output_file)
+        return
     for task in tasks:
         reject_schedule(task)
         if not task.state.terminal and not into:

@@ -1,8 +1,12 @@
 """Printing and saving task results and output files, for ``raftctl result``."""
 
 import pickle
+import re
 import sys
+from collections import Counter
 from collections.abc import Sequence
+from functools import partial
+from itertools import groupby
 from pathlib import Path
 
 from raftctl import views
@@ -13,10 +17,14 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskFailed
 from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.pickling import load_plain
-from raftctl.commands.render.image import MAGIC, SUFFIXES, Image, read_tile, write_image
+from raftctl.commands.render import image
 from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import CliError, UsageError, attach_filename
+
+_IMAGE_SUFFIX = (
+    r"\.(a?png|avif|bmp|exr|gif|hdr|hei[cf]|ico|jfif|jp2|jpe?g|jxl|p[abfgnp]m|psd|rgbe|svg|tga|tiff?|webp)"
+)
 
 
 async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task]) -> None:
@@ -32,7 +40,7 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
         )
     # For a single failed task, let `client.result` raise with the failure reason.
     readable = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
-    results = {}
+    results, tiles = {}, []
     async for task, content in read_each(readable, client.result):
         with interrupts.interruptible():  # writing may block on a slow reader
             if options.for_scripts:
@@ -41,8 +49,14 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
                 with attach_filename(file):
                     _write_result(content, file)
                 output.notify(options, f"wrote {file.stat().st_size} bytes to {file}")
+            elif content.startswith(image.MAGIC) and output.supports_images():
+                tiles.append(image.read_tile(content))
             else:
                 _print_result(task.task_id, content)
+    for (frame, _), group in groupby(tiles, lambda tile: (tile.frame, tile.frame_digest)):
+        canvas = views.canvas.Canvas(tiles[0].rect if len(tasks) == 1 else frame)
+        canvas.tiles = {tile.rect: tile.pixels for tile in group}
+        output.make_console().print(canvas)
     if options.for_scripts:
         values = [{"task_id": task.task_id, "result": results.get(task.task_id)} for task in tasks]
         with interrupts.interruptible():
@@ -50,11 +64,33 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
     _raise_if_failed(tasks, "no result, because only successful tasks have one")
 
 
+async def save_image(
+    options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task], total: int, file: Path
+) -> None:
+    """Assemble the tiles of `total` tasks, of which `tasks` still have a record. Write nothing if any is missing."""
+    image.check_output(file)
+    missing = [task for task in tasks if task.state is not TaskState.SUCCEEDED]
+    counts = Counter(str(task.state) for task in missing) + Counter(
+        {"deleted or not created yet": total - len(tasks)}
+    )
+    if counts:
+        reasons = ", ".join(f"{count} {state}" for state, count in counts.items())
+        message = f"{file} was not written: missing {counts.total()} of {total} tiles ({reasons})"
+        if failed := next((task for task in missing if task.state.terminal), None):
+            target = f"{failed.job_id} --failed" if failed.job_id else failed.task_id
+            raise TaskFailed(message, f"raftctl retry {target}")
+        hint = f"raftctl wait {missing[0].job_id or missing[0].task_id}" if missing else "render it again"
+        raise CliError(message, hint)
+    frame = image.assemble([tile async for _, tile in read_each(tasks, partial(image.fetch_tile, client))])
+    image.write_image(frame, file)
+    output.emit(options, {"output": str(file)}, [str(file)], lambda: f"{file}: {frame.width}x{frame.height}")
+
+
 def _write_result(content: bytes, file: Path) -> None:
-    """Write a result to a file. A render tile is converted to an image if the suffix is .png or .exr."""
-    if content.startswith(MAGIC) and file.suffix.lower() in SUFFIXES:
-        tile = read_tile(content)
-        write_image(Image(tile.width, tile.height, tile.pixels), file)
+    """Write a result to a file. If that has an image suffix, a render tile is converted or rejected."""
+    if content.startswith(image.MAGIC) and re.fullmatch(_IMAGE_SUFFIX, file.suffix.lower()):
+        tile = image.read_tile(content)
+        image.write_image(image.Image(tile.rect.width, tile.rect.height, tile.pixels), file)
     else:
         file.write_bytes(content)
 
@@ -71,7 +107,8 @@ def _print_result(task_id: str, content: bytes) -> None:
             ) from error
         return
     if sys.stdout.isatty() and b"\0" in content:
-        raise CliError(f"the result of {task_id} is binary ({len(content)} bytes)", "-o FILE")
+        hint = "-o FILE.png" if content.startswith(image.MAGIC) else "-o FILE"
+        raise CliError(f"the result of {task_id} is binary ({len(content)} bytes)", hint)
     output.write_output(content)
     if sys.stdout.isatty() and content and not content.endswith(b"\n"):
         output.write_data("\n")

@@ -38,9 +38,13 @@ ProgressPoller = Callable[[], Awaitable["RenderableType"]]
 
 @asynccontextmanager
 async def show_progress(
-    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
+    options: GlobalOptions,
+    client: AsyncClient,
+    ids: Sequence[str],
+    finished: Mapping[str, Task | Job],
+    header: RenderableType | None = None,
 ) -> AsyncIterator[None]:
-    """Display progress for the duration of the block. The caller keeps `finished` up to date."""
+    """Display the progress line, below any `header`, during the block. The caller keeps `finished` up to date."""
     with output.live_line(options) as show:
         if show is None:
             async with background_task(watch_for_pause(options, client, ids, finished)):
@@ -48,7 +52,7 @@ async def show_progress(
             return
         is_single = len(ids) == 1 and not is_job(ids[0])
         poll = partial(_poll_task, client, ids[0]) if is_single else _make_poller(client, ids, finished)
-        async with background_task(_refresh_loop(poll, show)):
+        async with background_task(_refresh_loop(poll, show, header)):
             yield
 
 
@@ -138,18 +142,22 @@ async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
     return line.append(f", {row.message}" if row.message else "")
 
 
-async def _refresh_loop(poll: ProgressPoller, show: Callable[[RenderableType], None]) -> None:
+async def _refresh_loop(
+    poll: ProgressPoller, show: Callable[[RenderableType], None], header: RenderableType | None = None
+) -> None:
+    from rich.console import Group
     from rich.text import Text
 
     last_reply_s = time.monotonic()
     while True:
         try:
-            show(await poll())
+            line = await poll()
             last_reply_s = time.monotonic()
         except Unavailable as error:
             outage = format_rough_duration(time.monotonic() - last_reply_s)
             message = f"no response for {outage}: {error.message}"
-            show(Text(message, style="yellow", no_wrap=True, overflow="ellipsis"))
+            line = Text(message, style="yellow", no_wrap=True, overflow="ellipsis")
         except RaftdError:
             return  # the command itself reports the same error
+        show(Group(header, line) if header else line)
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -332,7 +332,8 @@ def test_render_collects_its_tiles_through_a_change_of_leader(
     shell: Shell, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "picture.exr"
-    words = ("render", "--tiles", "2x1", "-o", str(file), "-o", "json", "--request-id", "frame")
+    frame = ("--width", "4", "--height", "2", "--tiles", "2x1")
+    words = ("render", *frame, "-o", str(file), "-o", "json", "--request-id", "frame")
     cluster.start_worker("w1")
     rendering = BackgroundCommand(shell, *words)
     cluster.start("t1", on="w1")

@@ -17,7 +17,6 @@ from raftctl.commands.render.image import (
     Tile,
     TileError,
     assemble,
-    assemble_file,
     check_output,
     encode_exr,
     encode_png,
@@ -25,8 +24,10 @@ from raftctl.commands.render.image import (
     read_tiles,
     write_image,
 )
+from raftctl.errors import UsageError
 from raftd.tasks.render.frame import FrameSpec
 from tests.raftctl.commands.render.tiles import pixel, tile_bytes
+from tests.raftctl.harness.shell import Shell
 
 
 def make_tiles(frame: FrameSpec) -> list[Tile]:
@@ -76,7 +77,7 @@ def test_damaged_tiles_are_refused() -> None:
 def test_tiles_that_do_not_form_a_frame_are_refused() -> None:
     tiles = make_tiles(FRAME)
     other = read_tile(tile_bytes(FrameSpec(11, 7, 3, 2, seed=2), 1))
-    moved = replace(tiles[1], number=0, x=0)
+    moved = replace(tiles[1], number=0)
     for given_tiles, message in (
         ([], "there are no tiles"),
         (tiles[:3] + tiles[4:], "1 of 6 tiles are missing: 3"),
@@ -169,10 +170,10 @@ def test_a_file_is_written_atomically(tmp_path: Path) -> None:
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["OUT.EXR", "out.png"]
 
 
-def test_a_file_of_tiles_becomes_a_picture(tmp_path: Path) -> None:
+def test_a_file_of_tiles_becomes_a_picture(shell: Shell, tmp_path: Path) -> None:
     tiles = tmp_path / "reference.tiles"
     tiles.write_bytes(b"".join(tile_bytes(FRAME, number) for number in (5, 0, 3, 1, 2, 4)))
-    assemble_file(tiles, tmp_path / "out.png")
+    shell("render", "--assemble", str(tiles), "-o", str(tmp_path / "out.png"))
     assert (tmp_path / "out.png").read_bytes() == encode_png(assemble(make_tiles(FRAME)))
 
 
@@ -185,5 +186,5 @@ def test_a_file_of_tiles_becomes_a_picture(tmp_path: Path) -> None:
     ],
 )
 def test_an_invalid_output_path_is_refused_before_rendering(tmp_path: Path, name: str, message: str) -> None:
-    with pytest.raises(ValueError, match=message):
+    with pytest.raises(UsageError, match=message):
         check_output(tmp_path / name)

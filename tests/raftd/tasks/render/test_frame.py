@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.commands.render.image import FrameOptions, parse_tiles
 from raftd.errors import InvalidArguments
 from raftd.tasks.render.frame import (
     MAX_TILE_PIXELS,
@@ -166,23 +165,3 @@ def test_the_check_at_submission_does_not_import_the_renderer() -> None:
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
-
-
-def test_raftctl_and_the_kind_agree_on_the_arguments() -> None:
-    options = FrameOptions(64, 36, 9, (4, 2), 7, f"blob:{DIGEST}")
-    requests = [
-        parse_args([arg.replace("{}", str(tile)) for arg in options.array_args()])
-        for tile in range(options.tile_count)
-    ]
-    frame = FrameSpec(64, 36, 4, 2, 9, 7, f"blob:{DIGEST}")
-    assert requests == [TileRequest(frame, tile) for tile in range(8)]
-    plain = [arg.replace("{}", "63") for arg in FrameOptions().array_args()]
-    assert parse_args(plain) == TileRequest(FrameSpec(), 63)
-    assert FrameOptions().tile_count == FrameSpec().tile_count
-
-
-@pytest.mark.parametrize("text", ["8", "x8", "8x", "8x8x8", "-1x8", "0x8", "a x b", "\u0664x8"])
-def test_raftctl_refuses_a_malformed_grid(text: str) -> None:
-    assert parse_tiles("8X4") == (8, 4)
-    with pytest.raises(ValueError, match="COLUMNSxROWS"):
-        parse_tiles(text)

@@ -1,0 +1,139 @@
+"""Detached renders, the preview, and tiles in ``raftctl result``."""
+
+import shlex
+from pathlib import Path
+
+import pytest
+from rich.text import Text
+
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from raftd.tasks.render.frame import FrameSpec
+from tests.raftctl.commands.render.tiles import tile_bytes
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
+from tests.support.terminal import on_terminal
+from tests.support.waiting import wait_until
+
+FRAME = FrameSpec(16, 2, 2, 1)
+ARGS = ("--tiles", "2x1", "--width", "16", "--height", "2")
+RENDER = ("render", *ARGS, "--request-id", "frame")
+SCENE = '<scene version="3.0.0"><integrator type="path"/><sensor type="perspective"/></scene>'
+
+
+@pytest.fixture(autouse=True)
+def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr("locale.getencoding", lambda: "UTF-8")
+
+
+def finish(cluster: ThreadedCluster, *numbers: int) -> None:
+    for number in numbers:
+        cluster.end(f"t{number + 1}", blob=tile_bytes(FRAME, number))
+
+
+def test_detach_hint_writes_the_same_image_as_render(shell: Shell, cluster: ThreadedCluster) -> None:
+    hint = shell(*RENDER, "-d", "-o", "it's a.png").err
+    finish(cluster, 1, 0)
+    for command in hint[hint.index("raftctl wait") :].split("&&"):
+        assert shell(*shlex.split(command)[1:]).code == 0
+    assert shell(*RENDER).code == 0
+    assert Path("it's a.png").read_bytes() == Path("render.png").read_bytes()
+
+
+def test_result_writes_nothing_while_tiles_are_missing(shell: Shell, cluster: ThreadedCluster) -> None:
+    def assert_missing(code: ExitCode, text: str) -> None:
+        result = shell("result", "j1", "-o", "a.png")
+        assert (result.code, Path("a.png").exists()) == (code, False)
+        assert "1 of 2 tiles" in result.err
+        assert text in result.err
+
+    shell(*RENDER, "-d")
+    finish(cluster, 0)
+    assert_missing(ExitCode.ERROR, "raftctl wait j1")
+    cluster.end("t2", pb.TASK_STATE_FAILED, reason="no light")
+    assert_missing(ExitCode.TASK_FAILED, "raftctl retry j1 --failed")
+    shell("retry", "j1", "--failed")
+    cluster.end("t3", blob=tile_bytes(FRAME, 1))
+    assert shell("result", "j1", "-o", "b.png").code == 0
+    assert shell("task", "purge", "t1").code == 0
+    assert_missing(ExitCode.ERROR, "deleted")
+
+
+def test_a_tile_rejects_only_unsupported_image_suffixes(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell(*RENDER, "-d")
+    finish(cluster, 0)
+    cluster.end("t2", blob=b"no tile")
+    assert shell("result", "t1", "-o", "a.JPG").code == ExitCode.USAGE
+    assert not Path("a.JPG").exists()
+    shell("result", "t1", "-o", "a.bin")
+    shell("result", "t2", "-o", "b.jpg")
+    assert (Path("a.bin").read_bytes(), Path("b.jpg").read_bytes()) == (tile_bytes(FRAME, 0), b"no tile")
+
+
+@pytest.mark.parametrize(
+    ("file", "name"),
+    [("a,b c.xml", "a,b c.xml"), ("last", "scene-last"), ("{}", "()"), ("a\n.xml", r"a\n.xml")],
+)
+def test_job_is_named_after_the_scene(shell: Shell, tmp_path: Path, file: str, name: str) -> None:
+    Path(file).write_text(SCENE)
+    shell("render", str(tmp_path / file), *ARGS, "-d")
+    shell("render", file, *ARGS, "-d", "--name", "other")
+    assert [shell("job", "info", job, "-o", "json").value["job_id"] for job in (name, "other")] == [
+        "j1",
+        "j2",
+    ]
+
+
+def test_a_detached_job_references_its_scene(shell: Shell, cluster: ThreadedCluster) -> None:
+    Path("a.xml").write_text(SCENE)
+    shell(*RENDER, "a.xml", "-d")
+    assert len(cluster.blobs) == 1
+    assert shell("blob", "list", "--unused", "-o", "json").value == []
+
+
+def test_request_id_resumes_an_unnamed_job_as_submitted_by_0_4_0(shell: Shell) -> None:
+    shell(*RENDER, "-d")
+    assert shell(*RENDER, "-d", "--name", "a.xml", "-q").out == "j1\n"
+    assert shell(*RENDER, "-d", "--seed", "9").code != 0
+
+
+def test_preview_labels_follow_a_takeover(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def wait_for_label(label: str) -> None:
+        wait_until(lambda: f"▀{label}▀" in Text.from_ansi(terminal.text().replace("\r", "")), 20, label)
+
+    cluster.start_worker("w1")
+    with on_terminal(monkeypatch) as terminal:
+        command = BackgroundCommand(shell, *RENDER)
+        cluster.start("t1", on="w1")
+        wait_for_label("w1")
+        cluster.lose("w1")
+        wait_for_label("w1→?")
+        finish(cluster, 0, 1)
+        assert command.result().code == 0
+    assert [line.strip("▀") for line in terminal.screen() if "▀" in line] == ["", "", "w1→n1", "", ""]
+
+
+@pytest.mark.parametrize("args", [RENDER, ("result", "t1"), ("result", "j1")])
+def test_images_need_colour_and_unicode(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, args: tuple[str, ...]
+) -> None:
+    def draws(*flags: str, encoding: str = "UTF-8", **variables: str) -> bool:
+        with monkeypatch.context() as patch, on_terminal(patch) as terminal:
+            patch.setattr("locale.getencoding", lambda: encoding)
+            for name, value in variables.items():
+                patch.setenv(name, value)
+            shell(*args, *flags)
+        return "▀" in terminal.text()
+
+    shell(*RENDER, "-d")
+    finish(cluster, 0, 1)
+    assert draws()
+    assert not draws(NO_COLOR="1")
+    assert not draws(TERM="dumb")
+    assert not draws(encoding="ISO-8859-1")
+    assert draws("-q") == (args != RENDER)
