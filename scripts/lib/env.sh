@@ -8,31 +8,6 @@ cd "$root"
 
 EXIT_SKIPPED=77 # exit status of a nightly check that cannot run on this machine
 
-# Print the newest supported Python. Each candidate is run, because it may be a shim for an uninstalled version.
-find_python() {
-    local name
-    for name in ${PYTHON:-} python3.14 python3.13 python3.12 python3.11 python3 python; do
-        if "$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then
-            command -v "$name"
-            return
-        fi
-    done
-}
-
-# suggest_install PACKAGES: print the command that installs these Debian packages.
-suggest_install() {
-    local sudo=""
-    [ "$(id -u)" = 0 ] || sudo="sudo "
-    log "try:"
-    if command -v apt-get >/dev/null 2>&1; then
-        log "    ${sudo}apt-get install -y $1"
-    elif command -v brew >/dev/null 2>&1; then
-        log "    brew install python@3.13"
-    else
-        log "    install these packages (Debian names): $1"
-    fi
-}
-
 # Report all missing system packages, and exit if there are any.
 check_prerequisites() {
     local version packages=""

@@ -60,10 +60,10 @@ PYTHON_FILES = (
 )
 
 LICENCES = f"""\
-The folder pyodide/ has unchanged files of Pyodide {PYODIDE}, under the Mozilla Public License 2.0.
+pyodide/ contains unmodified files from Pyodide {PYODIDE}, under the Mozilla Public License 2.0.
     Licence: https://www.mozilla.org/MPL/2.0/
     Source:  https://github.com/pyodide/pyodide
-They contain Python and the runtime of Emscripten, under their own licences.
+They contain Python and the Emscripten runtime, under their own licences.
     https://docs.python.org/3/license.html
     https://github.com/emscripten-core/emscripten/blob/main/LICENSE
 
@@ -209,7 +209,7 @@ def main() -> None:
             f"cannot build the lab in {directory}: {error}", "--build with a directory that you can write to"
         )
     if options.build:
-        print(f"The lab is in {directory}. Copy this folder to any web server.")
+        print(f"The lab is in {directory}. Copy this directory to any web server.")
     else:
         serve(directory, options.port)
 

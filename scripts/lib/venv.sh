@@ -1,9 +1,34 @@
-# Creates virtual environments without ever touching one that somebody else made. Sourced by env.sh.
+# Creates virtual environments without ever touching one that somebody else made. Sourced by env.sh and scripts/lab.
 #
 # A directory belongs to the scripts if it contains a file named `stamp`. That file is created first and never removed.
 # It stays empty until the installation has succeeded, so an interrupted run is detected and starts over.
 
 log() { printf '%s\n' "$*" >&2; }
+
+# Print the newest supported Python. Each candidate is run, because it may be a shim for an uninstalled version.
+find_python() {
+    local name
+    for name in ${PYTHON:-} python3.14 python3.13 python3.12 python3.11 python3 python; do
+        if "$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then
+            command -v "$name"
+            return
+        fi
+    done
+}
+
+# suggest_install PACKAGES: print the command that installs these Debian packages.
+suggest_install() {
+    local sudo=""
+    [ "$(id -u)" = 0 ] || sudo="sudo "
+    log "try:"
+    if command -v apt-get >/dev/null 2>&1; then
+        log "    ${sudo}apt-get install -y $1"
+    elif command -v brew >/dev/null 2>&1; then
+        log "    brew install python@3.13"
+    else
+        log "    install these packages (Debian names): $1"
+    fi
+}
 
 # is_foreign PATH: succeed unless the path is missing, an empty directory, or a directory that the scripts created.
 is_foreign() {

@@ -2,6 +2,7 @@
 
 import hashlib
 import io
+import shutil
 import socket
 import subprocess
 import sys
@@ -60,3 +61,12 @@ def test_another_site_is_not_overwritten(tmp_path: Path) -> None:
 def test_a_port_in_use_names_the_option(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(SystemExit, match="--port 0"):
         lab.serve(tmp_path, taken.getsockname()[1])
+
+
+def test_script_does_not_install_the_development_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.copytree(lab.ROOT / "scripts", tmp_path / "scripts")
+    monkeypatch.setenv("PYTHON", sys.executable)
+    assert "--build" in subprocess.check_output([tmp_path / "scripts" / "lab", "--help"], text=True)
+    assert not (tmp_path / ".venv").exists()
