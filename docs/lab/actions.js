@@ -1,12 +1,12 @@
-/** Draws the buttons for the chosen node or message. `run` sends a command to the engine. */
+/** Draws the buttons for the selected node or message. `run` sends a command to the engine. */
 
 import { byId, create, renderList, setText } from './dashboard/dom.js'
-import { isCut, nameOf } from './stage.js'
+import { isCut, messageTitle } from './stage.js'
 
 const NODE_IDS = [1, 2, 3, 4, 5, 6, 7]
 
-function askForGroup(frame, chosen, run) {
-  const boxes = frame.nodes.map(({ id }) => create('input', { type: 'checkbox', value: id, checked: id === chosen }))
+function showPartitionDialog(frame, selected, run) {
+  const boxes = frame.nodes.map(({ id }) => create('input', { type: 'checkbox', value: id, checked: id === selected }))
   byId('group-nodes').replaceChildren(...boxes.map(box => create('label', {}, box, `S${box.value}`)))
   byId('isolate').onclick = () => {
     const group = boxes.filter(box => box.checked).map(box => box.value)
@@ -25,7 +25,7 @@ export function drawNodeActions(frame, node, run) {
   }
   setText(byId('crash'), isDown ? 'Restart' : 'Crash')
   byId('crash').onclick = () => run(`${isDown ? 'restart' : 'crash'} ${node.id}`)
-  byId('show-group').onclick = () => askForGroup(frame, node.id, run)
+  byId('show-group').onclick = () => showPartitionDialog(frame, node.id, run)
   byId('heal').onclick = () => run('heal')
 
   const others = frame.nodes.map(({ id }) => id).filter(id => id !== node.id)
@@ -37,14 +37,14 @@ export function drawNodeActions(frame, node, run) {
   renderList(byId('members'), NODE_IDS, String, () => create('button'), (button, id) => {
     const isMember = node.voters.includes(id)
     setText(button, `${isMember ? '−' : '+'}${id}`)
-    button.title = button.ariaLabel = `${isMember ? 'Remove' : 'Add'} the member S${id}`
+    button.title = button.ariaLabel = `${isMember ? 'Remove' : 'Add'} server S${id}`
     button.disabled = isDown
     button.onclick = () => run(`change ${node.id} ${isMember ? '-' : '+'}${id}`)
   })
 }
 
 export function drawMessageActions(frame, message, run) {
-  setText(byId('message-name'), nameOf(message).replace(' ', '\n'))
+  setText(byId('message-name'), messageTitle(message).replace(' ', '\n'))
   const fields = Object.entries(message.fields)
   byId('fields').replaceChildren(...fields.flatMap(([name, value]) => [create('dt', {}, name), create('dd', {}, value)]))
   for (const command of ['arrive', 'drop']) {

@@ -1,4 +1,4 @@
-"""Reads the nodes, the messages and the oracle of a cluster, for a frame."""
+"""Converts a cluster's nodes, messages and safety violations to the types in ``schema``."""
 
 import re
 from collections.abc import Iterable
@@ -6,7 +6,7 @@ from functools import cache
 
 from msgspec.structs import asdict
 
-from docs.lab.shapes import LogEntry, Node, Packet, Property
+from docs.lab.schema import LogEntry, Node, Packet, Property
 from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
 from raftd.raft.types import Entry, EntryType, Role
 from tests.raftd.raft.oracle import PROPERTIES
@@ -24,49 +24,52 @@ PAPER_NAMES = {
     "success": "success",
     "match_index": "matchIndex",
 }
-# For each property: its meaning, and its proof. {0} and {1} are the first nodes of the oracle's violation.
-TEXTS = {
-    "OneLeaderPerTerm": ("A term has at most one leader.", "S{0} and S{1} were elected in the same term."),
+# Each property's definition and violation message. {0} and {1} are the first nodes that the oracle reports.
+PROPERTY_TEXTS = {
+    "OneLeaderPerTerm": (
+        "At most one leader can be elected in a given term.",
+        "S{0} and S{1} were elected in the same term.",
+    ),
     "LeaderAppendOnly": (
-        "A leader never replaces or deletes its own entries.",
-        "The leader S{0} has removed its entry {index}.",
+        "A leader never overwrites or deletes entries in its log.",
+        "Leader S{0} removed entry {index} from its log.",
     ),
     "LogMatching": (
-        "If two logs have an entry with the same index and term, they are equal up to it.",
-        "S{0} and another node got entry {index} with the same term, but their logs differed.",
+        "If two logs contain an entry with the same index and term, they are identical up to that index.",
+        "S{0} and another server stored entry {index} with the same term, but their logs differed.",
     ),
     "LeaderComplete": (
-        "Every later leader has each committed entry.",
-        "S{0} became leader without the committed entry {index}.",
+        "A committed entry is present in the logs of the leaders of all higher terms.",
+        "S{0} became leader without committed entry {index}.",
     ),
     "SameApply": (
-        "All nodes apply the same entry at an index.",
-        "At index {index}, S{0} has applied another entry than was applied there before.",
+        "No two servers apply different entries at the same index.",
+        "S{0} applied an entry at index {index}, where a different entry had already been applied.",
     ),
     "ReadFresh": (
-        "A read sees every entry that was committed before it began.",
-        "S{0} has answered a read without the committed entry {index}.",
+        "A read reflects every entry that was committed before it began.",
+        "S{0} served a stale read that missed committed entry {index}.",
     ),
 }
 
 
 @cache
-def entry_of(entry: Entry) -> LogEntry:
+def describe_entry(entry: Entry) -> LogEntry:
     """Describe an entry."""
     text = entry.data.decode()
     if entry.type is EntryType.CONF_CHANGE:
         text = text.replace("+", "Add S").replace("~", "Add learner S").replace("-", "Remove S")
-        return LogEntry(entry.index, entry.term, "members", text or "End the joint configuration")
+        return LogEntry(entry.index, entry.term, "members", text or "Leave joint consensus")
     if not text:
         return LogEntry(entry.index, entry.term, "no-op", "no-op")
-    known = re.fullmatch(r"(Occupy|Vacate) \S+ \S+", text)
-    return LogEntry(entry.index, entry.term, known[1].lower() if known else "other", text)
+    command = re.fullmatch(r"(Occupy|Vacate) \S+ \S+", text)
+    return LogEntry(entry.index, entry.term, command[1].lower() if command else "other", text)
 
 
-def tables_of(entries: Iterable[Entry]) -> tuple[dict[str, str], list[str]]:
-    """Return the tables Executing and Free Nodes after these entries."""
+def apply_entries(entries: Iterable[Entry]) -> tuple[dict[str, str], list[str]]:
+    """Return the Executing and Free Nodes tables that result from applying these entries."""
     executing = {}
-    for entry in map(entry_of, entries):
+    for entry in map(describe_entry, entries):
         if entry.kind == "occupy":
             _, task, worker = entry.text.split()
             executing[task] = worker
@@ -75,13 +78,13 @@ def tables_of(entries: Iterable[Entry]) -> tuple[dict[str, str], list[str]]:
     return executing, [worker for worker in WORKERS if worker not in executing.values()]
 
 
-def node_of(peer: Peer) -> Node:
-    """Describe a node. The lab's disks write at once, so the disk has the whole log."""
+def describe_node(peer: Peer) -> Node:
+    """Describe a node. Writes are synchronous in the lab, so the disk holds the entire log."""
     state = peer.raw.state
-    leads = peer.is_up and peer.role is Role.LEADER
-    followers = list(state.tracker.peers()) if leads else []
-    elapsed = state.heartbeat_elapsed if leads else min(state.election_elapsed, state.election_timeout)
-    executing, free = tables_of(peer.applied)
+    is_leader = peer.is_up and peer.role is Role.LEADER
+    followers = list(state.tracker.peers()) if is_leader else []
+    has_timer = peer.is_up and not is_leader and peer.configuration.is_voter(peer.id)
+    executing, free = apply_entries(peer.applied)
     return Node(
         id=peer.id,
         role=peer.role.value if peer.is_up else "down",
@@ -89,11 +92,10 @@ def node_of(peer: Peer) -> Node:
         vote=state.vote,
         votes=[node for node, granted in state.tracker.votes.items() if granted and peer.is_up],
         voters=list(peer.configuration.all_voters()),
-        elapsed=elapsed if peer.is_up else 0,
-        timeout=peer.config.heartbeat_ticks if leads else state.election_timeout,
+        ticks_left=max(state.election_timeout - state.election_elapsed, 0) if has_timer else None,
         commit=peer.commit,
         snapshot=peer.disk.entries.base_index,
-        log=[entry_of(entry) for entry in peer.disk.entries.held],
+        log=[describe_entry(entry) for entry in peer.disk.entries.held],
         next={node: progress.next_index for node, progress in followers},
         match={node: progress.match_index for node, progress in followers},
         executing=executing,
@@ -101,10 +103,10 @@ def node_of(peer: Peer) -> Node:
     )
 
 
-def packet_of(number: int, message: Message) -> Packet:
+def describe_message(number: int, message: Message) -> Packet:
     """Describe a message."""
     values = asdict(message)
-    entries = [entry_of(entry) for entry in values.get("entries", ())]
+    entries = [describe_entry(entry) for entry in values.get("entries", ())]
     fields = {"term": str(message.term)}
     if isinstance(message, RequestVote | AppendEntries | InstallSnapshot):
         fields["candidateId" if isinstance(message, RequestVote) else "leaderId"] = f"S{message.sender}"
@@ -118,16 +120,16 @@ def packet_of(number: int, message: Message) -> Packet:
     return Packet(number, message.sender, message.receiver, message_type(message), ok, entries, fields)
 
 
-def properties_of(cluster: RecordingCluster) -> list[Property]:
-    """Return what the oracle has found out about each property."""
+def describe_properties(cluster: RecordingCluster) -> list[Property]:
+    """Return the oracle's verdict on each safety property."""
     properties = []
     for key, name in PROPERTIES.items():
-        meaning, proof = TEXTS[key]
-        shown = Property(name, meaning, "", [], [])
+        meaning, template = PROPERTY_TEXTS[key]
+        verdict = Property(name, meaning, "", [], [])
         if violation := cluster.oracle.violations.get(key):
-            shown.proof = proof.format(*violation.nodes, index=max(violation.entries, default=0))
-            shown.nodes = sorted(set(violation.nodes))
+            verdict.violation = template.format(*violation.nodes, index=max(violation.entries, default=0))
+            verdict.nodes = sorted(set(violation.nodes))
             held = (entry for peer in cluster.peers.values() for entry in peer.disk.entries.held)
-            shown.entries = sorted({(e.index, e.term) for e in held if e.index in violation.entries})
-        properties.append(shown)
+            verdict.entries = sorted({(e.index, e.term) for e in held if e.index in violation.entries})
+        properties.append(verdict)
     return properties

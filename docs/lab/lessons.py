@@ -1,10 +1,11 @@
-"""The lessons, and the rules that a student can switch off.
+"""The lessons, and the safety rules that a student can disable.
 
-A lesson is a scenario (see ``tests.raftd.raft.scenario``) in ``scenarios/``. Its first three comments are its title,
-its question and its answer. Each later comment is the narration of the commands below it. The commands before the
-first narration only prepare the cluster, so the lab does not show their steps.
+A lesson is a scenario (see ``tests.raftd.raft.scenario``) in ``scenarios/``. Its first three comments are the title,
+question and answer. Each later comment narrates the commands below it. Commands before the first narration set up the
+cluster and are not shown.
 
-The solution of a rule is a lesson with the name of that rule. Its file shows the effects with the rule switched on.
+Each rule has a solution: a lesson of the same name that violates a safety property. The transcript in its file is
+recorded with the rule enabled.
 """
 
 from itertools import groupby
@@ -14,16 +15,16 @@ from msgspec import Struct
 
 from tests.raftd.raft.scenario import command_lines
 
-FOLDER = Path(__file__).parent / "scenarios"
+SCENARIO_DIR = Path(__file__).parent / "scenarios"
 
 
 class Rule(Struct):
-    """A rule of Raft that can be switched off."""
+    """A Raft safety rule that can be disabled."""
 
     name: str
     title: str
     mutant: str  # the name of its patch in ``tests.verification.mutants``
-    breaks: str  # the property that its solution breaks: a key of ``tests.raftd.raft.oracle.PROPERTIES``
+    violates: str  # the property that its solution violates: a key of ``tests.raftd.raft.oracle.PROPERTIES``
 
 
 class Lesson(Struct):
@@ -33,7 +34,7 @@ class Lesson(Struct):
     title: str
     question: str
     answer: str
-    off: list[str]  # the rules that are switched off; only a solution has one
+    off: list[str]  # disabled rules; only a solution has one
     setup: list[str]
     commands: list[str]
     narrations: list[str]  # one for each command
@@ -45,20 +46,20 @@ RULES = {
         Rule(
             "compare-logs", "Compare logs before voting", "vote without comparing the logs", "LeaderComplete"
         ),
-        Rule("vote-once", "Vote once in a term", "vote twice in a term", "OneLeaderPerTerm"),
+        Rule("vote-once", "Vote once per term", "vote twice in a term", "OneLeaderPerTerm"),
         Rule(
             "own-term",
-            "Commit only entries of the own term",
+            "Commit only current-term entries",
             "commit entries of earlier terms by counting",
             "LeaderComplete",
         ),
-        Rule("confirm-reads", "Confirm a read", "confirm reads without a quorum", "ReadFresh"),
+        Rule("confirm-reads", "Confirm leadership for reads", "confirm reads without a quorum", "ReadFresh"),
     )
 }
 
 
 def parse(name: str, text: str) -> Lesson:
-    """Return the lesson in the text of a scenario."""
+    """Parse a scenario as a lesson."""
     comments: list[str] = []
     commands: list[list[str]] = []
     for is_comment, lines in groupby(command_lines(text), key=lambda line: line.startswith("#")):
@@ -81,7 +82,7 @@ def parse(name: str, text: str) -> Lesson:
 
 
 LESSONS = {
-    name: parse(name, (FOLDER / f"{name}.txt").read_text(encoding="utf-8"))
+    name: parse(name, (SCENARIO_DIR / f"{name}.txt").read_text(encoding="utf-8"))
     for name in ("election", "split-vote", "cut-off", "figure-7", "figure-8", "snapshot", "members", *RULES)
 }
-"""The lessons in the order of a course, and then the solutions."""
+"""The lessons in course order, followed by the solutions."""

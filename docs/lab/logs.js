@@ -1,14 +1,15 @@
-/** Draws one row for each node: its log, the leader's indexes for it, and the tables that its entries give. */
+/** Draws one row per server: its log, the leader's nextIndex and matchIndex for it, and its state worker. */
 
 import { byId, create } from './dashboard/dom.js'
 
 const MIN_COLUMNS = 4
-const WIDE_COLUMNS = 7 // longer logs have room only for the terms
+const WIDE_COLUMNS = 7 // longer logs show only each entry's term
+const TERM_COLOURS = 8 // defined in style.css
 
-export const termColour = term => term ? `term-${(term - 1) % 5}` : ''
+export const termColour = term => term ? `term-${(term - 1) % TERM_COLOURS}` : ''
 export const classes = conditions => Object.keys(conditions).filter(name => conditions[name]).join(' ')
 
-/** Return the leader with the highest term. A leader that is cut off does not know that it was replaced. */
+/** Return the leader with the highest term. A partitioned leader may not know that it has been deposed. */
 export function newestLeader(frame) {
   return frame.nodes.filter(node => node.role === 'leader').sort((a, b) => b.term - a.term)[0]
 }
@@ -17,7 +18,7 @@ const row = (tag, texts) => create('tr', {}, ...texts.map(text => create(tag, { 
 
 function entryBox(frame, node, { index, term, text }) {
   const committed = index <= node.commit
-  const evidence = frame.properties.some(({ entries }) => entries.some(one => one[0] === index && one[1] === term))
+  const evidence = frame.properties.some(({ entries }) => entries.some(id => id[0] === index && id[1] === term))
   const className = `entry ${termColour(term)} ${classes({ committed, evidence })}`
   const title = `${text} on S${node.id}: index ${index}, term ${term}${committed ? ', committed' : ''}`
   return create('div', { className, title }, create('b', {}, term), create('span', {}, text.replace(' ', '\n')))
@@ -38,25 +39,25 @@ function logRow(frame, node, leader, indexes) {
 }
 
 function tablesRow(node, leader) {
-  const executing = Object.entries(node.executing).map(([task, machine]) => `${task}:${machine}`)
+  const executing = Object.entries(node.executing).map(([task, worker]) => `${task}:${worker}`)
   const indexes = [leader?.next[node.id] ?? '', leader?.match[node.id] ?? '']
   return row('td', [...indexes, executing.join(' ') || '–', node.free.join(' ') || '–'])
 }
 
-/** Draw the logs. The indexes are those of the chosen node if it leads, and otherwise of the newest leader. */
-export function drawLogs(frame, chosen) {
-  const leader = chosen.role === 'leader' ? chosen : newestLeader(frame)
+/** Draw the logs. nextIndex and matchIndex come from the selected server if it is a leader, else the newest one. */
+export function drawLogs(frame, selected) {
+  const leader = selected.role === 'leader' ? selected : newestLeader(frame)
   const length = Math.max(MIN_COLUMNS, ...frame.nodes.map(node => node.snapshot + node.log.length))
   const indexes = Array.from({ length }, (_, position) => position + 1)
   const logs = byId('logs')
   const width = logs.offsetWidth
-  const known = new Set([...logs.querySelectorAll('.entry')].map(box => box.title))
+  const previous = new Set([...logs.querySelectorAll('.entry')].map(box => box.title))
   logs.className = classes({ short: length === MIN_COLUMNS, long: length > WIDE_COLUMNS })
   logs.style.setProperty('--columns', length)
   const rows = frame.nodes.map(node => logRow(frame, node, leader, indexes))
-  logs.replaceChildren(row('th', ['entry', ...indexes.map(index => `#${index}`)]), ...rows)
-  for (const box of logs.querySelectorAll('.entry')) box.classList.toggle('changed', !known.has(box.title))
+  logs.replaceChildren(row('th', ['index', ...indexes.map(index => `#${index}`)]), ...rows)
+  for (const box of logs.querySelectorAll('.entry')) box.classList.toggle('changed', !previous.has(box.title))
   if (logs.offsetWidth > width) byId('log-window').scrollLeft = logs.offsetWidth
-  const head = row('th', ['next', 'match', 'Executing', 'Free Nodes'])
+  const head = row('th', ['nextIndex', 'matchIndex', 'Executing', 'Free Nodes'])
   byId('tables').replaceChildren(head, ...frame.nodes.map(node => tablesRow(node, leader)))
 }

@@ -1,51 +1,53 @@
-/** Sends the student's clicks and keys to the engine, and draws its answers (see shapes.py). */
+/** Forwards user input to the engine and draws the resulting view (see schema.py). */
 
 import { drawMessageActions, drawNodeActions } from './actions.js'
-import { byId, setText } from './dashboard/dom.js'
-import { drawLesson, drawProperties, drawRules, listLessons, notify } from './lesson.js'
+import { byId, create, setText } from './dashboard/dom.js'
+import { drawHistory, drawLesson, drawProperties, drawRules, listLessons, notify } from './lesson.js'
 import { drawLogs, newestLeader } from './logs.js'
 import { loadLab } from './python.js'
-import { drawLinks, drawMessages, drawNodes } from './stage.js'
+import { drawLinks, drawMessages, drawNodes, drawWorkers } from './stage.js'
 
 const STEP_MS = 1200 // at the normal speed
-const ADDRESS_DELAY_MS = 300 // browsers refuse more frequent changes of the address
+const FRAGMENT_DELAY_MS = 300 // browsers rate-limit history.replaceState
 
 const lab = await loadLab()
 const { lessons, rules } = JSON.parse(lab.catalogue())
 let view
-let chosen = {} // the ids of a node and of a message
+let selected = {} // node and message ids
 let playTimer = null
-let addressTimer = null
+let fragmentTimer = null
 
-const ask = (name, argument = '') => JSON.parse(lab.call(name, String(argument)))
+const request = (name, argument = '') => JSON.parse(lab.call(name, String(argument)))
 const stepMs = () => STEP_MS / 2 ** byId('speed').value
-const countBroken = () => view.frame.properties.filter(property => property.proof).length
+const countViolations = () => view.frame.properties.filter(property => property.violation).length
 
 function call(name, argument) {
-  view = ask(name, argument)
+  view = request(name, argument)
   notify(view.error)
   draw()
-  clearTimeout(addressTimer)
-  if (name === 'open') return // keep a wrong address, so that it can be corrected
-  addressTimer = setTimeout(() => history.replaceState(null, '', `#${view.address}`), ADDRESS_DELAY_MS)
+  clearTimeout(fragmentTimer)
+  if (name === 'open') return // keep an invalid URL so that it can be corrected
+  fragmentTimer = setTimeout(() => history.replaceState(null, '', `#${view.fragment}`), FRAGMENT_DELAY_MS)
 }
 
 function draw() {
   const { frame } = view
-  const node = frame.nodes.find(({ id }) => id === chosen.node) ?? newestLeader(frame) ?? frame.nodes[0]
-  const message = [...frame.messages, frame.message].find(one => one && one.id === chosen.message)
+  const node = frame.nodes.find(({ id }) => id === selected.node) ?? newestLeader(frame) ?? frame.nodes[0]
+  const message = [...frame.messages, frame.message].find(packet => packet && packet.id === selected.message)
   const run = command => {
-    chosen = { node: message ? chosen.node : node.id }
+    selected = { node: message ? selected.node : node.id }
     call('do', command)
   }
   drawStep(frame)
-  drawLesson(view, lessons.find(lesson => lesson.name === view.lesson))
+  drawLesson(view, lessons)
+  drawHistory(view)
   drawRules(view, rules, off => call('off', off))
   drawProperties(frame)
   drawLogs(frame, node)
+  drawWorkers(node)
   drawLinks(frame)
-  drawNodes(frame, message ? null : node.id, chooseNode)
-  drawMessages(frame, chosen.message, chooseMessage, Math.min(stepMs(), STEP_MS) / 3)
+  drawNodes(frame, message ? null : node.id, selectNode)
+  drawMessages(frame, selected.message, selectMessage, Math.min(stepMs(), STEP_MS) / 3)
   byId('node-actions').hidden = Boolean(message)
   byId('message-actions').hidden = !message
   if (message) drawMessageActions(frame, message, run)
@@ -61,14 +63,14 @@ function drawStep(frame) {
   byId('show-code').disabled = !frame.function
 }
 
-function chooseNode(node) {
-  chosen = { node }
+function selectNode(node) {
+  selected = { node }
   draw()
 }
 
-function chooseMessage(message) {
+function selectMessage(message) {
   pause()
-  chosen.message = message
+  selected.message = message
   draw()
 }
 
@@ -80,7 +82,9 @@ function showDialog(id) {
 function showCode() {
   const { file, line, source } = view.frame.function
   setText(byId('code-name'), `${file}, line ${line}`)
-  setText(byId('source'), source)
+  const lines = source.trimEnd().split('\n').map((text, offset) =>
+    create(view.frame.executed_lines.includes(line + offset) ? 'mark' : 'span', {}, `${text}\n`))
+  byId('source').replaceChildren(...lines)
   showDialog('code')
 }
 
@@ -90,21 +94,21 @@ function pause() {
   setText(byId('play'), 'Play')
 }
 
-/** Take steps until `isDone` returns true, the lesson ends, or a property breaks. */
+/** Step until `isDone` returns true, the lesson ends, or a property is violated. */
 function play(isDone) {
-  const broken = countBroken()
+  const violated = countViolations()
   pause()
   call('next')
-  if (view.error || view.finished || countBroken() > broken || isDone()) return
+  if (view.error || view.finished || countViolations() > violated || isDone()) return
   playTimer = setTimeout(play, stepMs(), isDone)
   setText(byId('play'), 'Pause')
 }
 
-/** Return whether the next step has another narration. */
+/** Return whether the next step starts a new part of the narration. */
 function endsNarration() {
   if (view.position === view.length) return true
-  const { narration } = ask('go', view.position + 1)
-  ask('go', view.position)
+  const { narration } = request('go', view.position + 1)
+  request('go', view.position)
   return narration !== view.narration
 }
 
@@ -113,8 +117,8 @@ function move(name, argument) {
   call(name, argument)
 }
 
-function openAddress() {
-  chosen = {}
+function openFragment() {
+  selected = {}
   move('open', location.hash.slice(1))
   byId('break').open = !view.lesson
 }
@@ -124,9 +128,13 @@ const clicks = {
   next: () => move('next'),
   play: () => playTimer ? pause() : play(() => false),
   continue: () => play(endsNarration),
+  resume: () => {
+    move('resume')
+    byId(view.finished ? 'next-lesson' : 'continue').focus()
+  },
   'show-code': showCode,
-  'show-message': () => chooseMessage(view.frame.message.id),
-  'close-message': () => chooseNode(chosen.node),
+  'show-message': () => selectMessage(view.frame.message.id),
+  'close-message': () => selectNode(selected.node),
   'show-lessons': () => showDialog('lessons'),
   'show-help': () => showDialog('help'),
 }
@@ -143,7 +151,7 @@ const keys = {
 function pressKey(event) {
   if (event.ctrlKey || event.altKey || event.metaKey || document.querySelector('dialog[open]')) return
   if (event.target === byId('speed') && event.key.length > 1) return
-  if (/^[1-9]$/.test(event.key)) chooseNode(Number(event.key))
+  if (/^[1-9]$/.test(event.key)) selectNode(Number(event.key))
   if (!keys[event.key]) return
   event.preventDefault()
   notify('')
@@ -153,9 +161,9 @@ function pressKey(event) {
 for (const id in clicks) byId(id).onclick = clicks[id]
 byId('position').oninput = event => move('go', event.target.value)
 addEventListener('keydown', pressKey)
-addEventListener('hashchange', openAddress)
-addEventListener('error', event => notify(`The lab has failed. Reload the page. ${event.message.slice(-300)}`))
+addEventListener('hashchange', openFragment)
+addEventListener('error', event => notify(`The lab crashed. Reload the page. ${event.message.slice(-300)}`))
 listLessons(lessons)
 byId('loading').hidden = true
 byId('lab').hidden = false
-openAddress()
+openFragment()

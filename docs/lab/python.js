@@ -4,7 +4,7 @@ import { byId, setText } from './dashboard/dom.js'
 
 async function get(path) {
   const response = await fetch(path)
-  if (!response.ok) throw new Error(`the server answers ${response.status} for ${path}`)
+  if (!response.ok) throw new Error(`the server returned ${response.status} for ${path}`)
   return response
 }
 
@@ -12,8 +12,8 @@ async function get(path) {
 async function preload(path) {
   const progress = byId('progress')
   const reader = (await get(path)).body.getReader()
-  for (let part = await reader.read(); !part.done; part = await reader.read()) {
-    progress.value += part.value.length
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    progress.value += chunk.value.length
     setText(byId('loading-text'), `Loading Python: ${Math.round(100 * progress.position)}%`)
   }
 }
@@ -22,8 +22,8 @@ async function startPython() {
   const { loadPyodide } = await import('./pyodide/pyodide.js')
   const { default: createPyodideModule } = await import('./pyodide/pyodide.asm.js')
   return new Promise((resolve, reject) => {
-    // The browser's own function fails if the server does not know the type of .wasm files. And after any failure of
-    // this function, Pyodide would wait forever.
+    // The native function fails if the server sends the wrong MIME type for .wasm, and Pyodide hangs on any failure
+    // here instead of reporting it.
     WebAssembly.instantiateStreaming = (response, imports) => response
       .then(file => file.arrayBuffer())
       .then(bytes => WebAssembly.instantiate(bytes, imports))

@@ -31,7 +31,7 @@ class LabPage:
 
     page: Page
     url: str
-    folder: Path
+    directory: Path
 
     def start_loading(self, url: str) -> None:
         """Open a URL in a fresh document."""
@@ -39,23 +39,23 @@ class LabPage:
         self.page.wait("location.href == 'about:blank'", TIMEOUT_S)
         self.page.open(url)
 
-    def load(self, address: str = "") -> None:
-        """Reload the lab and its Python runtime. `address` is the URL fragment."""
-        self.start_loading(f"{self.url}#{address}")
+    def load(self, fragment: str = "") -> None:
+        """Reload the lab and its Python runtime at a URL fragment."""
+        self.start_loading(f"{self.url}#{fragment}")
         self.page.wait("document.querySelector('#lab')?.hidden === false", TIMEOUT_S)
 
-    def open(self, address: str = "") -> None:
+    def open(self, fragment: str = "") -> None:
         """Navigate to a URL fragment without reloading, even if it is the current one."""
         self.page.run(
-            f"history.replaceState(null, '', {json.dumps('#' + address)}); dispatchEvent(new Event('hashchange'))"
+            f"history.replaceState(null, '', {json.dumps('#' + fragment)}); dispatchEvent(new Event('hashchange'))"
         )
 
     def text(self, selector: str) -> str:
         """Return the text of the visible elements that match."""
         visible = (
-            f"[...document.querySelectorAll({json.dumps(selector)})].filter(one => one.checkVisibility())"
+            f"[...document.querySelectorAll({json.dumps(selector)})].filter(item => item.checkVisibility())"
         )
-        return "\n".join(self.page.run(f"{visible}.map(one => one.innerText)"))
+        return "\n".join(self.page.run(f"{visible}.map(item => item.innerText)"))
 
     def click(self, selector: str) -> None:
         """Click an element with the mouse. Fail if it is hidden or covered."""

@@ -13,14 +13,15 @@ from tests.e2e.lab_page import ROOT, TIMEOUT_S, LabPage, serve_lab
 
 pytestmark = [pytest.mark.check("lab"), pytest.mark.browser, pytest.mark.nightly, pytest.mark.requires("npm")]
 
-BROKEN = "#properties .broken"
-ON_THEIR_WAY = ".message:not(.arrived, .lost)"
-BREAKS = {
+VIOLATED = "#properties .violated"
+IN_FLIGHT = ".message:not(.arrived, .lost)"
+VIOLATES = {
     "compare-logs": "Leader Completeness",
     "vote-once": "Election Safety",
     "own-term": "Leader Completeness",
-    "confirm-reads": "Reads are not old",
+    "confirm-reads": "Linearizable Reads",
 }
+TIMERS = "[...document.querySelectorAll('.node')].map(node => node.style.getPropertyValue('--timer'))"
 LOADING_TEXT = "document.querySelector('#loading-text')?.textContent"
 
 
@@ -46,12 +47,11 @@ def lab(loaded: LabPage) -> Iterator[LabPage]:
 
 def state(lab: LabPage) -> list[str]:
     """Return the cluster state as displayed."""
-    timers = "[...document.querySelectorAll('.node')].map(node => node.style.getPropertyValue('--timer'))"
     return [
-        lab.text("#nodes, #messages, #sentence, #narration, #tables, #proof, #properties"),
+        lab.text("#nodes, #messages, #sentence, #narration, #history, #tables, #violation, #properties"),
         # The class "changed" depends on the step that was shown before.
         lab.page.run("document.querySelector('#logs').innerHTML").replace(" changed", "").replace(' "', '"'),
-        *lab.page.run(timers),
+        *lab.page.run(TIMERS),
     ]
 
 
@@ -66,7 +66,7 @@ def node(number: int) -> str:
 
 def settle(lab: LabPage) -> None:
     """Step until no message is in flight."""
-    while lab.text(ON_THEIR_WAY):
+    while lab.text(IN_FLIGHT):
         lab.press("ArrowRight")
         assert not lab.text("#notice")
 
@@ -96,11 +96,11 @@ def test_a_lesson_plays_to_its_end(lab: LabPage, name: str) -> None:
     lab.page.wait("document.querySelector('#question').textContent", TIMEOUT_S)
     assert lab.text("#question") == lesson.question
     lab.page.run("{ const speed = document.querySelector('#speed'); speed.value = speed.max }")
-    while slider(lab) < slider(lab, "max"):  # it pauses when a property breaks
+    while slider(lab) < slider(lab, "max"):  # it pauses when a property is violated
         lab.click("#play")
         lab.page.wait("document.querySelector('#play').textContent == 'Play'", TIMEOUT_S)
         assert not lab.text("#notice")
-    assert bool(lab.text(BROKEN)) == bool(lesson.off)
+    assert bool(lab.text(VIOLATED)) == bool(lesson.off)
     lab.click("#solved summary")
     assert lab.text("#answer") == lesson.answer
 
@@ -109,8 +109,8 @@ def test_a_lesson_plays_to_its_end(lab: LabPage, name: str) -> None:
 def test_a_solution_breaks_its_property_only_without_the_rule(lab: LabPage, name: str) -> None:
     lab.open(f"lesson={name}")
     lab.press("End")
-    assert BREAKS[name] in lab.text(BROKEN)
-    assert re.search(r"S\d", lab.text("#proof"))
+    assert VIOLATES[name] in lab.text(VIOLATED)
+    assert re.search(r"S\d", lab.text("#violation"))
     assert lab.text(".node.evidence")
     if not lab.text("#rules"):
         lab.click("#rules-title")
@@ -142,20 +142,51 @@ def test_a_link_restores_the_state_after_going_on_differently(lab: LabPage, star
     lab.open(start)
     for selector in ("#back", "#back", node(4), "#crash", "#next", "#next", "#next", "#next", "#back"):
         lab.click(selector)
-    # The page changes its address after a delay.
+    # The page changes its fragment after a delay.
     lab.page.wait(f"location.hash.endsWith('crash_4,step*4&at={slider(lab)}')", TIMEOUT_S)
     before = state(lab), lab.text("#count, #rules-title")
     lab.load(lab.page.run("location.hash.slice(1)"))
     assert (state(lab), lab.text("#count, #rules-title")) == before
 
 
+def test_returning_to_a_lesson_and_advancing_to_the_next(lab: LabPage) -> None:
+    lab.open("lesson=election&at=20")
+    before = state(lab), lab.text("#count")
+    sentence = lab.text("#sentence")
+    lab.click("#read")
+    assert lab.text("#history li:first-child") == sentence
+    lab.click("#back")
+    lab.click("#resume")
+    assert (state(lab), lab.text("#count")) == before
+    lab.press("End")
+    lab.click("#next-lesson")
+    lab.page.wait("document.querySelector('#position').value == 0", TIMEOUT_S)
+    assert lab.text("#title") == LESSONS["split-vote"].title
+
+
+def test_timer_rings_share_a_scale_and_run_out(lab: LabPage) -> None:
+    lab.open("lesson=election")
+    assert lab.page.run(TIMERS) == ["0.5", "0.55", "0.6", "0.65", "0.7"]
+    lab.press("ArrowRight")
+    assert lab.page.run(TIMERS) == ["0", "0.05", "0.1", "0.15", "0.2"]
+
+
+@pytest.mark.parametrize("dark", [False, True])
+def test_each_term_of_figure_7_has_its_own_colour(lab: LabPage, dark: bool) -> None:
+    lab.set_preferences(dark=dark)
+    lab.open("lesson=figure-7&at=13")
+    colours = "[...document.querySelectorAll('#logs .entry')].map(box => getComputedStyle(box).borderColor)"
+    assert len(set(lab.page.run(colours))) == 8
+
+
 def test_the_actions_on_nodes(lab: LabPage) -> None:
     elect(lab, 1)
     for button, place, expected in [
         ("#submit", "#tables", "t1"),
+        ("#submit", "#workers", "n2 runs t2"),
         ("#snapshot", "#logs", "snapshot"),
-        ("[title='Add the member S6']", "#tables tr:last-child", "t1"),
-        ("[title='Remove the member S2']", "#members", "+2"),
+        ("[title='Add server S6']", "#tables tr:last-child", "t1"),
+        ("[title='Remove server S2']", "#members", "+2"),
         ("#crash", node(1), "down"),
         ("#crash", node(1), "follower"),
     ]:
@@ -168,8 +199,8 @@ def test_the_actions_on_nodes(lab: LabPage) -> None:
 def test_a_read_is_answered(lab: LabPage) -> None:
     elect(lab, 1)
     lab.click("#read")
-    while "answers the read" not in lab.text("#sentence"):
-        assert lab.text(ON_THEIR_WAY)
+    while "serves the read" not in lab.text("#sentence"):
+        assert lab.text(IN_FLIGHT)
         lab.press("ArrowRight")
 
 
@@ -197,6 +228,8 @@ def test_a_message_shows_its_fields_and_the_real_function(lab: LabPage) -> None:
     lab.click("#show-code")
     source = (ROOT / lab.text("#code-name").partition(",")[0]).read_text(encoding="utf-8")
     assert "def " in lab.text("#source")
+    assert lab.text("#source mark")
+    assert "def " not in lab.text("#source mark")
     assert "".join(lab.text("#source").split()) in "".join(source.split())
 
 
@@ -223,7 +256,7 @@ def test_the_page_follows_the_dark_mode(lab: LabPage) -> None:
 
 
 @pytest.mark.parametrize(
-    "address",
+    "fragment",
     [
         "nonsense",
         "%ff%00=%",
@@ -242,8 +275,8 @@ def test_the_page_follows_the_dark_mode(lab: LabPage) -> None:
         pytest.param("steps=" + "heal," * 12_500, id="long"),
     ],
 )
-def test_a_wrong_address_gets_a_message_and_the_lab_goes_on(lab: LabPage, address: str) -> None:
-    lab.open(address)
+def test_a_wrong_address_gets_a_message_and_the_lab_goes_on(lab: LabPage, fragment: str) -> None:
+    lab.open(fragment)
     assert "cannot be opened" in lab.text("#notice")
     assert len(lab.text("#notice")) < 300
     assert not lab.page.run("document.images.length")
@@ -275,7 +308,7 @@ def test_a_missing_or_damaged_file_gets_a_message(lab: LabPage) -> None:
         lab.start_loading(lab.url)
         lab.page.wait(f"/could not start.*{problem}/.test({LOADING_TEXT})", TIMEOUT_S)
 
-    path = lab.folder / "pyodide" / "pyodide.asm.wasm"
+    path = lab.directory / "pyodide" / "pyodide.asm.wasm"
     content = path.read_bytes()
     try:
         path.unlink()
@@ -296,8 +329,8 @@ def test_the_script_serves_the_lab_until_ctrl_c() -> None:
         try:
             assert server.stdout
             [url] = re.findall(r"http://127\.0\.0\.1:\d+/", server.stdout.readline())
-            with urlopen(f"{url}licences.txt") as answer:
-                assert b"Pyodide" in answer.read()
+            with urlopen(f"{url}licences.txt") as response:
+                assert b"Pyodide" in response.read()
         finally:
             server.send_signal(signal.SIGINT)
     assert server.returncode == 0

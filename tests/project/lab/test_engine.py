@@ -11,10 +11,10 @@ from msgspec import json
 
 from docs.lab import run
 from docs.lab.engine import Lab
-from docs.lab.frames import node_of
+from docs.lab.frames import describe_node
 from docs.lab.lessons import LESSONS, RULES
+from docs.lab.schema import View
 from docs.lab.sentences import SECTIONS
-from docs.lab.shapes import View
 from tests.raftd.raft.oracle import PROPERTIES
 from tests.raftd.raft.scenario import Interpreter
 from tests.support import EFFORT
@@ -26,15 +26,15 @@ def call(lab: Lab, name: str, argument: object = "") -> View:
     return json.decode(lab.call(name, str(argument)), type=View)
 
 
-def at_end(address: str) -> tuple[Lab, View]:
+def at_end(fragment: str) -> tuple[Lab, View]:
     lab = Lab()
-    view = call(lab, "open", address)
+    view = call(lab, "open", fragment)
     assert not view.error
     return lab, call(lab, "go", view.length)
 
 
 def violated_properties(view: View) -> list[str]:
-    return [each.name for each in view.frame.properties if each.proof]
+    return [each.name for each in view.frame.properties if each.violation]
 
 
 @pytest.mark.parametrize("name", LESSONS)
@@ -43,7 +43,7 @@ def test_a_lesson_in_single_steps_ends_as_its_scenario_does(name: str) -> None:
     for command in LESSONS[name].setup + LESSONS[name].commands:
         interpreter.run(command)
     _, view = at_end(f"lesson={name}&off=")
-    assert view.frame.nodes == [node_of(peer) for peer in interpreter.cluster.peers.values()]
+    assert view.frame.nodes == [describe_node(peer) for peer in interpreter.cluster.peers.values()]
     assert view.finished
     assert not violated_properties(view)
 
@@ -51,7 +51,7 @@ def test_a_lesson_in_single_steps_ends_as_its_scenario_does(name: str) -> None:
 @pytest.mark.parametrize("name", RULES)
 def test_a_rule_can_be_switched_on_and_off_again(name: str) -> None:
     lab, view = at_end(f"lesson={name}")
-    assert PROPERTIES[RULES[name].breaks] in violated_properties(view)
+    assert PROPERTIES[RULES[name].violates] in violated_properties(view)
     assert not violated_properties(call(lab, "off", ""))
     assert call(lab, "off", name).frame == view.frame
 
@@ -80,6 +80,71 @@ def test_the_function_of_a_step_is_shown_with_its_patch() -> None:
     assert "granted = may_vote\n" in patched.source
 
 
+def test_executed_lines_follow_the_branch_taken() -> None:
+    def executed_source(fragment: str) -> str:
+        frame = at_end(fragment)[1].frame
+        assert frame.function
+        lines = dict(enumerate(frame.function.source.splitlines(), frame.function.line))
+        return "\n".join(lines[number] for number in frame.executed_lines)
+
+    record_vote = "state.vote = message.sender"
+    second_request = "steps=campaign_1,campaign_2,arrive_2,arrive_6"
+    assert record_vote in executed_source("steps=campaign_1,step")
+    assert record_vote not in executed_source(second_request)
+    assert record_vote in executed_source(f"off=vote-once&{second_request}")
+
+
+@pytest.mark.parametrize("lesson", ["lesson=election", "lesson=figure-8&off=own-term"])
+@pytest.mark.parametrize(("position", "resumed"), [(21, 20), (20, 20), (5, 5)])
+def test_resume_restores_the_rest_of_a_lesson(lesson: str, position: int, resumed: int) -> None:
+    lab = Lab()
+    assert not call(lab, "open", f"{lesson}&at=20").diverged
+    call(lab, "do", "read 1")
+    assert call(lab, "go", position).diverged
+    assert call(lab, "resume") == call(Lab(), "open", f"{lesson}&at={resumed}")
+
+
+def test_the_shortest_election_timer_runs_out() -> None:
+    lab = Lab()
+    before = call(lab, "open", "lesson=election").frame
+    assert [node.ticks_left for node in before.nodes] == [10, 11, 12, 13, 14]
+    after = call(lab, "next").frame
+    assert after.timed_out == [1]
+    assert [node.ticks_left for node in after.nodes[1:]] == [1, 2, 3, 4]
+    assert not call(lab, "next").frame.timed_out
+
+
+def test_history_lists_the_steps_before_the_current_one() -> None:
+    lab = Lab()
+    sentences = [call(lab, "next").frame.sentence for _ in range(9)]
+    assert call(lab, "go", 9).history == sentences[3:8]
+    assert call(lab, "go", 2).history == sentences[:1]
+    assert call(lab, "go", 0).history == []
+
+
+def test_a_commit_learned_from_a_denied_vote_is_flagged_as_an_extension() -> None:
+    lab, _ = at_end("steps=step*17,submit_5,step*8,submit_5,campaign_1,step*16")
+    assert "not in the paper" in call(lab, "go", 41).frame.sentence
+    assert "not in the paper" not in call(lab, "next").frame.sentence
+
+
+def test_lesson_names_and_lengths_stay_stable_for_shared_links() -> None:
+    lengths = {
+        "election": 35,
+        "split-vote": 31,
+        "cut-off": 39,
+        "figure-7": 33,
+        "figure-8": 65,
+        "snapshot": 33,
+        "members": 54,
+        "compare-logs": 32,
+        "vote-once": 17,
+        "own-term": 69,
+        "confirm-reads": 28,
+    }
+    assert {name: at_end(f"lesson={name}")[1].length for name in lengths} == lengths
+
+
 def test_each_function_with_a_section_exists() -> None:
     for name in SECTIONS:
         module, function = name.split(".")
@@ -87,28 +152,34 @@ def test_each_function_with_a_section_exists() -> None:
 
 
 @pytest.mark.parametrize(
-    ("address", "words"),
+    ("fragment", "expected"),
     [
-        ("steps=campaign_1,drop_2", "The RequestVote from S1 to S3 is lost in the network."),
-        ("steps=campaign_1,sever_2_1,step", "because the link is cut"),
-        ("steps=campaign_1,sever_2_1,mend_1_2,step", "gives its vote"),
+        ("steps=campaign_1,drop_2", "The RequestVote from S1 to S3 is dropped by the network."),
+        ("steps=campaign_1,sever_2_1,step", "because the link is down"),
+        ("steps=campaign_1,sever_2_1,mend_1_2,step", "grants its vote"),
         ("steps=campaign_1,crash_2,step", "because S2 is down"),
-        ("steps=campaign_1,campaign_2,arrive_2,arrive_6", "S3 refuses because it has voted for S1"),
-        ("steps=submit_1", "S1 refuses because it is not the leader"),
+        (
+            "steps=campaign_1,campaign_2,arrive_2,arrive_6",
+            "S3 denies its vote because it already voted for S1",
+        ),
+        ("steps=submit_1", "S1 rejects the request because it is not the leader"),
         (f"{ELECTED},submit_1,campaign_2,arrive_21", "its own log is more up-to-date"),
-        (f"{ELECTED},submit_1,campaign_2,step", "S2 refuses because it is already in term 2"),
-        (f"{ELECTED},submit_1,drop_17,submit_1,arrive_21", "it has no entry 2 of term 1"),
-        (f"{ELECTED},submit_1,step*5", "S1 counts 2 of 5 copies"),
+        (
+            f"{ELECTED},submit_1,campaign_2,step",
+            "S2 rejects the stale message because it is already in term 2",
+        ),
+        (f"{ELECTED},submit_1,drop_17,submit_1,arrive_21", "it has no entry 2 from term 1"),
+        (f"{ELECTED},submit_1,step*5", "S1 counts 2 of 5 replicas"),
         (f"{ELECTED},submit_1,step*6", "S1 commits entry 2"),
-        (f"{ELECTED},read_1,step*6", "S1 answers the read as of index 1"),
-        (f"{ELECTED},campaign_1", "starts no election because it is the leader"),
+        (f"{ELECTED},read_1,step*6", "S1 serves the read at index 1"),
+        (f"{ELECTED},campaign_1", "does not start an election because it is the leader"),
         (f"{ELECTED},change_1_+6", "S1 appends entry 2 (Add S6)."),
-        (f"{ELECTED},change_1_+2", "the change does not fit"),
+        (f"{ELECTED},change_1_+2", "the change is invalid"),
         (f"{ELECTED},change_1_+6,change_1_-2", "earlier entries must be committed first"),
     ],
 )
-def test_the_sentence_says_what_has_happened(address: str, words: str) -> None:
-    assert words in at_end(address)[1].frame.sentence
+def test_the_sentence_says_what_has_happened(fragment: str, expected: str) -> None:
+    assert expected in at_end(fragment)[1].frame.sentence
 
 
 def test_a_new_member_gets_the_tables_from_a_snapshot() -> None:
@@ -130,6 +201,7 @@ def test_a_leader_may_learn_of_a_commit_from_the_late_request_of_a_rival() -> No
     arrivals = ",".join(f"arrive_{number}" for number in (28, 30, 29, 31, 34, 36, 23))
     _, view = at_end(f"{ELECTED},step*2,campaign_2,campaign_3,{arrivals}")
     assert (view.frame.nodes[2].role, view.frame.nodes[2].commit) == ("leader", 1)
+    assert "not in the paper" in view.frame.sentence
     assert not view.frame.stopped
 
 
@@ -137,12 +209,12 @@ def test_long_play_has_a_short_address_and_a_limit(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(run, "MAX_STEPS", 50)
     lab = Lab()
     *_, view = (call(lab, "next") for _ in range(51))
-    assert view.address == "steps=step*50&at=50"
+    assert view.fragment == "steps=step*50&at=50"
     assert "at most 50 steps" in view.error
 
 
 @pytest.mark.parametrize(
-    "address",
+    "fragment",
     [
         "lesson=election&from=9999",
         *("x", "lesson", "at=0&at=0", "at=1", "at=-1", "at=²", "from=x", "lesson=../x", "off=x", "%ff=%00"),
@@ -155,19 +227,19 @@ def test_long_play_has_a_short_address_and_a_limit(monkeypatch: pytest.MonkeyPat
         pytest.param(ELECTED + ",submit_1,step*8" * 60, id="entries"),
     ],
 )
-def test_a_wrong_address_is_refused_and_changes_nothing(address: str) -> None:
+def test_a_wrong_address_is_refused_and_changes_nothing(fragment: str) -> None:
     lab, before = at_end("steps=step")
-    view = call(lab, "open", address)
+    view = call(lab, "open", fragment)
     assert view.error.startswith("This link cannot be opened. ")
-    assert (view.address, view.frame) == (before.address, before.frame)
+    assert (view.fragment, view.frame) == (before.fragment, before.frame)
 
 
 PIECES = ("steps=", "&at=", "&off=", "&from=", "&lesson=", "election", "step", "crash_", "*", ",", "1", "%")
 
 
 @given(st.lists(st.sampled_from(PIECES) | st.text(max_size=3), max_size=8).map("".join))
-def test_any_address_gets_an_answer(address: str) -> None:
-    assert call(Lab(), "open", address).frame.nodes
+def test_any_address_gets_an_answer(fragment: str) -> None:
+    assert call(Lab(), "open", fragment).frame.nodes
 
 
 def random_call(random: Random, view: View) -> tuple[str, object]:
@@ -198,5 +270,5 @@ def test_random_play_is_safe_and_its_link_restores_it(lesson: str, seed: int) ->
     view = call(lab, "go", random.randint(0, view.length))
     for _ in range(150):
         view = call(lab, *random_call(random, view))
-        assert view.off or not (violated_properties(view) or view.frame.stopped), view.address
-    assert call(Lab(), "open", view.address) == call(lab, "go", view.position)
+        assert view.off or not (violated_properties(view) or view.frame.stopped), view.fragment
+    assert call(Lab(), "open", view.fragment) == call(lab, "go", view.position)

@@ -4,20 +4,20 @@ import pytest
 from msgspec import json
 
 from docs.lab.engine import Lab
-from docs.lab.lessons import FOLDER, LESSONS, RULES, Lesson, parse
-from docs.lab.shapes import Frame, View
+from docs.lab.lessons import LESSONS, RULES, SCENARIO_DIR, Lesson, parse
+from docs.lab.schema import Frame, View
 from tests.raftd.raft.oracle import PROPERTIES
 
 
-def final_frame(address: str) -> Frame:
+def final_frame(fragment: str) -> Frame:
     lab = Lab()
-    view = json.decode(lab.call("open", address), type=View)
+    view = json.decode(lab.call("open", fragment), type=View)
     assert not view.error
     return json.decode(lab.call("go", str(view.length)), type=View).frame
 
 
 def violated_properties(frame: Frame) -> dict[str, list[int]]:
-    return {each.name: each.nodes for each in frame.properties if each.proof}
+    return {each.name: each.nodes for each in frame.properties if each.violation}
 
 
 def test_the_comments_of_a_scenario_are_the_texts_of_its_lesson() -> None:
@@ -30,7 +30,7 @@ def test_the_comments_of_a_scenario_are_the_texts_of_its_lesson() -> None:
 
 
 def test_each_file_is_listed() -> None:
-    assert {file.stem for file in FOLDER.glob("*.txt")} == set(LESSONS)
+    assert {file.stem for file in SCENARIO_DIR.glob("*.txt")} == set(LESSONS)
 
 
 @pytest.mark.parametrize(

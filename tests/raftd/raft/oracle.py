@@ -28,7 +28,7 @@ PROPERTIES = {
     "LogMatching": "Log Matching",
     "LeaderComplete": "Leader Completeness",
     "SameApply": "State Machine Safety",
-    "ReadFresh": "Reads are not old",
+    "ReadFresh": "Linearizable Reads",
 }
 """The invariants that correspond to figure 3 and §8. The others check the rules that guarantee these."""
 

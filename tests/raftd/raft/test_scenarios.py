@@ -12,7 +12,9 @@ from docs.lab import lessons
 from tests.raftd.raft.scenario import command_lines, transcript
 from tests.support import repository_files
 
-SCENARIOS = repository_files("tests/raftd/raft/scenarios/**/*.txt") + sorted(lessons.FOLDER.glob("*.txt"))
+SCENARIOS = repository_files("tests/raftd/raft/scenarios/**/*.txt") + sorted(
+    lessons.SCENARIO_DIR.glob("*.txt")
+)
 UPDATE = bool(os.environ.get("UPDATE_SCENARIOS"))
 
 

@@ -1,7 +1,8 @@
-"""The address of a situation. It is input from a stranger, so it may have only known commands, within limits.
+"""Parses and formats the URL fragment that holds the lab's state. Fragments are untrusted input.
 
-For example ``lesson=election&off=&from=9&steps=crash_1,step*12&at=15``: play 9 steps of this lesson with all rules on,
-run 13 more commands, and show step 15.
+For example, ``lesson=election&off=&from=9&steps=crash_1,step*12&at=15`` plays 9 steps of a lesson with no rules
+disabled, runs 13 more commands, and shows step 15. Shared links depend on the keys, commands, lesson and rule names,
+and step numbering, so keep them stable.
 """
 
 import re
@@ -18,15 +19,15 @@ COMMAND = re.compile(
     f"step|heal|(arrive|drop) {NUMBER}|(submit|campaign|read|snapshot|crash|restart) {NODE}"
     f"|(sever|mend) {NODE} {NODE}|isolate( {NODE}){{1,9}}|change {NODE} [+-]{NODE}"
 )
-"""Each of these commands is one event, so the limit on steps also limits the work."""
+"""The allowed commands. Each is a single event, so the step limit also bounds the work."""
 
 
-class Refused(Exception):
-    """An address or a command that the lab does not accept. The text is for the student."""
+class InvalidInput(Exception):
+    """A rejected fragment or command. The message is shown to the student."""
 
 
-class Address(Struct, frozen=True):
-    """The whole state of the lab. None stands for what the lesson says: its rules, or all its steps."""
+class Fragment(Struct, frozen=True):
+    """The lab's entire state. None selects the lesson's default: its disabled rules, or all of its steps."""
 
     lesson: str = ""
     off: tuple[str, ...] | None = None
@@ -46,38 +47,38 @@ class Address(Struct, frozen=True):
         return "&".join(f"{key}={value}" for key, value in parts.items() if value is not None)
 
 
-def parse_address(text: str) -> Address:
-    """Read an address. Its commands are checked when they run."""
+def parse_fragment(text: str) -> Fragment:
+    """Parse a URL fragment. Its commands are validated when they run."""
     if len(text) > MAX_CHARACTERS:
-        raise Refused(f"It is longer than {MAX_CHARACTERS} characters.")
+        raise InvalidInput(f"It is longer than {MAX_CHARACTERS} characters.")
     parts: dict[str, str] = {}
     for part in filter(None, text.split("&")):
         key, equals, value = unquote(part).partition("=")
         if not equals or key in parts or key not in ("lesson", "off", "from", "steps", "at"):
-            raise Refused(f"Its part {part[:30]!r} is unknown or repeated.")
+            raise InvalidInput(f"The parameter {part[:30]!r} is unknown or repeated.")
         parts[key] = value
     commands: list[str] = []
-    for run in words_of(parts.get("steps", "")):
+    for run in split_list(parts.get("steps", "")):
         command, star, count = run.partition("*")
-        commands += [command.replace("_", " ")] * (number_of(count) if star else 1)
+        commands += [command.replace("_", " ")] * (parse_number(count) if star else 1)
         if len(commands) > MAX_STEPS:
-            raise Refused(f"It has more than {MAX_STEPS} steps.")
-    return Address(
+            raise InvalidInput(f"It has more than {MAX_STEPS} steps.")
+    return Fragment(
         lesson=parts.get("lesson", ""),
-        off=words_of(parts["off"]) if "off" in parts else None,
-        lesson_steps=number_of(parts["from"]) if "from" in parts else None,
+        off=split_list(parts["off"]) if "off" in parts else None,
+        lesson_steps=parse_number(parts["from"]) if "from" in parts else None,
         commands=tuple(commands),
-        position=number_of(parts.get("at", "0")),
+        position=parse_number(parts.get("at", "0")),
     )
 
 
-def words_of(text: str) -> tuple[str, ...]:
-    """Split a list at its commas."""
+def split_list(text: str) -> tuple[str, ...]:
+    """Split a comma-separated list."""
     return tuple(filter(None, text.split(",")))
 
 
-def number_of(text: str) -> int:
-    """Read a number of steps."""
+def parse_number(text: str) -> int:
+    """Parse a step number or count."""
     if not re.fullmatch(NUMBER, text):
-        raise Refused(f"{text[:30]!r} is not a number from 0 to {MAX_STEPS}.")
+        raise InvalidInput(f"{text[:30]!r} is not a number from 0 to {MAX_STEPS}.")
     return int(text)
