@@ -76,4 +76,4 @@ def test_programs_run_as_their_guide_shows(
 
 @pytest.mark.timeout(600)
 def test_the_exercises_show_what_is_documented(home: Path, tmp_path: Path) -> None:
-    replay_steps(parse_steps(ROOT / "docs/learn-raft/README.md"), home, tmp_path)
+    replay_steps(parse_steps(ROOT / "docs/learn-raft/exercises.md"), home, tmp_path)
