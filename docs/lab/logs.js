@@ -3,7 +3,7 @@
 import { byId, create } from './dashboard/dom.js'
 
 const MIN_COLUMNS = 4
-const WIDE_COLUMNS = 7 // longer logs show only each entry's term
+const WIDE_COLUMNS = 6 // longer logs show only each entry's term
 const TERM_COLOURS = 8 // defined in style.css
 
 export const termColour = term => term ? `term-${(term - 1) % TERM_COLOURS}` : ''

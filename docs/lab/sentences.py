@@ -218,7 +218,9 @@ def _describe_response(observation: Observation, message: Packet, old: Node, new
             )
     elif "election.handle_vote_reply" in observation.called and old.role == new.role:
         yield (
-            f"has {len(new.votes)} of {len(new.voters)} votes" if new.votes else "is no longer a candidate"
+            f"has {len(new.votes)} of {len(new.voters)} votes"
+            if new.votes
+            else "ignores the reply because its election is over"
         )
     elif "follower.refuse" in observation.called:
         yield "fails the consistency check: it has no entry {prevLogIndex} from term {prevLogTerm}".format(

@@ -106,7 +106,7 @@ def test_a_lesson_plays_to_its_end(lab: LabPage, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_a_solution_breaks_its_property_only_without_the_rule(lab: LabPage, name: str) -> None:
+def test_a_solution_violates_its_property_only_without_the_rule(lab: LabPage, name: str) -> None:
     lab.open(f"lesson={name}")
     lab.press("End")
     assert VIOLATES[name] in lab.text(VIOLATED)
@@ -138,7 +138,7 @@ def test_each_step_fits_a_projector_and_is_the_same_on_the_way_back(lab: LabPage
 
 
 @pytest.mark.parametrize("start", ["steps=step*30&at=30", "lesson=own-term&at=12"])
-def test_a_link_restores_the_state_after_going_on_differently(lab: LabPage, start: str) -> None:
+def test_a_link_restores_the_state_after_diverging(lab: LabPage, start: str) -> None:
     lab.open(start)
     for selector in ("#back", "#back", node(4), "#crash", "#next", "#next", "#next", "#next", "#back"):
         lab.click(selector)
@@ -196,7 +196,7 @@ def test_the_actions_on_nodes(lab: LabPage) -> None:
     assert "S6" in lab.text("#nodes")
 
 
-def test_a_read_is_answered(lab: LabPage) -> None:
+def test_a_read_is_served(lab: LabPage) -> None:
     elect(lab, 1)
     lab.click("#read")
     while "serves the read" not in lab.text("#sentence"):
@@ -204,7 +204,7 @@ def test_a_read_is_answered(lab: LabPage) -> None:
         lab.press("ArrowRight")
 
 
-def test_cutting_a_link_and_a_group(lab: LabPage) -> None:
+def test_link_failures_and_partitions(lab: LabPage) -> None:
     for buttons, cuts in [
         (["#cuts button"], 1),
         (["#cuts button"], 0),
@@ -275,7 +275,7 @@ def test_the_page_follows_the_dark_mode(lab: LabPage) -> None:
         pytest.param("steps=" + "heal," * 12_500, id="long"),
     ],
 )
-def test_a_wrong_address_gets_a_message_and_the_lab_goes_on(lab: LabPage, fragment: str) -> None:
+def test_an_invalid_url_shows_an_error_and_the_lab_keeps_working(lab: LabPage, fragment: str) -> None:
     lab.open(fragment)
     assert "cannot be opened" in lab.text("#notice")
     assert len(lab.text("#notice")) < 300
@@ -284,7 +284,7 @@ def test_a_wrong_address_gets_a_message_and_the_lab_goes_on(lab: LabPage, fragme
     assert slider(lab) == 1
 
 
-def test_a_wrong_address_at_the_start(lab: LabPage) -> None:
+def test_an_invalid_url_at_the_start(lab: LabPage) -> None:
     lab.load("lesson=paxos")
     assert "paxos" in lab.text("#notice")
     assert "S5" in lab.text("#nodes")
@@ -302,7 +302,7 @@ def test_loading_shows_its_progress(lab: LabPage) -> None:
     assert percents[0] < percents[-1] == 100
 
 
-def test_a_missing_or_damaged_file_gets_a_message(lab: LabPage) -> None:
+def test_a_missing_or_corrupt_file_shows_an_error(lab: LabPage) -> None:
     def expect(problem: str) -> None:
         lab.page.send("Network.clearBrowserCache")
         lab.start_loading(lab.url)

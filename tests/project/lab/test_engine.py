@@ -49,7 +49,7 @@ def test_a_lesson_in_single_steps_ends_as_its_scenario_does(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_a_rule_can_be_switched_on_and_off_again(name: str) -> None:
+def test_a_rule_can_be_enabled_and_disabled_again(name: str) -> None:
     lab, view = at_end(f"lesson={name}")
     assert PROPERTIES[RULES[name].violates] in violated_properties(view)
     assert not violated_properties(call(lab, "off", ""))
@@ -205,7 +205,7 @@ def test_a_leader_may_learn_of_a_commit_from_the_late_request_of_a_rival() -> No
     assert not view.frame.stopped
 
 
-def test_long_play_has_a_short_address_and_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_play_has_a_short_url_and_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "MAX_STEPS", 50)
     lab = Lab()
     *_, view = (call(lab, "next") for _ in range(51))
@@ -227,7 +227,7 @@ def test_long_play_has_a_short_address_and_a_limit(monkeypatch: pytest.MonkeyPat
         pytest.param(ELECTED + ",submit_1,step*8" * 60, id="entries"),
     ],
 )
-def test_a_wrong_address_is_refused_and_changes_nothing(fragment: str) -> None:
+def test_an_invalid_url_is_rejected_and_changes_nothing(fragment: str) -> None:
     lab, before = at_end("steps=step")
     view = call(lab, "open", fragment)
     assert view.error.startswith("This link cannot be opened. ")
@@ -238,7 +238,7 @@ PIECES = ("steps=", "&at=", "&off=", "&from=", "&lesson=", "election", "step", "
 
 
 @given(st.lists(st.sampled_from(PIECES) | st.text(max_size=3), max_size=8).map("".join))
-def test_any_address_gets_an_answer(fragment: str) -> None:
+def test_any_url_gets_a_response(fragment: str) -> None:
     assert call(Lab(), "open", fragment).frame.nodes
 
 

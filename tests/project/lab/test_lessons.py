@@ -42,8 +42,8 @@ def test_each_file_is_listed() -> None:
         ("confirm-reads", [1]),
     ],
 )
-def test_a_solution_does_harm_only_without_its_rule(name: str, nodes: list[int]) -> None:
-    assert violated_properties(final_frame(f"lesson={name}"))[PROPERTIES[RULES[name].breaks]] == nodes
+def test_a_solution_violates_safety_only_without_its_rule(name: str, nodes: list[int]) -> None:
+    assert violated_properties(final_frame(f"lesson={name}"))[PROPERTIES[RULES[name].violates]] == nodes
     safe = final_frame(f"lesson={name}&off=")
     assert not violated_properties(safe)
     assert not safe.stopped
