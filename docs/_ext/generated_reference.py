@@ -50,9 +50,11 @@ def heading(title: str, underline: str) -> str:
 def public_members(cls: type) -> list[str]:
     """Return the enum members, methods and properties that this project defines for a class, in source order."""
     kinds = (Enum, property, classmethod, staticmethod)
+    # An exception links to its base class instead of repeating the inherited members.
+    bases = [cls] if issubclass(cls, BaseException) else reversed(cls.__mro__)
     names = [
         name
-        for base in reversed(cls.__mro__)
+        for base in bases
         if base.__module__.startswith(("raftd.", "raftctl."))
         for name, member in vars(base).items()
         if not name.startswith("_") and (inspect.isfunction(member) or isinstance(member, kinds))
@@ -183,7 +185,26 @@ def check_public_names(app: Sphinx, env: BuildEnvironment) -> None:
         logger.warning("%s is missing from the SDK reference", name)
 
 
+def repair_signature(
+    app: Sphinx, kind: str, name: str, value: Any, options: Any, signature: str | None, returns: str | None
+) -> tuple[str, str | None] | None:
+    """Rewrite the parts of a signature that are not valid Python, which Sphinx cannot format."""
+    if not signature:
+        return None
+    signature = re.sub(r"<(?:[^<>]|<\w+>)+>", "...", signature)  # defaults such as <factory>
+    signature = re.sub(r"(args|kwargs): ~typing\.~P\b", r"\1: P.\1", signature)  # ParamSpec
+    return signature.replace("[~P]", "P"), returns
+
+
+def join_field_names(app: Sphinx, kind: str, name: str, value: Any, options: Any, lines: list[str]) -> None:
+    """Render ``first, last: ...`` as ``first/last``, because Sphinx would take ``first,`` for a type."""
+    field = re.compile(r"^:(ivar|param) [^:]+:")
+    lines[:] = [field.sub(lambda match: match[0].replace(", ", "/"), line) for line in lines]
+
+
 def setup(app: Sphinx) -> None:
     app.connect("builder-inited", write_pages)
     app.connect("source-read", link_pages)
+    app.connect("autodoc-process-signature", repair_signature)
+    app.connect("autodoc-process-docstring", join_field_names)
     app.connect("env-check-consistency", check_public_names)

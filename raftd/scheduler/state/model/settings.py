@@ -36,11 +36,11 @@ class Settings(SparseRecord):
         max_graph: maximum tasks per graph.
         reserve_depth: maximum prefetched attempts per slot; 0 disables prefetching.
         blob_retention_ms: how long an unreferenced blob is retained.
-        client_timeout_ms: how long a client may be unreachable before its tasks are cancelled (``TaskSpec.client``).
+        client_timeout_ms: how long a client may be unreachable before the tasks tied to it are cancelled.
         max_queue_bytes: maximum encoded size of all unfinished tasks' specs, values and payloads. Submissions that
             would exceed it are rejected.
-        max_queue_memory_bytes: likewise for the part that every node holds in memory, which excludes payload blobs.
-            Finished tasks have a separate budget of this size, enforced by eviction (``rules.retention``).
+        max_queue_memory_bytes: like ``max_queue_bytes``, for the part that nodes hold in memory (no payload blobs).
+            Finished tasks have a separate budget of this size, enforced by eviction.
         cordon_new_nodes: 1 to cordon nodes when they first register, otherwise 0. Restoring a backup sets it to 1.
     """
 
