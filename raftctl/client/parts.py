@@ -138,24 +138,29 @@ def call_with_values(steps: Sequence[Step], values: Sequence[Any]) -> Any:
 
 
 def _load(steps: Sequence[Step]) -> Any:
-    from raftd.tasks.context import current_context
     from raftd.tasks.main_program import load
 
     if len(steps) == 1 and isinstance(steps[0], bytes):
         return load(steps[0])
-    files = (
-        io.BytesIO(step) if isinstance(step, bytes) else current_context().input(step).open("rb", buffering=0)
-        for step in steps
-    )
-    return load(io.BufferedReader(_ChainedReader(files)))
+    return load(io.BufferedReader(_ChainedReader(map(_open_step, steps))))
+
+
+def _open_step(step: Step) -> io.BytesIO | io.RawIOBase:
+    from raftd.tasks.context import current_context
+
+    if isinstance(step, bytes):
+        return io.BytesIO(step)
+    context = current_context()
+    open_cached = getattr(context, "_open_cached", None)  # missing on 0.4.0 nodes
+    return open_cached(step, context.input) if open_cached else io.FileIO(context.input(step))
 
 
 class _ChainedReader(io.RawIOBase):
     """Reads several files as one stream, so that large values are copied only once, from blob file to memory."""
 
-    def __init__(self, files: Iterator[io.BytesIO | io.FileIO]) -> None:
+    def __init__(self, files: Iterator[io.BytesIO | io.RawIOBase]) -> None:
         self._files = files
-        self._file: io.BytesIO | io.FileIO = io.BytesIO()
+        self._file: io.BytesIO | io.RawIOBase = io.BytesIO()
 
     def readable(self) -> bool:
         return True

@@ -50,6 +50,7 @@ from raftd.slot.frames import (
     shorten,
     write_report,
 )
+from raftd.slot.input_cache import InputCache
 from raftd.slot.launch import Environment, Launch, set_limits
 from raftd.slot.own_packages import hide_node_packages
 from raftd.slot.programs import open_payload, search_path
@@ -125,6 +126,7 @@ class Interpreter:
         self._pid = os.getpid()
         self._shared_memory = SharedMemoryTracker(tmp_dir)
         self._collector = GarbageCollector()
+        self._inputs = InputCache()
         self._kind: TaskKind | None = None
         self._limits: ProcessLimits | None = None  # None if the node sets no limits
         self.must_exit = False
@@ -199,6 +201,8 @@ class Interpreter:
         return self._receive_from_slot()
 
     def _receive_from_slot(self) -> RunRequest | None:
+        # Only the interpreter that holds the queue caches inputs, which excludes idle and memory-limited ones.
+        self._inputs.retain(())
         request = self._slot.wait_for(RunRequest)
         # The SIGTERM for this attempt may have gone to the slot before the handoff.
         self._link.expect_stop()
@@ -213,6 +217,8 @@ class Interpreter:
             Its report and whether this process is reusable, or a command line if the kind runs a program.
         """
         context = self._link.begin_attempt(request)
+        self._inputs.retain(request.files.values())
+        context._open_cached = self._inputs.open
         try:
             if self._kind is None:
                 self._kind = registry.find(request.kind)

@@ -38,10 +38,7 @@ ADDED_KEEP_ALIVE_MS = 4_000
 """The keep-alive in an added slot. The node kills those after 10 idle seconds, and interpreters need time to exit."""
 
 MAX_IDLE = 16
-"""The maximum number of idle interpreters per slot. The least recently used is evicted first."""
-
-LOW_MEMORY_FRACTION = 0.1
-"""When less than this fraction of system memory is available, a slot keeps only one idle interpreter."""
+"""The maximum number of idle interpreters per slot (one if memory is low). Eviction is in LRU order."""
 
 _STARTUP_VARS = (b"LD_", b"DYLD_", b"GLIBC_", b"MALLOC_", b"PYTHONIOENCODING", b"PYTHONMALLOC", b"PYTHONUTF8")
 """Prefixes of variables that are read only at process startup."""
@@ -209,8 +206,7 @@ class InterpreterPool:
         """
         now_ms = syscalls.boottime_ms()
         by_age = sorted(self._by_owner.values(), key=lambda process: process.idle_since_ms, reverse=True)
-        is_memory_low = len(by_age) > 1 and syscalls.available_memory_fraction() < LOW_MEMORY_FRACTION
-        max_idle = 1 if is_memory_low else MAX_IDLE
+        max_idle = 1 if len(by_age) > 1 and syscalls.is_memory_low() else MAX_IDLE
         for position, process in enumerate(by_age):
             if self._children.has_exited(process.pid):
                 self.remove(process)

@@ -221,15 +221,15 @@ def raise_oom_score() -> None:
             file.write(str(min(score + _OOM_SCORE_INCREMENT, _OOM_SCORE_MAX)))
 
 
-def available_memory_fraction() -> float:
-    """Return the fraction of system memory that is available, or 1 if unknown."""
+def is_memory_low() -> bool:
+    """Return whether less than a tenth of system memory is available, or False if unknown."""
     try:
         with open("/proc/meminfo", "rb") as file:
             lines = dict(line.split(b":", 1) for line in file)
     except FileNotFoundError:
-        return 1.0
+        return False
     total, available = (int(lines[name].split()[0]) for name in (b"MemTotal", b"MemAvailable"))
-    return available / total
+    return available < total / 10
 
 
 def unread_bytes(pipe: int) -> int:

@@ -113,7 +113,7 @@ class TaskContext:
     """
 
     __slots__ = (
-        "_call_outcomes", "_digests", "_files", "_link", "_payload", "_workdir",
+        "_call_outcomes", "_digests", "_files", "_link", "_open_cached", "_payload", "_workdir",
         "array_index", "attempt", "blobs", "cancelled", "crashes", "fencing_token", "task_id",
     )  # fmt: skip
 
@@ -138,6 +138,7 @@ class TaskContext:
         self.cancelled = False
         self.blobs = Blobs(link)
         self._link = link
+        self._open_cached: Callable[..., object] | None = None  # an interpreter's `InputCache.open`
         self._payload = payload
         self._digests = files or {}
         self._files: TaskFiles | None = None

@@ -202,6 +202,7 @@ class FakeStore:
         self.blobs: dict[str, bytes] = {}
         self.pending_errors: list[RaftdError] = []
         self.puts = 0
+        self.fetches = 0
 
     async def put(self, data: bytes, task_id: int = 0) -> BlobRef:
         self.puts += 1
@@ -222,6 +223,7 @@ class FakeStore:
         return await self.put(await asyncio.to_thread(path.read_bytes), task_id)
 
     async def fetch(self, digest: str) -> Path:
+        self.fetches += 1
         if self.pending_errors:
             raise self.pending_errors.pop(0)
         if digest not in self.blobs or self._directory is None:

@@ -2,4 +2,4 @@
 
 from raftd.slot import syscalls
 
-syscalls.available_memory_fraction = lambda: 0.01
+syscalls.is_memory_low = lambda: True
