@@ -24,7 +24,7 @@ from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.packs import PackStore
-from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, SMALL_BLOB_BYTES, check_content, check_size, compute_ref
+from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, PACKED_BLOB_BYTES, check_content, check_size, compute_ref
 from raftd.codec.snapshot import decode_frozen, decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration
@@ -140,7 +140,7 @@ def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
     group_bytes = 0
     for digest, size_bytes, chunks in blobs:
         stored.add(digest)
-        if size_bytes > SMALL_BLOB_BYTES:
+        if size_bytes > PACKED_BLOB_BYTES:
             upload = disk.begin(digest=digest, size_bytes=size_bytes)
             try:
                 for chunk in chunks:

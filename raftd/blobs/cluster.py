@@ -50,6 +50,7 @@ from raftd.blobs.local import (
     BlobReader,
     Chunk,
     LocalBlobs,
+    is_packable,
     is_small,
     split_groups,
 )
@@ -385,7 +386,7 @@ class ClusterBlobs:
         return {ref.digest: error.message for ref, error in errors.items()}
 
     async def _fetch_and_pin(self, group: Sequence[BlobRecord]) -> dict[BlobRef, RaftdError]:
-        if group and not is_small(ref := group[0].ref):
+        if group and not is_packable(ref := group[0].ref):
             await self._single_flight(ref.digest, partial(self._fetch_replica, group[0]))
             await self.local.pin([Blob(ref, None)])
             return {}
@@ -422,7 +423,7 @@ class ClusterBlobs:
     # --- bulk reads -----------------------------------------------------------------------------------------------
 
     async def read(self, digests: Collection[str]) -> dict[str, bytes]:
-        """Return the contents of small blobs by digest, omitting any that are unavailable."""
+        """Return the contents of packable blobs by digest, omitting any that are unavailable."""
         blobs = await self.local.load(digests)
         missing = set(digests).difference(blob.ref.digest for blob in blobs)
         for group in split_groups(filter(None, map(self.directory.record, sorted(missing)))):

@@ -42,7 +42,7 @@ from raftd.base.stall_detection import record_progress
 from raftd.blobs.download import Download
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
-    SMALL_BLOB_BYTES,
+    PACKED_BLOB_BYTES,
     BlobCorrupt,
     BlobUnreadable,
     ContentMismatch,
@@ -311,7 +311,7 @@ class DiskBlobs:
         """Ensure space for ``write_bytes`` more of a blob, evicting files if necessary, or raise ``DiskFull``."""
         # Small files are cached task inputs, such as runtime environments. They may use half the headroom, so that
         # tasks can still start when large blobs have filled the disk.
-        is_small = size_bytes is not None and size_bytes <= SMALL_BLOB_BYTES
+        is_small = size_bytes is not None and size_bytes <= PACKED_BLOB_BYTES
         needed_bytes = write_bytes + self._headroom_bytes // (2 if is_small else 1)
         try:
             if not self._make_space(needed_bytes):

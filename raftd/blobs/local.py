@@ -1,7 +1,8 @@
 """The async interface to this node's blobs, which hides how small and large ones are stored.
 
-Small blobs are passed around in memory and stored in packs. Large blobs are always files and are streamed in frames.
-Blobs are transferred in *groups* of many small blobs or a single large one; a group costs one RPC and one fsync.
+Blobs up to ``PACKED_BLOB_BYTES`` are passed around in memory and stored in packs; the rest are always files. Blobs are
+transferred in *groups*, which cost one RPC and one fsync: either many small blobs (up to ``SMALL_BLOB_BYTES``), or a
+single large one, which is streamed in frames so that a slow link still shows progress.
 
 ``LocalBlobs`` offloads ``disk.DiskBlobs`` and ``packs.PackStore`` calls to threads. A thread handoff costs more CPU
 than reading or writing a small blob, so each group of small blobs shares one.
@@ -25,6 +26,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple, Self, TypeAlias, TypeVar
 
+from raftd.base.formats import BASE_FORMAT
 from raftd.base.frame_size import AdaptiveFrameSize
 from raftd.base.stall_detection import record_progress
 from raftd.blobs.disk import BlobStat, DiskBlobs, Upload
@@ -32,6 +34,7 @@ from raftd.blobs.download import Download
 from raftd.blobs.packs import PackEntry, PackStore
 from raftd.blobs.ref import (
     FRAME_BYTES,
+    PACKED_BLOB_BYTES,
     SMALL_BLOB_BYTES,
     ContentMismatch,
     check_content,
@@ -59,7 +62,7 @@ ReplicaVersion: TypeAlias = tuple[str, PackEntry | int]
 
 
 class Blob(NamedTuple):
-    """A locally available blob. ``data`` is the contents of a small blob, or None for a large one."""
+    """A locally available blob. ``data`` is its contents if it is packable, and otherwise None."""
 
     ref: BlobRef
     data: bytes | None
@@ -71,6 +74,11 @@ Item = TypeVar("Item", Blob, BlobRecord)
 def is_small(ref: BlobRef) -> bool:
     """Return whether a blob is small enough to be grouped with others."""
     return ref.size_bytes <= SMALL_BLOB_BYTES
+
+
+def is_packable(ref: BlobRef) -> bool:
+    """Return whether a blob is small enough to be held in memory and stored in a pack."""
+    return ref.size_bytes <= PACKED_BLOB_BYTES
 
 
 def split_groups(items: Iterable[Item]) -> Iterator[list[Item]]:
@@ -96,8 +104,8 @@ class BlobReader:
     """A single-pass async iterator over a blob's frames. Close it with ``contextlib.aclosing``.
 
     Args:
-        data: the contents of a small blob.
-        download: the source of a large one.
+        data: the contents of a packable blob.
+        download: the source of any other.
     """
 
     def __init__(self, ref: BlobRef, data: bytes = b"", *, download: Download | None = None) -> None:
@@ -135,6 +143,8 @@ class LocalBlobs:
     def __init__(self, disk: DiskBlobs, packs: PackStore) -> None:
         self.disk = disk
         self.packs = packs
+        self.cluster_format: Callable[[], int] = lambda: BASE_FORMAT
+        """Returns the active format. A member sets this once it has a state machine."""
         self._scrub_cursor = ""
         """The digest of the most recently scrubbed file."""
         self._scrub_debt_bytes = 0
@@ -145,11 +155,11 @@ class LocalBlobs:
         )
         """Returns the adaptive frame size for a receiver's name or address."""
 
-    # --- receiving: large blobs go straight to disk; small ones stay in memory until ``write`` --------------------
+    # --- receiving: packable blobs stay in memory until ``write``; the rest go straight to disk -------------------
 
     async def ingest(self, data: bytes) -> Blob:
         """Receive an in-memory blob."""
-        if len(data) <= SMALL_BLOB_BYTES:
+        if len(data) <= PACKED_BLOB_BYTES:
             return Blob(compute_ref(data), data)
         return Blob(await asyncio.to_thread(self.disk.put, data), None)
 
@@ -163,10 +173,10 @@ class LocalBlobs:
         if digest is not None:
             check_digest(digest)
         prefix = b""
-        if size_bytes is None or size_bytes <= SMALL_BLOB_BYTES:
+        if size_bytes is None or size_bytes <= PACKED_BLOB_BYTES:
             prefix = await _read_prefix(frames)
-            if len(prefix) <= SMALL_BLOB_BYTES:
-                return _verify_small(prefix, digest, size_bytes)
+            if len(prefix) <= PACKED_BLOB_BYTES:
+                return _verify_contents(prefix, digest, size_bytes)
         upload = await self._begin(digest, size_bytes)
         try:
             if prefix:
@@ -199,7 +209,7 @@ class LocalBlobs:
                     if len(blobs) >= GROUP_COUNT or size_bytes > 2 * GROUP_BYTES:
                         raise ContentMismatch("blob group exceeds the size limit")
                     size_bytes += len(data)
-                    blobs.append(_verify_small(data, ref.digest, ref.size_bytes))
+                    blobs.append(_verify_contents(data, ref.digest, ref.size_bytes))
                 else:
                     frames = _chain_frames(data, chunks)
                     blobs.append(await self.receive(frames, ref.digest, ref.size_bytes, pinned=pinned))
@@ -207,12 +217,13 @@ class LocalBlobs:
 
     async def write(self, blobs: Sequence[Blob], *, pinned: bool = True) -> None:
         """Persist the blobs that are only in memory. Pinned ones share one fsync."""
-        small = {ref.digest: data for ref, data in blobs if data is not None}
-        if not pinned:
-            for data in small.values():
-                await asyncio.to_thread(self.disk.put, data, pinned=False)
-        elif small:
-            await asyncio.to_thread(self.packs.put, small)
+        contents = {ref.digest: data for ref, data in blobs if data is not None}
+        # In format 6 this node may be downgraded to 0.4.0, which recovers only small blobs from a pack.
+        limit_bytes = PACKED_BLOB_BYTES if self.cluster_format() >= 7 else SMALL_BLOB_BYTES
+        for digest in [digest for digest, data in contents.items() if not pinned or len(data) > limit_bytes]:
+            await asyncio.to_thread(self.disk.put, contents.pop(digest), pinned=pinned)
+        if contents:
+            await asyncio.to_thread(self.packs.put, contents)
 
     async def pin(self, blobs: Sequence[Blob]) -> None:
         """Store blobs as local replicas. Files are verified, and their GC grace period restarts."""
@@ -227,10 +238,10 @@ class LocalBlobs:
         blobs = [blob for blob in await self.load(ref.digest for ref in refs) if blob.ref in requested]
         if not blobs:
             return []
-        in_packs = await asyncio.to_thread(lambda: {ref for ref, _ in blobs if self.packs.touch(ref.digest)})
+        pinned = await asyncio.to_thread(lambda: {ref for ref, _ in blobs if self._touch(ref)})
         try:
             with self.protect(refs):
-                await self.pin([blob for blob in blobs if blob.ref not in in_packs])
+                await self.pin([blob for blob in blobs if blob.data is None or blob.ref not in pinned])
         except BlobNotFound:  # only a large blob raises this, and it is alone in its group
             return []
         return [blob.ref for blob in blobs]
@@ -242,10 +253,12 @@ class LocalBlobs:
 
     def _renew(self, refs: Sequence[BlobRef]) -> None:
         for ref in refs:
-            digest = ref.digest
-            stat = self.stat(digest)
-            if stat is None or stat.ref != ref or not (self.packs.touch(digest) or self.disk.touch(digest)):
+            stat = self.stat(ref.digest)
+            if stat is None or stat.ref != ref or not self._touch(ref):
                 raise BlobNotFound(f"no replica of blob {ref.digest[:12]}")
+
+    def _touch(self, ref: BlobRef) -> bool:
+        return self.packs.touch(ref.digest) or self.disk.touch(ref.digest)
 
     @contextmanager
     def protect(self, refs: Iterable[BlobRef]) -> Iterator[None]:
@@ -265,15 +278,15 @@ class LocalBlobs:
     # --- reading --------------------------------------------------------------------------------------------------
 
     async def load(self, digests: Iterable[str]) -> list[Blob]:
-        """Return the requested blobs that are available locally. Only small ones are read and verified."""
+        """Return the requested blobs that are available locally. Only packable ones are read and verified."""
         digests = list(digests)
         await self.retry_unreadable(digests)
         refs = [stat.ref for digest in digests if (stat := self.stat(digest)) is not None]
-        small = [ref for ref in refs if is_small(ref)]
-        blobs = await asyncio.to_thread(self._load_small, small) if small else []
-        return blobs + [Blob(ref, None) for ref in refs if not is_small(ref)]
+        packable = [ref for ref in refs if is_packable(ref)]
+        blobs = await asyncio.to_thread(self._load_contents, packable) if packable else []
+        return blobs + [Blob(ref, None) for ref in refs if not is_packable(ref)]
 
-    def _load_small(self, refs: Sequence[BlobRef]) -> list[Blob]:
+    def _load_contents(self, refs: Sequence[BlobRef]) -> list[Blob]:
         contents = self.packs.read(ref.digest for ref in refs)
         for ref in refs:
             if ref.digest not in contents:
@@ -290,7 +303,7 @@ class LocalBlobs:
     async def send(self, group: Sequence[Blob], receiver: str) -> AsyncGenerator[Chunk, None]:
         """Stream a group in chunks sized for the receiver's link. Raises like ``open``."""
         sizer, now_s = self.frame_size_for(receiver), asyncio.get_running_loop().time
-        small = {ref: data for ref, data in group if data is not None}
+        small = {ref: data for ref, data in group if data is not None and is_small(ref)}
         while small:
             chunk, size_bytes, max_bytes = {}, 0, sizer.frame_bytes(now_s())
             while small and size_bytes < max_bytes:
@@ -300,7 +313,7 @@ class LocalBlobs:
             yield chunk
             sizer.record(size_bytes, now_s())
         for blob in group:
-            if blob.data is None:
+            if not is_small(blob.ref):
                 async with aclosing(await self.open(blob)) as reader:
                     while frame := await reader.read(sizer.frame_bytes(now_s())):
                         yield {blob.ref: frame}
@@ -375,19 +388,19 @@ class LocalBlobs:
         self.packs.compact()
 
 
-def _verify_small(data: bytes, digest: str | None, size_bytes: int | None) -> Blob:
+def _verify_contents(data: bytes, digest: str | None, size_bytes: int | None) -> Blob:
     ref = compute_ref(data)
     check_content(ref, digest, size_bytes)
     return Blob(ref, data)
 
 
 async def _read_prefix(frames: AsyncIterator[bytes]) -> bytes:
-    """Read until EOF, or until the data exceeds ``SMALL_BLOB_BYTES``."""
+    """Read until EOF, or until the data exceeds ``PACKED_BLOB_BYTES``."""
     data = bytearray()
     async for frame in frames:
         record_progress()
         data += frame
-        if len(data) > SMALL_BLOB_BYTES:
+        if len(data) > PACKED_BLOB_BYTES:
             break
     return bytes(data)
 

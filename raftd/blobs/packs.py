@@ -35,7 +35,7 @@ from msgspec.structs import replace
 from raftd.base.digests import digest_of
 from raftd.base.filesystem import File, FileSystem
 from raftd.blobs.disk import DISK_FULL_HINT, HEADROOM_BYTES, storage_error, write_error
-from raftd.blobs.ref import SMALL_BLOB_BYTES
+from raftd.blobs.ref import PACKED_BLOB_BYTES
 from raftd.errors import DiskFull, StorageError
 
 log = logging.getLogger(__name__)
@@ -444,7 +444,7 @@ def _scan(pack_id: int, raw: bytes) -> Iterator[tuple[bytes, PackEntry]]:
         end = start + size_bytes
         if (
             is_header
-            and size_bytes <= SMALL_BLOB_BYTES
+            and size_bytes <= PACKED_BLOB_BYTES
             and end <= len(raw)
             and digest_of(view[start:end]) == digest.hex()
         ):

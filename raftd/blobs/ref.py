@@ -15,7 +15,9 @@ from raftd.scheduler.state.model import BlobRef
 FRAME_BYTES = 256 * 1024
 """The default frame size for reading a blob. Transfers adapt it (``raftd.base.frame_size``)."""
 SMALL_BLOB_BYTES = 256 * 1024
-"""Blobs up to this size are stored in ``packs``; larger ones get their own file."""
+"""Blobs up to this size are sent whole, several per message. Part of the wire format."""
+PACKED_BLOB_BYTES = 1024 * 1024
+"""Blobs up to this size are passed around in memory and stored in ``packs``; larger ones get their own file."""
 DEFAULT_MAX_BLOB_BYTES = 4 * 1024**3
 MAX_NAME_BYTES = 255
 UNREADABLE = "is unreadable on this node"

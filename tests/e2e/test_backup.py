@@ -11,7 +11,7 @@ from tests.support.waiting import wait_until
 @pytest.mark.main_path
 def test_a_new_cluster_finishes_the_work_of_a_deleted_one(cluster: ClusterFactory) -> None:
     old = cluster(3)
-    (old.home / "large").write_bytes(os.urandom(1_000_000))
+    (old.home / "large").write_bytes(os.urandom(1_100_000))
     old.run("blob", "put", "large", "--name", "large")
     done = old.json("submit", "noop", "--wait")["task_id"]
     words = ("submit", "-o", "json", "--out", "file", "--wait", *shell("echo > file"))

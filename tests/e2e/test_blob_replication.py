@@ -18,7 +18,7 @@ from tests.support.hosts import network
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
-SIZE_BYTES = 300_000
+SIZE_BYTES = 1_100_000  # too large for a pack
 
 
 def find_replicas(made: ProcessCluster, digest: str) -> dict[str, Path]:

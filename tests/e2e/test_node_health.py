@@ -97,10 +97,10 @@ def test_no_task_fails_when_a_workers_directory_is_cleaned(cluster: ClusterFacto
         assert (data / "identity.json").exists()
         finish_job(farm, job)
 
-        assert len(client.call(bytes, 400_000).result(60)) == 400_000
+        assert len(client.call(bytes, 1_400_000).result(60)) == 1_400_000
         for name in ("work", "attempts", "blobs"):  # other cleaners ignore the lock
             shutil.rmtree(data / name, ignore_errors=True)
-        assert len(client.call(bytes, 500_000).result(60)) == 500_000
+        assert len(client.call(bytes, 1_500_000).result(60)) == 1_500_000
         finish_job(farm, submit_job(farm, 10))
 
         (data / "identity.json").unlink()

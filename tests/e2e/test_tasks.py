@@ -20,7 +20,7 @@ from tests.support.cluster_fixtures import lend_cluster
 from tests.support.process_cluster import ProcessCluster, fencing_token, plain_cluster, shell
 from tests.support.waiting import wait_until
 
-DATA = bytes(range(256)) * 4_096
+DATA = bytes(range(256)) * 4_500  # too large for a pack
 
 
 @pytest.fixture(scope="module")

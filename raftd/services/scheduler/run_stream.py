@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any, TypeAlias
 
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.ref import SMALL_BLOB_BYTES
+from raftd.blobs.ref import PACKED_BLOB_BYTES
 from raftd.codec.api import encode_rejection, encode_task_end
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.change_feed import TaskNotifier
@@ -237,7 +237,7 @@ class RunStream:
             size += _TASK_END_BYTES + len(self._completed[count].reason.encode())
             if isinstance(result, bytes):
                 size += len(result)
-            elif result is not None and result.size_bytes <= SMALL_BLOB_BYTES:
+            elif result is not None and result.size_bytes <= PACKED_BLOB_BYTES:
                 size += result.size_bytes
                 digests.append(result.digest)
             count += 1

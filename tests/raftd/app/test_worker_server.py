@@ -222,7 +222,7 @@ async def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_pa
         assert known.holders == ("n1",), (
             "the directory lists this copy, but only copies on members count as replicas"
         )
-        ref = await worker.blobs.put(b"result" * 100_000, 1)
+        ref = await worker.blobs.put(b"result" * 200_000, 1)
         known = find_blob(server.member.state, ref.digest)
         assert known is not None
         assert known.holders == ("n1",), "the worker's copy does not count as a replica"
@@ -234,7 +234,7 @@ async def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_pa
             frame.data
             async for frame in BlobsStub(channel).Get(blobs_pb2.GetBlobRequest(digest=ref.digest), timeout=20)
         ]
-        assert b"".join(got) == b"result" * 100_000
+        assert b"".join(got) == b"result" * 200_000
 
 
 async def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from raftd.backup.recover import Recovery, recover
 from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.packs import PackStore
-from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
+from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.codec.entries import decode_batch, decode_genesis, encode_batch, encode_conf_change
 from raftd.codec.snapshot import encode_snapshot
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
@@ -26,7 +26,7 @@ from tests.raftd.scheduler.world import START_MS, registration, submission
 MEMBERS = tuple(f"n{number}={number}@127.0.0.1:{7000 + number}" for number in (1, 2, 3))
 SEGMENT_BYTES = 16 * 1024
 DATE_MS = 1_800_000_000_000
-SMALL, LARGE = b"small", b"large" * SMALL_BLOB_BYTES
+SMALL, LARGE = b"small", b"large" * PACKED_BLOB_BYTES
 SUBMITTED = 8
 
 

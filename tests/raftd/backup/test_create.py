@@ -8,7 +8,7 @@ import pytest
 
 from raftd.backup import archive
 from raftd.backup.archive import check_backup, read_backup
-from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
+from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import BlobNotFound, DiskFull
 from raftd.scheduler.rules.submission import validate_request
@@ -20,7 +20,7 @@ from tests.raftd.blobs.fakes import store_replica
 from tests.raftd.scheduler.world import job_resubmission, resubmission, submission
 from tests.support.backups import BackupSource
 
-SMALL, LARGE = b"small", b"large" * SMALL_BLOB_BYTES
+SMALL, LARGE = b"small", b"large" * PACKED_BLOB_BYTES
 
 
 def read_state(path: Path) -> State:

@@ -9,7 +9,7 @@ import pytest
 
 from raftd.app import bootstrap
 from raftd.backup.archive import RestoreSource, read_checksum
-from raftd.blobs.ref import SMALL_BLOB_BYTES, ContentMismatch
+from raftd.blobs.ref import PACKED_BLOB_BYTES, ContentMismatch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
 from raftd.node.snapshots import InitialState, load_initial_state
@@ -23,7 +23,7 @@ from tests.support.crash_points import kill_before_each_change, run_in_new_proce
 SEGMENT_BYTES = 256 * 1024
 MEMBERS = ("n1=b1@127.0.0.1:7001", "n2=b2@127.0.0.1:7002")
 EPOCH = 1_800_000_000_000
-BLOBS = (b"small", b"large" * SMALL_BLOB_BYTES)
+BLOBS = (b"small", b"large" * PACKED_BLOB_BYTES)
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 
 from raftd.base.filesystem import RealFile
 from raftd.blobs.local import GROUP_BYTES
-from raftd.blobs.ref import SMALL_BLOB_BYTES, NotEnoughReplicas, compute_ref
+from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES, NotEnoughReplicas, compute_ref
 from raftd.errors import DiskFull
 from raftd.scheduler.state.commands import SetDeparting
 from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork
@@ -20,7 +20,9 @@ NAMES = ("n1", "n2", "n3", "n4", "n5")
 BLOBS = [b"%d" % number * 1000 for number in range(50)]
 
 any_size = pytest.mark.parametrize(
-    "data", [b"data", b"data" + bytes(SMALL_BLOB_BYTES)], ids=["small", "large"]
+    "data",
+    [b"data" + bytes(size) for size in (0, SMALL_BLOB_BYTES, PACKED_BLOB_BYTES)],
+    ids=["small", "medium", "large"],
 )
 
 
@@ -70,7 +72,7 @@ async def test_the_copy_on_a_worker_does_not_count_and_can_be_evicted(tmp_path: 
 
 async def test_small_and_large_blobs_can_be_stored_together(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
-    blobs = (b"", bytes(SMALL_BLOB_BYTES + 1), bytes(SMALL_BLOB_BYTES), bytes(SMALL_BLOB_BYTES + 2))
+    blobs = (b"", bytes(SMALL_BLOB_BYTES + 1), bytes(SMALL_BLOB_BYTES), bytes(PACKED_BLOB_BYTES + 1))
     holders = await cluster.store(*blobs)
     assert all(cluster.network.holders(blob) == set(holders) for blob in blobs)
 
@@ -217,7 +219,7 @@ async def test_an_upload_is_skipped_only_if_a_majority_has_verified_the_blob(
 async def test_a_damaged_file_does_not_count(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     blobs = cluster.blobs["n1"]
-    blob = await blobs.local.ingest(bytes(SMALL_BLOB_BYTES + 1))
+    blob = await blobs.local.ingest(bytes(PACKED_BLOB_BYTES + 1))
     (await blobs.local.path(blob.ref.digest)).write_bytes(b"rot")
     with pytest.raises(NotEnoughReplicas) as raised:
         await blobs.replicate([blob])
@@ -244,3 +246,39 @@ async def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:
     cluster.directory.set_holders(ref, "n2")
     for reader in ("n1", "n2"):
         assert await cluster.blobs[reader].read([ref.digest]) == {ref.digest: b"old"}
+
+
+@pytest.mark.parametrize(("cluster_format", "sync_count"), [(6, 0), (7, 3)])
+async def test_medium_blobs_are_packed_only_from_format_7(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster_format: int, sync_count: int
+) -> None:
+    synced: list[RealFile] = []
+    monkeypatch.setattr(RealFile, "sync", lambda file: synced.append(file))  # noqa: PLW0108  # binds `file`
+    cluster, data = BlobCluster(tmp_path), bytes(PACKED_BLOB_BYTES)
+    cluster.network.format = cluster_format
+    holders = await cluster.store(data)
+    assert (len(cluster.network.pushes), len(synced)) == (2, sync_count)
+    for name in holders:
+        cluster.network.start(name)
+        local = cluster.network.nodes[name]
+        assert await local.load([compute_ref(data).digest]) == [(compute_ref(data), data)]
+        assert bool(local.disk.list()) == (cluster_format == 6)
+
+
+async def test_medium_blobs_are_sent_in_frames(tmp_path: Path) -> None:
+    """A slow link must show progress, and 0.4.0 expects such a blob to be alone in its group."""
+    cluster, data = BlobCluster(tmp_path), bytes(SMALL_BLOB_BYTES + 1)
+    local = cluster.network.nodes["n1"]
+    assert len([chunk async for chunk in local.send([await local.ingest(data)], "n2")]) > 1
+    await cluster.store(data, b"small")
+    assert len(cluster.network.pushes) == 4
+
+
+async def test_verifying_a_format_6_replica_does_not_duplicate_it(tmp_path: Path) -> None:
+    cluster, data = BlobCluster(tmp_path), bytes(PACKED_BLOB_BYTES)
+    cluster.network.format = 6
+    await cluster.store(data)
+    cluster.network.format = 7
+    local = cluster.network.nodes["n1"]
+    assert await local.pin_intact([compute_ref(data)]) == [compute_ref(data)]
+    assert local.usage() == (1, len(data))

@@ -15,12 +15,12 @@ import pytest
 from raftd.blobs.disk import DiskBlobs, Upload
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import PackStore
-from raftd.blobs.ref import FRAME_BYTES, ContentMismatch, compute_ref, split_frames
+from raftd.blobs.ref import FRAME_BYTES, PACKED_BLOB_BYTES, ContentMismatch, compute_ref, split_frames
 from raftd.errors import BlobNotFound
 from tests.raftd.blobs.fakes import FaultyFileSystem, local_blobs, stream
 from tests.support.waiting import eventually
 
-BIG = bytes(range(256)) * (FRAME_BYTES // 100)
+BIG = bytes(range(256)) * (PACKED_BLOB_BYTES // 200)
 
 
 async def test_frames_can_be_stored_and_read(tmp_path: Path) -> None:
@@ -68,11 +68,11 @@ async def test_a_blob_of_one_frame_needs_one_call_in_a_thread(tmp_path: Path) ->
     assert len(local.packs.entries()) == 3
 
 
-@pytest.mark.parametrize("size_bytes", [0, FRAME_BYTES, FRAME_BYTES + 1, len(BIG)])
+@pytest.mark.parametrize("size_bytes", [0, PACKED_BLOB_BYTES, PACKED_BLOB_BYTES + 1, len(BIG)])
 async def test_the_size_of_a_blob_need_not_be_announced(tmp_path: Path, size_bytes: int) -> None:
     local, data = local_blobs(tmp_path / "blobs"), BIG[:size_bytes]
     blob = await local.receive(stream(split_frames(data)), compute_ref(data).digest, None)
-    assert blob == (compute_ref(data), data if size_bytes <= FRAME_BYTES else None)
+    assert blob == (compute_ref(data), data if size_bytes <= PACKED_BLOB_BYTES else None)
 
 
 async def test_a_broken_or_wrong_stream_leaves_no_files(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.download import open_offline
-from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
+from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.errors import BlobNotFound, DiskFull, InvalidChange, StorageError
 from raftd.leader.blob_repair import RepairPass
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
@@ -18,7 +18,7 @@ from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, loca
 from tests.support.read_errors import fail_stat
 
 NAMES = ("n1", "n2", "n3")
-LARGE = b"tile" + bytes(SMALL_BLOB_BYTES)
+LARGE = b"tile" + bytes(PACKED_BLOB_BYTES)
 
 any_size = pytest.mark.parametrize("data", [b"tile", LARGE], ids=["small", "large"])
 

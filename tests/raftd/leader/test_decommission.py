@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
+from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.errors import InvalidChange, NotLeader, PeerUnreachable
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
@@ -19,7 +19,7 @@ NAMES = ("n1", "n2", "n3", "n4")
 DONE = DecommissionProgress(True, 0)
 
 pytestmark = pytest.mark.parametrize(
-    "data", [b"tile", b"tile" + bytes(SMALL_BLOB_BYTES)], ids=["small", "large"]
+    "data", [b"tile", b"tile" + bytes(PACKED_BLOB_BYTES)], ids=["small", "large"]
 )
 
 

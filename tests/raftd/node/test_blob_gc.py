@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
+from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.node.blob_gc import IDLE_MS, INTERVAL_S, BlobGarbageCollector, WorkerGarbageCollector
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.model import FencingToken
@@ -16,7 +16,7 @@ from raftd.scheduler.state.replicated import State
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, local_blobs, store_replica
 
 NAMES = ("n1", "n2")
-LARGE = b"some bytes" + bytes(SMALL_BLOB_BYTES)
+LARGE = b"some bytes" + bytes(PACKED_BLOB_BYTES)
 INTERVAL_MS = round(INTERVAL_S * 1000)
 
 any_size = pytest.mark.parametrize("data", [b"some bytes", LARGE], ids=["small", "large"])
@@ -187,7 +187,7 @@ async def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) ->
 async def test_members_that_cannot_get_a_copy_back_leave_the_record_and_go_on(
     tmp_path: Path, data: bytes
 ) -> None:
-    cluster, other = GcCluster(tmp_path), b"other" + bytes(SMALL_BLOB_BYTES)
+    cluster, other = GcCluster(tmp_path), b"other" + bytes(PACKED_BLOB_BYTES)
     for one in (data, other):
         await cluster.put(one)
         cluster.network.corrupt("n1", one)

@@ -41,7 +41,7 @@ from tests.raftd.services.servers import Host, channel_to, make_host, node_chann
 from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
-DATA = bytes(range(256)) * 2_500  # needs several messages
+DATA = bytes(range(256)) * 4_500  # needs several messages and its own file
 DIGEST = digest_of(DATA)
 NAMES = ("n1", "n2", "n3")
 

@@ -18,7 +18,7 @@ from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
 from raftd.blobs.local import Chunk, LocalBlobs
 from raftd.blobs.packs import PackEntry, PackStore
 from raftd.blobs.quorum_write import TransferTimeouts
-from raftd.blobs.ref import SMALL_BLOB_BYTES
+from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES
 from raftd.errors import NoLeader, Unavailable
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.leader.decommission import Decommissioner
@@ -118,6 +118,7 @@ class NodeBlobs:
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
         self.local = host.machine.blob_disk.open()
+        self.local.cluster_format = lambda: host.state_machine.state.format
         directory = AppliedDirectory(host.state_machine, host.members, host.node)
         self.cluster = ClusterBlobs(
             host.name, self.local, self, directory, self._record_blob, self._drop_replicas, TIMEOUTS
@@ -220,5 +221,6 @@ class NodeBlobs:
 
 
 def file_content(path: bytes) -> bytes:
-    """Return a simulated file's contents. Files named "large..." exceed the small blob limit."""
-    return path + bytes(SMALL_BLOB_BYTES if path.startswith(b"large") else 0)
+    """Return a simulated file's contents. Files named "large..." are streamed, and half of them are packable."""
+    padding_bytes = SMALL_BLOB_BYTES if path[-1] % 2 else PACKED_BLOB_BYTES
+    return path + bytes(padding_bytes if path.startswith(b"large") else 0)

@@ -798,7 +798,7 @@ def test_closing_fails_calls_whose_results_are_being_downloaded(
 ) -> None:
     cluster.nodes["n1"].hangs.add("BlobGet")
     with Client(cluster.endpoints) as client:
-        future = client.call(bytes, 2 * FRAME_BYTES)
+        future = client.call(bytes, 5 * FRAME_BYTES)
         wait_until(lambda: cluster.rpc_count("BlobGet"), DEADLINE_S, "its result is being fetched")
     with pytest.raises(errors.ClientClosed):
         future.result(DEADLINE_S)
