@@ -42,7 +42,6 @@ from raftd.base.stall_detection import record_progress
 from raftd.blobs.download import Download
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
-    PACKED_BLOB_BYTES,
     BlobCorrupt,
     BlobUnreadable,
     ContentMismatch,
@@ -278,12 +277,14 @@ class DiskBlobs:
 
     # Storing blobs.
 
-    def begin(self, *, digest: str | None = None, size_bytes: int | None = None) -> Upload:
-        """Start an upload, given its expected digest and size if known.
+    def begin(
+        self, *, digest: str | None = None, size_bytes: int | None = None, urgent: bool = False
+    ) -> Upload:
+        """Start an upload, given its expected digest and size if known. An urgent one may use half the headroom.
 
         Raises ``BadDigest``, ``PayloadTooLarge``, ``DiskFull``, ``StorageError``.
         """
-        self.check_upload(digest, size_bytes)
+        self.check_upload(digest, size_bytes, urgent=urgent)
         with self._lock:
             self._upload_count += 1
             path = self._temp_dir / str(self._upload_count)
@@ -292,7 +293,7 @@ class DiskBlobs:
                 path,
                 self._publish,
                 self._sync,
-                partial(self._check_space, size_bytes),
+                partial(self._check_space, size_bytes, urgent=urgent),
                 digest=digest,
                 size_bytes=size_bytes,
                 limit_bytes=self.max_blob_bytes,
@@ -300,19 +301,16 @@ class DiskBlobs:
         except OSError as error:
             raise write_error("storing a blob", error) from error
 
-    def check_upload(self, digest: str | None, size_bytes: int | None) -> None:
+    def check_upload(self, digest: str | None, size_bytes: int | None, *, urgent: bool = False) -> None:
         """Run the admission checks of ``begin`` without starting an upload."""
         if digest is not None:
             check_digest(digest)
         if size_bytes is not None:
-            self._check_space(size_bytes, check_size(size_bytes, self.max_blob_bytes))
+            self._check_space(size_bytes, check_size(size_bytes, self.max_blob_bytes), urgent=urgent)
 
-    def _check_space(self, size_bytes: int | None, write_bytes: int) -> None:
+    def _check_space(self, size_bytes: int | None, write_bytes: int, *, urgent: bool) -> None:
         """Ensure space for ``write_bytes`` more of a blob, evicting files if necessary, or raise ``DiskFull``."""
-        # Small files are cached task inputs, such as runtime environments. They may use half the headroom, so that
-        # tasks can still start when large blobs have filled the disk.
-        is_small = size_bytes is not None and size_bytes <= PACKED_BLOB_BYTES
-        needed_bytes = write_bytes + self._headroom_bytes // (2 if is_small else 1)
+        needed_bytes = write_bytes + self._headroom_bytes // (2 if urgent else 1)
         try:
             if not self._make_space(needed_bytes):
                 raise DiskFull(
@@ -345,7 +343,9 @@ class DiskBlobs:
         self, data: bytes, *, digest: str | None = None, size_bytes: int | None = None, pinned: bool = True
     ) -> BlobRef:
         """Durably store an in-memory blob. See ``begin`` for the arguments. Raises like ``Upload``."""
-        upload = self.begin(digest=digest, size_bytes=len(data) if size_bytes is None else size_bytes)
+        size_bytes = len(data) if size_bytes is None else size_bytes
+        # Unpinned blobs are task inputs, and tasks must still be able to start when replicas have filled the disk.
+        upload = self.begin(digest=digest, size_bytes=size_bytes, urgent=not pinned)
         try:
             for frame in split_frames(data):
                 upload.write(frame)

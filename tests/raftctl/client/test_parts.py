@@ -173,6 +173,11 @@ def test_a_part_is_not_hashed_again_when_it_is_stored(client: Client, hashed_siz
     assert hashed_sizes == [TABLE_BYTES]
 
 
+def test_a_megabyte_result_needs_no_download(cluster: ThreadedCluster, client: Client) -> None:
+    assert client.call(bytes, 1_000_000).result(DEADLINE_S) == bytes(1_000_000)
+    assert cluster.rpc_count("BlobGet") == 0
+
+
 @pytest.mark.parametrize("order", ["C", "F"])
 @pytest.mark.parametrize("position", [(0, 0), (700, 1), (-1, -1)])
 def test_one_changed_byte_of_a_shared_array_is_noticed(order: Any, position: tuple[int, int]) -> None:

@@ -141,6 +141,9 @@ def test_uploads_leave_a_reserve_for_the_log_and_push_out_cached_copies(tmp_path
     first.commit(pinned=True)
     second.abort()
     blobs.put(b"the environment of a task", pinned=False)
+    blobs.put(b"x" * 1_000_000, pinned=False)  # an input extracted from a pack
+    with pytest.raises(DiskFull):
+        blobs.put(bytes(300_000))
 
 
 def test_a_path_stays_valid_if_its_blob_is_pinned_or_stored_again(tmp_path: Path) -> None:

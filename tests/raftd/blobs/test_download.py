@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.ref import FRAME_BYTES, BadDigest, compute_ref
+from raftd.blobs.ref import PACKED_BLOB_BYTES, BadDigest, compute_ref
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, store_replica
 from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
-DATA = bytes(range(256)) * (FRAME_BYTES // 100)
+DATA = bytes(range(256)) * (PACKED_BLOB_BYTES // 200)
 
 
 async def store_on_peers(
