@@ -423,10 +423,14 @@ class ClusterBlobs:
     # --- bulk reads -----------------------------------------------------------------------------------------------
 
     async def read(self, digests: Collection[str]) -> dict[str, bytes]:
-        """Return the contents of packable blobs by digest, omitting any that are unavailable."""
+        """Return the contents of packable blobs by digest, omitting any that are unavailable.
+
+        Only small blobs are fetched from other nodes, because a stream waits for the result.
+        """
         blobs = await self.local.load(digests)
         missing = set(digests).difference(blob.ref.digest for blob in blobs)
-        for group in split_groups(filter(None, map(self.directory.record, sorted(missing)))):
+        records = map(self.directory.record, sorted(missing))
+        for group in split_groups(record for record in records if record and is_small(record.ref)):
             blobs += (await self._pull(group))[0]
         return {ref.digest: data for ref, data in blobs if data is not None}
 

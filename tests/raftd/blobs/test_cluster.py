@@ -274,6 +274,14 @@ async def test_medium_blobs_are_sent_in_frames(tmp_path: Path) -> None:
     assert len(cluster.network.pushes) == 4
 
 
+async def test_bulk_reads_skip_remote_medium_blobs(tmp_path: Path) -> None:
+    cluster, data = BlobCluster(tmp_path), bytes(PACKED_BLOB_BYTES)
+    digest = compute_ref(data).digest
+    await cluster.store(data)
+    assert await cluster.blobs["n1"].read([digest]) == {digest: data}
+    assert not await cluster.blobs["w1"].read([digest])
+
+
 async def test_verifying_a_format_6_replica_does_not_duplicate_it(tmp_path: Path) -> None:
     cluster, data = BlobCluster(tmp_path), bytes(PACKED_BLOB_BYTES)
     cluster.network.format = 6

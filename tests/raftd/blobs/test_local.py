@@ -113,8 +113,8 @@ async def test_a_put_cancelled_while_the_upload_is_created_leaves_no_files(tmp_p
     class SlowDisk(DiskBlobs):
         may_begin = threading.Event()
 
-        def begin(self, *, digest: str | None = None, size_bytes: int | None = None) -> Upload:
-            upload = super().begin(digest=digest, size_bytes=size_bytes)
+        def begin(self, **options: Any) -> Upload:
+            upload = super().begin(**options)
             assert self.may_begin.wait(10)
             return upload
 
