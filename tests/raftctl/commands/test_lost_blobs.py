@@ -22,7 +22,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 from tests.support.waiting import eventually, wait_until
 
-DATA = bytes(300_000)
+DATA = bytes(1_100_000)  # too large for a pack
 DIGEST = digest_of(DATA)
 DEADLINE_S = 30.0
 
@@ -57,7 +57,7 @@ def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster
     status, found = shell("status", "--check"), shell("doctor")
     assert (status.code, found.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
     assert "1 blob lost; try: raftctl doctor" in status.out
-    assert f"blob {DIGEST[:12]} (293 KiB) is lost; used by 'data', t1" in found.out
+    assert f"blob {DIGEST[:12]} (1.0 MiB) is lost; used by 'data', t1" in found.out
     assert shell("status", "-o", "json").value["lost_blobs"] == 1
     assert "lost" in shell("blob", "stat", "data").out
     assert "raftctl blob put" in shell("retry", "t1").err
