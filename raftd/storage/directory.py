@@ -47,6 +47,7 @@ from raftd.storage.errors import (
     NotInitialised,
     StorageFailed,
     StorageFull,
+    storage_errors,
 )
 from raftd.storage.identity import (
     IDENTITY_FILE,
@@ -125,7 +126,7 @@ def init_directory(
 @contextmanager
 def _create_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[None]:
     """Lock an empty directory while the caller populates it, then commit by writing the identity."""
-    try:
+    with storage_errors(f"initialising {path}"):
         make_directories(fs, path)
         check_empty(fs, path)
         lock = acquire_lock(fs, path)
@@ -141,14 +142,12 @@ def _create_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[Non
             fs.fsync_dir(path)
         finally:
             lock.release()
-    except OSError as error:
-        raise StorageFailed(f"initialising {path}", error) from error
 
 
 @contextmanager
 def _open_store(fs: FileSystem, path: str) -> Iterator[tuple[Lock, Identity]]:
     """Lock a store and yield the lock and the identity. The lock is released only if the block raises."""
-    try:
+    with storage_errors(f"opening {path}"):
         check_initialised(fs, path)
         read_identity(fs, path)  # reject unknown formats before locking modifies the directory
         with ExitStack() as cleanup:
@@ -157,8 +156,6 @@ def _open_store(fs: FileSystem, path: str) -> Iterator[tuple[Lock, Identity]]:
             check_initialised(fs, path)
             yield lock, read_identity(fs, path)
             cleanup.pop_all()
-    except OSError as error:
-        raise StorageFailed(f"opening {path}", error) from error
 
 
 class OpenDirectory:
@@ -185,12 +182,10 @@ class OpenDirectory:
         with self._write_lock:
             if self._ban_reason is not None:
                 raise Condemned(self.path, self._ban_reason)
-            try:
+            with storage_errors(f"writing the incarnation in {self.path}"):
                 if self._closed:
                     raise OSError(errno.EBADF, "the directory is closed; another process may use it")
                 self._write_incarnation(self.incarnation + 1, stopped=False)
-            except OSError as error:
-                raise StorageFailed(f"writing the incarnation in {self.path}", error) from error
             self.incarnation += 1
             return self.incarnation
 
@@ -201,10 +196,8 @@ class OpenDirectory:
         """
         with self._write_lock:
             if self._ban_reason is None:
-                try:
+                with storage_errors(f"marking {self.path} as stopped"):
                     self._write_incarnation(self.incarnation, stopped=True)
-                except OSError as error:
-                    raise StorageFailed(f"marking {self.path} as stopped", error) from error
 
     def _write_incarnation(self, number: int, *, stopped: bool) -> None:
         incarnation = Incarnation(number, read_inodes(self._fs, self.path), stopped)
@@ -219,10 +212,8 @@ class OpenDirectory:
         # memory too, so that next_incarnation does not recreate that file.
         with self._write_lock:
             self._ban_reason = self._ban_reason or reason
-            try:
+            with storage_errors(f"marking {self.path} as unusable"):
                 write_condemned(self._fs, self.path, reason, code)
-            except OSError as error:
-                raise StorageFailed(f"marking {self.path} as unusable", error) from error
 
     def close(self) -> None:
         """Release the lock. Close the log first.
@@ -464,10 +455,8 @@ NODES_FORMAT = 1
 
 def has_store(path: str) -> bool:
     """Return whether the directory contains a worker or member store. Raises ``StorageFailed``."""
-    try:
+    with storage_errors(f"opening {path}"):
         return RealFileSystem().exists(f"{path}/{IDENTITY_FILE}")
-    except OSError as error:
-        raise StorageFailed(f"opening {path}", error) from error
 
 
 def ensure_empty_directory(path: str) -> None:
@@ -476,11 +465,9 @@ def ensure_empty_directory(path: str) -> None:
     Raises ``AlreadyInitialised``, ``StorageFailed``.
     """
     fs = RealFileSystem()
-    try:
+    with storage_errors(f"creating {path}"):
         make_directories(fs, path)
         check_empty(fs, path)
-    except OSError as error:
-        raise StorageFailed(f"creating {path}", error) from error
 
 
 def init_worker(path: str, identity: Identity, key: bytes) -> None:
@@ -552,8 +539,6 @@ class WorkerDirectory(OpenDirectory):
             for node in nodes
         ]
         data = json.dumps({"format": NODES_FORMAT, "nodes": rows}).encode() + b"\n"
-        try:
-            with self._write_lock:  # a cancelled call may still be writing the temporary file
-                replace_file(self._fs, self.path, NODES_FILE, data)
-        except OSError as error:
-            raise StorageFailed(f"writing {self.path}/{NODES_FILE}", error) from error
+        # Take the lock, because a cancelled call may still be writing the temporary file.
+        with storage_errors(f"writing {self.path}/{NODES_FILE}"), self._write_lock:
+            replace_file(self._fs, self.path, NODES_FILE, data)

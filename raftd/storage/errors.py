@@ -26,6 +26,8 @@ use.
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from raftd.errors import REPLACE_STORE, Remedy, StorageError
 
@@ -240,3 +242,12 @@ class StorageFailed(StorageError):
 def is_disk_full(error: OSError) -> bool:
     """Return whether an error indicates a full disk or an exceeded quota."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+@contextmanager
+def storage_errors(action: str) -> Iterator[None]:
+    """Convert an ``OSError`` into ``StorageFailed``. ``action`` describes the block, such as "opening /data"."""
+    try:
+        yield
+    except OSError as error:
+        raise StorageFailed(action, error) from error

@@ -16,7 +16,7 @@ from raftd.base.bounded_read import read_small
 from raftd.base.filesystem import FileSystem
 from raftd.errors import ConfigError
 from raftd.security.certificates import check_pem
-from raftd.storage.errors import StorageFailed
+from raftd.storage.errors import storage_errors
 from raftd.storage.identity import replace_file
 
 CERTIFICATE_FILE = "certificate.pem"
@@ -44,10 +44,8 @@ def write_trusted(fs: FileSystem, directory: str, trusted: bytes) -> None:
 
 
 def _write(fs: FileSystem, directory: str, name: str, data: bytes) -> None:
-    try:
+    with storage_errors(f"writing {directory}/{name}"):
         replace_file(fs, directory, name, data)
-    except OSError as error:
-        raise StorageFailed(f"writing {directory}/{name}", error) from error
 
 
 def read_certificate(directory: str) -> bytes:

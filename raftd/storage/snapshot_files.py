@@ -21,7 +21,14 @@ from zlib import crc32
 
 from raftd.base.filesystem import File, FileSystem, ReadableFile
 from raftd.raft.types import Configuration, Snapshot
-from raftd.storage.errors import CorruptStore, SnapshotGone, StorageFailed, StorageFull, is_disk_full
+from raftd.storage.errors import (
+    CorruptStore,
+    SnapshotGone,
+    StorageFailed,
+    StorageFull,
+    is_disk_full,
+    storage_errors,
+)
 
 MAGIC = b"RAFTSNAP"
 FORMAT_VERSION = 1
@@ -111,13 +118,11 @@ class SnapshotWriter:
         """Delete the file unless it has been published. Idempotent. Raises ``StorageFailed``."""
         file, self._file = self._file, None
         self.finished = False
-        try:
+        with storage_errors(f"removing the snapshot {self.path}"):
             if file is not None:
                 file.close()
             if self._published is None and self._fs.exists(self.path):
                 self._fs.unlink(self.path)
-        except OSError as error:
-            raise StorageFailed(f"removing the snapshot {self.path}", error) from error
 
     def _append(self, data: bytes) -> None:
         try:
@@ -224,10 +229,8 @@ class SnapshotReader:
         self._at_eof = True
 
     def _read_exact(self, length: int, offset: int, what: str) -> bytes:
-        try:
+        with storage_errors(f"reading the snapshot {self._path}"):
             data = self._file.pread(length, offset)
-        except OSError as error:
-            raise StorageFailed(f"reading the snapshot {self._path}", error) from error
         if len(data) < length:
             raise CorruptStore(self._path, offset, f"the file ends within {what}")
         return data
@@ -292,14 +295,12 @@ class SnapshotStore:
                 self.fs.rename(writer.path, self.path_for(snapshot))
             except OSError as error:
                 raise writer.wrap_error("naming", error) from error
-            try:
+            with storage_errors(f"publishing a snapshot in {self._directory}"):
                 writer.mark_published(snapshot)
                 self.fs.fsync_dir(self._directory)
                 self._newest, self._newest_received = snapshot, writer.received
                 if newest is not None and self.path_for(newest) != self.path_for(snapshot):
                     self.fs.unlink(self.path_for(newest))
-            except OSError as error:
-                raise StorageFailed(f"publishing a snapshot in {self._directory}", error) from error
             return snapshot
 
     def open(self, snapshot: Snapshot) -> SnapshotReader:
@@ -354,10 +355,8 @@ def open_snapshots(fs: FileSystem, directory: str, cluster_id: int) -> SnapshotS
 
 def open_snapshot(fs: FileSystem, path: str, cluster_id: int) -> SnapshotReader:
     """Open a snapshot file and verify its header and cluster id. Raises ``StorageFailed``, ``CorruptStore``."""
-    try:
+    with storage_errors(f"opening the snapshot {path}"):
         file = fs.open_read(path)
-    except OSError as error:
-        raise StorageFailed(f"opening the snapshot {path}", error) from error
     with ExitStack() as cleanup:
         cleanup.callback(file.close)
         reader = SnapshotReader(path, file, cluster_id)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from raftd.base.filesystem import FileSystem
-from raftd.storage.errors import CorruptStore, StorageFailed
+from raftd.storage.errors import CorruptStore, storage_errors
 from raftd.storage.identity import decode_json, encode_json, read_file, replace_file
 
 STARTS_FILE = "starts.json"
@@ -92,7 +92,5 @@ class StartHistory:
 
     def _write(self, name: str, **tables: Mapping[int, int]) -> None:
         fields = {table: {f"{key:016x}": rows[key] for key in rows} for table, rows in tables.items()}
-        try:
+        with storage_errors(f"writing {self._directory}/{name}"):
             replace_file(self._fs, self._directory, name, encode_json(fields))
-        except OSError as error:
-            raise StorageFailed(f"writing {self._directory}/{name}", error) from error

@@ -30,7 +30,7 @@ from zlib import crc32
 
 from raftd.base.filesystem import File, FileSystem
 from raftd.raft.types import Entry, HardState, LostEntries, Snapshot
-from raftd.storage.errors import StorageFailed, StorageFull, is_disk_full
+from raftd.storage.errors import StorageFailed, StorageFull, is_disk_full, storage_errors
 from raftd.storage.replay import LogScan, RecoveredLog, scan_log
 from raftd.storage.segment import (
     SECTOR_BYTES,
@@ -168,12 +168,10 @@ def create_log(
     _, chain = encode_header(header)
     record, _ = encode_record(RecordKind.ITEMS, body, count, number=1, offset=SECTOR_BYTES, chain=chain)
     allocator = SegmentAllocator(fs, directory)
-    try:
+    with storage_errors(f"creating the log in {directory}"):
         allocator.finalize(header, record)
         file, _ = allocator.publish()
         file.close()
-    except OSError as error:
-        raise StorageFailed(f"creating the log in {directory}", error) from error
 
 
 class Wal:
@@ -501,7 +499,7 @@ def open_log(
         raise ValueError(
             f"segment_bytes is {segment_bytes}, but must be a multiple of 512 and at least {MIN_SEGMENT_BYTES}"
         )
-    try:
+    with storage_errors(f"opening the log in {directory}"):
         if TEMP_NAME in fs.listdir(directory):
             fs.unlink(f"{directory}/{TEMP_NAME}")
         fs.fsync_dir(directory)
@@ -509,8 +507,6 @@ def open_log(
         check_end_mark(directory, scan, read_mark(fs, mark_path))
         file = _repair_tail(fs, scan)
         mark = EndMark(fs, mark_path)
-    except OSError as error:
-        raise StorageFailed(f"opening the log in {directory}", error) from error
     wal = Wal(fs, directory, scan, file, segment_bytes, mark)
     wal.remove_obsolete(scan.obsolete_count)
     return wal, scan.recovered
