@@ -24,7 +24,8 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from zlib import crc32
 
@@ -323,10 +324,8 @@ class Wal:
     def preallocate(self) -> None:
         """Preallocate the whole next segment. Raises ``StorageFull`` and ``StorageFailed``."""
         self._raise_if_failed()
-        try:
+        with self._allocation_errors("preallocating the next log segment"):
             self._allocator.prepare(self._segment_bytes)
-        except OSError as error:
-            raise self._allocation_error("preallocating the next log segment", error) from error
 
     def flush(self) -> None:
         """Write the deferred commit index, if any. Raises ``StorageFull``, ``StorageFailed``."""
@@ -340,19 +339,15 @@ class Wal:
         that completes it when the active segment is half full. Raises ``StorageFull``, ``StorageFailed``.
         """
         self._raise_if_failed()
-        try:
-            if not self._allocator.is_open:
+        if not self._allocator.is_open:
+            with self._allocation_errors("creating the next log segment"):
                 self._allocator.open()
-                return True
-        except OSError as error:
-            raise self._allocation_error("creating the next log segment", error) from error
+            return True
         target = min(self._segment_bytes, 2 * self._offset * self._segment_bytes // self._header.size_bytes)
         if self._allocator.zeroed_bytes >= target or 4 * self._offset < self._header.size_bytes:
             return False
-        try:
+        with self._allocation_errors("preallocating the next log segment"):
             self._allocator.zero_fill_step(self._segment_bytes)
-        except OSError as error:
-            raise self._allocation_error("preallocating the next log segment", error) from error
         return True
 
     def close(self) -> None:
@@ -430,10 +425,8 @@ class Wal:
             seal_chain,
             self._last_term,
         )
-        try:
+        with self._allocation_errors("creating the next log segment"):
             self._allocator.finalize(header)
-        except OSError as error:
-            raise self._allocation_error("creating the next log segment", error) from error
         file, chain = self._allocator.publish()
         self._file.pwrite(seal, self._offset)
         self._file.sync()
@@ -461,15 +454,19 @@ class Wal:
             raise self._fail("removing an old log segment", error) from error
         del self._segments[:count]
 
-    def _allocation_error(self, action: str, error: OSError) -> StorageFailed | StorageFull:
-        """Convert a preallocation error. A full disk is not fatal, because the segment is not part of the log yet."""
-        if not is_disk_full(error):
-            return self._fail(action, error)
+    @contextmanager
+    def _allocation_errors(self, action: str) -> Iterator[None]:
+        """Convert preallocation errors. A full disk is not fatal, because the segment is not part of the log yet."""
         try:
-            self._allocator.discard()
-        except OSError as failure:
-            return self._fail("removing a preallocated segment", failure)
-        return StorageFull(self._directory)
+            yield
+        except OSError as error:
+            if not is_disk_full(error):
+                raise self._fail(action, error) from error
+            try:
+                self._allocator.discard()
+            except OSError as failure:
+                raise self._fail("removing a preallocated segment", failure) from error
+            raise StorageFull(self._directory) from error
 
     def _fail(self, action: str, error: OSError) -> StorageFailed:
         self._failure = StorageFailed(f"{action} in {self._directory}", error)
