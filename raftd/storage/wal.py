@@ -266,7 +266,7 @@ class Wal:
             if len(self._segments) == segment_count:
                 raise
             self._append(hard_state, entries, base)
-        self._remove_segments(len(self._segments) - 1)
+        self.remove_segments(len(self._segments) - 1)
 
     def allocate_mark(self) -> None:
         """Preallocate the ``EndMark`` file. Raises ``StorageFailed``.
@@ -313,13 +313,9 @@ class Wal:
         count = 0
         while count < len(self._segments) - 1 and self._segments[count + 1][1] - 1 <= index:
             count += 1
-        self._remove_segments(count)
+        self.remove_segments(count)
         if count:
             self._base_index = max(self._base_index, self._segments[0][1] - 1)
-
-    def remove_obsolete(self, count: int) -> None:
-        """Delete the first ``count`` segments, which a snapshot has superseded. Raises ``StorageFailed``."""
-        self._remove_segments(count)
 
     def preallocate(self) -> None:
         """Preallocate the whole next segment. Raises ``StorageFull`` and ``StorageFailed``."""
@@ -443,8 +439,8 @@ class Wal:
         self._segments.append((f"{self._directory}/{name}", header.first_index))
         self.bytes_written += len(seal) + SECTOR_BYTES
 
-    def _remove_segments(self, count: int) -> None:
-        """Delete the ``count`` oldest segments."""
+    def remove_segments(self, count: int) -> None:
+        """Delete the ``count`` oldest segments, which a snapshot has superseded. Raises ``StorageFailed``."""
         try:
             for path, _ in self._segments[:count]:
                 self._fs.unlink(path)
@@ -505,7 +501,7 @@ def open_log(
         file = _repair_tail(fs, scan)
         mark = EndMark(fs, mark_path)
     wal = Wal(fs, directory, scan, file, segment_bytes, mark)
-    wal.remove_obsolete(scan.obsolete_count)
+    wal.remove_segments(scan.obsolete_count)
     return wal, scan.recovered
 
 

@@ -286,7 +286,7 @@ MUTANTS = (
                 WAL,
                 "        base = (snapshot.index, snapshot.term)\n",
                 "        base = (snapshot.index, snapshot.term)\n"
-                "        self._remove_segments(len(self._segments) - 1)\n",
+                "        self.remove_segments(len(self._segments) - 1)\n",
             ),
         ),
         checks=DEFAULT_CHECKS,
