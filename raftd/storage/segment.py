@@ -530,8 +530,3 @@ class SegmentAllocator:
         self.zeroed_bytes = 0
         if self._fs.exists(self._temp):
             self._fs.unlink(self._temp)
-
-
-def round_up_to_sector(length: int) -> int:
-    """Round up to a multiple of the sector size."""
-    return -(-length // SECTOR_BYTES) * SECTOR_BYTES

@@ -44,7 +44,6 @@ from raftd.storage.segment import (
     encode_items,
     encode_record,
     encode_seal,
-    round_up_to_sector,
     sectors_for,
     segment_name,
 )
@@ -164,7 +163,7 @@ def create_log(
     A crash leaves either the complete log or just a temporary file. Raises ``StorageFailed``.
     """
     body, count = encode_items(hard_state, entries)
-    size = _size_for(sectors_for(len(body)) * SECTOR_BYTES, segment_bytes)
+    size = _size_for(body, segment_bytes)
     header = SegmentHeader(cluster_id, store_id, 1, 1, size, 0, 0)
     _, chain = encode_header(header)
     record, _ = encode_record(RecordKind.ITEMS, body, count, number=1, offset=SECTOR_BYTES, chain=chain)
@@ -393,7 +392,7 @@ class Wal:
             has_records and base is not None
         ) or self._offset + record_bytes + SECTOR_BYTES > self._header.size_bytes:
             body, count = encode_items(self._hard_state_to_write(hard_state, False), entries, base)
-            self._roll(_size_for(sectors_for(len(body)) * SECTOR_BYTES, self._segment_bytes))
+            self._roll(_size_for(body, self._segment_bytes))
         record, chain = encode_record(
             RecordKind.ITEMS, body, count, number=self._record_no, offset=self._offset, chain=self._chain
         )
@@ -537,6 +536,6 @@ def _repair_tail(fs: FileSystem, scan: LogScan) -> File:
     return file
 
 
-def _size_for(record_bytes: int, segment_bytes: int) -> int:
-    """Return a segment size that fits the header, this record and the seal."""
-    return max(segment_bytes, round_up_to_sector(record_bytes + 2 * SECTOR_BYTES))
+def _size_for(body: bytes, segment_bytes: int) -> int:
+    """Return the size of a new segment, enlarged if necessary to fit its header, a record with this body and a seal."""
+    return max(segment_bytes, (sectors_for(len(body)) + 2) * SECTOR_BYTES)
