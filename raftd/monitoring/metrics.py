@@ -152,8 +152,7 @@ class MemberMetrics:
     def _collect_log(self) -> Iterator[Metric]:
         fsyncs_s = {"": self.storage.fsyncs_s}
         yield histograms("raftd_log_fsync_seconds", "Log write latency, including fsync.", "", fsyncs_s)
-        written_bytes = self.storage.metrics().bytes_written
-        yield counter("raftd_log_written_bytes", "Bytes written to the log.", written_bytes)
+        yield counter("raftd_log_written_bytes", "Bytes written to the log.", self.storage.bytes_written)
         disk_full = self.member.node.loop.disk_full
         yield gauge("raftd_disk_full", "1 if a full disk makes this node reject tasks.", disk_full)
         yield gauge(

@@ -67,27 +67,6 @@ class DurableLog(Protocol):
         """Flush and close the log."""
 
 
-@dataclass(frozen=True, slots=True)
-class StorageMetrics:
-    """Storage statistics since startup.
-
-    Attributes:
-        queue_depth: submissions that are queued or in flight.
-        group_count: groups that required an fsync.
-        submission_count: completed submissions.
-        bytes_written: the total size of all records.
-        fsync_last_ms: the latency of the last write, including its fsync.
-        fsync_max_ms: the highest such latency.
-    """
-
-    queue_depth: int
-    group_count: int
-    submission_count: int
-    bytes_written: int
-    fsync_last_ms: float
-    fsync_max_ms: float
-
-
 @dataclass(slots=True)
 class _Submission:
     ready_number: int
@@ -120,6 +99,7 @@ class StorageThread:
 
     Attributes:
         fsyncs_s: a histogram of write latencies, including the fsync.
+        fsync_last_s, fsync_max_s: the latest and the highest of these latencies.
     """
 
     def __init__(
@@ -149,8 +129,7 @@ class StorageThread:
         self._thread = threading.Thread(target=self._run, name="storage", daemon=True)
         self._submitted = 0
         self._completed = 0
-        self._group_count = 0
-        self._fsync_last_s = self._fsync_max_s = 0.0
+        self.fsync_last_s = self.fsync_max_s = 0.0
         self.fsyncs_s = Histogram(LATENCY_BUCKETS_S)
         self._closing = False
 
@@ -209,16 +188,15 @@ class StorageThread:
             self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    def metrics(self) -> StorageMetrics:
-        """Return the current metrics. Thread-safe."""
-        return StorageMetrics(
-            queue_depth=self._submitted - self._completed,
-            group_count=self._group_count,
-            submission_count=self._completed,
-            bytes_written=self._log.bytes_written,
-            fsync_last_ms=self._fsync_last_s * 1000,
-            fsync_max_ms=self._fsync_max_s * 1000,
-        )
+    @property
+    def queue_depth(self) -> int:
+        """The number of submissions that are queued or in flight."""
+        return self._submitted - self._completed
+
+    @property
+    def bytes_written(self) -> int:
+        """The total size of all records written since startup."""
+        return self._log.bytes_written
 
     def _run(self) -> None:
         try:
@@ -350,9 +328,8 @@ class StorageThread:
         self._on_done(group[-1].ready_number)
 
     def _record_fsync(self, elapsed_s: float) -> None:
-        self._group_count += 1
-        self._fsync_last_s = elapsed_s
-        self._fsync_max_s = max(self._fsync_max_s, elapsed_s)
+        self.fsync_last_s = elapsed_s
+        self.fsync_max_s = max(self.fsync_max_s, elapsed_s)
         self.fsyncs_s.add(elapsed_s)
 
 

@@ -59,7 +59,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         member = self._member
         if name := str(dict(context.invocation_metadata() or ()).get(NODE_KEY, "")):
             return await self._proxy_node_info(name, context)
-        status, storage, snapshot = member.node.status(), member.storage.metrics(), member.snapshots.newest
+        status, storage, snapshot = member.node.status(), member.storage, member.snapshots.newest
         leader = member.members.by_store_id(status.leader)
         info = pb.NodeInfoResponse(
             role=str(status.role),
@@ -78,8 +78,8 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             transfer_target=self._display_name(status.transfer_target),
             disk_full=member.node.loop.disk_full,
             late_ms=member.node.lag_ms,
-            fsync_ms=storage.fsync_last_ms,
-            fsync_max_ms=storage.fsync_max_ms,
+            fsync_ms=storage.fsync_last_s * 1000,
+            fsync_max_ms=storage.fsync_max_s * 1000,
             election_timeout_ms=member.config.election_ticks * member.config.tick_ms,
             storage_queue=storage.queue_depth,
             other_states=sorted(filter(None, map(member.members.name_of, member.consistency.diverged))),

@@ -68,14 +68,13 @@ def test_submissions_queued_during_a_write_are_written_together() -> None:
         thread.submit(2, HardState(2, 0, 1), [entry(3)], True)
         thread.submit(3, None, (), False)
         thread.submit(4, HardState(2, 0, 2), [entry(3, 2), entry(4, 2)], True)
-        assert thread.metrics().queue_depth == 4
+        assert thread.queue_depth == 4
         log.permits.release(2)
         wait_until(lambda: len(host.done) == 2, 10, "two groups")
         assert host.done == [1, 4]
         assert log.writes == [(None, [2], True), (HardState(2, 0, 2), [3, 3, 4], True)]
-        figures = thread.metrics()
-        assert (figures.queue_depth, figures.group_count, figures.submission_count) == (0, 2, 4)
-        assert figures.fsync_max_ms >= figures.fsync_last_ms > 0
+        assert (thread.queue_depth, sum(thread.fsyncs_s.counts)) == (0, 2)
+        assert thread.fsync_max_s >= thread.fsync_last_s > 0
 
 
 def test_a_group_is_synced_only_if_a_submission_in_it_requires_it() -> None:

@@ -161,7 +161,7 @@ class Workloads:
             await asyncio.sleep(0.05)
 
     def _fsyncs(self) -> int:
-        return sum(server.member.storage.metrics().group_count for server in self._servers)
+        return sum(sum(server.member.storage.fsyncs_s.counts) for server in self._servers)
 
 
 def _delayed_submission(number: int) -> Submission:
