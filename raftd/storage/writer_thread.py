@@ -131,7 +131,6 @@ class StorageThread:
         self._completed = 0
         self.fsync_last_s = self.fsync_max_s = 0.0
         self.fsyncs_s = Histogram(LATENCY_BUCKETS_S)
-        self._closing = False
 
     def start(self) -> None:
         """Start the thread. Call it once."""
@@ -156,7 +155,7 @@ class StorageThread:
             install: a received snapshot to install before the entries.
             acknowledges: whether the node sends an acknowledgement as soon as this is durable.
         """
-        if self._closing:
+        if self._close_event.is_set():
             raise RuntimeError("the storage thread is closed")
         self._submitted += 1
         self._queue.put(
@@ -165,7 +164,7 @@ class StorageThread:
 
     def compact(self, index: int) -> None:
         """Enqueue a compaction up to ``index``, which a durable snapshot must cover."""
-        if not self._closing:
+        if not self._close_event.is_set():
             self._compact_index = max(self._compact_index, index)
             self._queue.put(_Compaction(index))
 
@@ -180,8 +179,7 @@ class StorageThread:
         Returns:
             Whether the thread has exited.
         """
-        if not self._closing:
-            self._closing = True
+        if not self._close_event.is_set():
             self._queue.put(None)
             self._close_event.set()
         if self._thread.is_alive():
