@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Container, Mapping, Sequence
-from contextlib import ExitStack, aclosing, suppress
+from contextlib import ExitStack, aclosing, closing, suppress
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from itertools import permutations
@@ -338,12 +338,9 @@ def _load_base(fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: M
     by_trust = sorted(stores, key=lambda store: store.has_diverged)
     path = next((store.snapshots[merged.base] for store in by_trust if merged.base in store.snapshots), None)
     if path is not None:
-        reader = open_snapshot(fs, path, stores[0].identity.cluster_id)
-        try:
+        with closing(open_snapshot(fs, path, stores[0].identity.cluster_id)) as reader:
             configuration = reader.snapshot.configuration
             state = decode_snapshot(iter(lambda: reader.read(MAX_BLOCK_BYTES), b""))
-        finally:
-            reader.close()
     return InitialState(state, (merged.base.index, merged.base.term), configuration, None, ())
 
 

@@ -14,7 +14,7 @@ import fcntl
 import os
 import sys
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import NamedTuple, Protocol
 
 from raftd.base.fd_limits import wait_for_descriptor
@@ -269,7 +269,7 @@ class SalvageFileSystem(RealFileSystem):
             if error.errno not in _CORRUPTION_ERRNOS:
                 raise
             return b""
-        try:
+        with closing(file):
             for offset in range(0, os.stat(path).st_size, BLOCK_BYTES):
                 try:
                     blocks.append(file.pread(BLOCK_BYTES, offset))
@@ -277,8 +277,6 @@ class SalvageFileSystem(RealFileSystem):
                     if error.errno not in _CORRUPTION_ERRNOS:
                         raise
                     blocks.append(b"\xff" * BLOCK_BYTES)
-        finally:
-            file.close()
         return b"".join(blocks)
 
     def create(self, path: str) -> RealFile:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -377,11 +377,8 @@ class IncomingSnapshot:
 
 
 def _decode(open_file: Callable[[], SnapshotReader]) -> State:
-    reader = open_file()
-    try:
+    with closing(open_file()) as reader:
         return decode_snapshot(iter(lambda: reader.read(CHUNK_BYTES), b""))
-    finally:
-        reader.close()
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import cache
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -271,11 +271,9 @@ class Forwarder:
         raise NotLeader("the leader changed before it confirmed the read", hint="retry the request")
 
     async def _wait_for_leader_change(self, timeout_s: float) -> None:
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._node.leader_changed()
-        except TimeoutError:
-            return
 
 
 def was_forwarded(context: Context) -> bool:

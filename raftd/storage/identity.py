@@ -247,12 +247,9 @@ def replace_file(fs: FileSystem, directory: str, name: str, data: bytes | Callab
     temp = f"{directory}/{name}.tmp"
     if fs.exists(temp):
         fs.unlink(temp)
-    file = fs.create(temp)
-    try:
+    with closing(fs.create(temp)) as file:
         file.pwrite(data(temp) if callable(data) else data, 0)
         file.sync()
-    finally:
-        file.close()
     fs.rename(temp, f"{directory}/{name}")
     fs.fsync_dir(directory)
 

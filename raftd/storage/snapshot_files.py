@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import struct
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from zlib import crc32
 
 from raftd.base.filesystem import File, FileSystem, ReadableFile
@@ -333,11 +333,8 @@ class SnapshotStore:
 
     def _verify(self, name: str) -> None:
         path = f"{self._directory}/{name}"
-        reader = open_snapshot(self.fs, path, self.cluster_id)
-        try:
+        with closing(open_snapshot(self.fs, path, self.cluster_id)) as reader:
             snapshot = reader.verify()
-        finally:
-            reader.close()
         if self.path_for(snapshot) != path:
             raise CorruptStore(path, 0, f"snapshot {snapshot.index} has the wrong file name")
         self._newest, self._newest_received = snapshot, reader.received

@@ -243,16 +243,12 @@ class StorageThread:
             if wait_s <= 0:
                 self._probe_space()
                 continue
-            try:
+            with suppress(Empty):
                 return self._queue.get(timeout=wait_s)
-            except Empty:
-                continue
         try:
             while self._log.preallocate_step():
-                try:
+                with suppress(Empty):
                     return self._queue.get_nowait()
-                except Empty:
-                    continue
         except StorageFull:
             self._set_full(True)
             return self._wait()
