@@ -151,6 +151,7 @@ class RaftEventLog:
 
     Attributes:
         counts: event counts by kind since startup.
+        now_us: the clock that timestamps events.
     """
 
     def __init__(
@@ -163,7 +164,7 @@ class RaftEventLog:
     ) -> None:
         self._resolve_name = resolve_name
         self._is_first_start = is_first_start
-        self._now_us = now_us
+        self.now_us = now_us
         self._events: deque[RaftEvent] = deque(maxlen=max_events)
         self._count = 0
         self.counts: Counter[Kind] = Counter()
@@ -189,10 +190,6 @@ class RaftEventLog:
         """The oldest retained event's timestamp, or 0 if the history is complete."""
         is_complete = self._is_first_start and self._count == len(self._events)
         return 0 if is_complete or not self._events else self._events[0].time_us
-
-    def now_us(self) -> int:
-        """Return the current time on the clock that timestamps events."""
-        return self._now_us()
 
     def after(self, number: int) -> list[RaftEvent]:
         """Return the events after this sequence number."""
@@ -303,6 +300,6 @@ class RaftEventLog:
             self._seen.clear()
         self._count += 1
         self.counts[kind] += 1
-        self._events.append(RaftEvent(self._count, self._now_us(), term, kind, peers, index))
+        self._events.append(RaftEvent(self._count, self.now_us(), term, kind, peers, index))
         self._changed.set()
         self._changed = asyncio.Event()

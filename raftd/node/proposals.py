@@ -544,11 +544,11 @@ class ReadTracker:
         for state in states:
             waiters = self._in_flight.pop(state.context, None)
             if waiters is not None:
-                self._push(state.index, waiters)
+                self.add_confirmed(state.index, *waiters)
 
-    def add_confirmed(self, index: int, waiter: Waiter) -> None:
-        """Add a read whose index is already known, and only has to be applied."""
-        self._push(index, [waiter])
+    def add_confirmed(self, index: int, *waiters: Waiter) -> None:
+        """Add reads whose index is already known, and only has to be applied."""
+        heapq.heappush(self._confirmed, (index, next(self._order), list(waiters)))
 
     def applied(self, index: int) -> None:
         """Complete the confirmed reads up to the applied index."""
@@ -569,9 +569,6 @@ class ReadTracker:
         self.dropped(tuple(self._in_flight), error)
         while self._confirmed:
             _fail(self._confirmed.pop()[2], error)
-
-    def _push(self, index: int, waiters: list[Waiter]) -> None:
-        heapq.heappush(self._confirmed, (index, next(self._order), waiters))
 
     def fail_queued(self, error: RaftdError) -> None:
         """Fail the reads that are not yet in a round."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -150,7 +150,7 @@ class Forwarder:
                 raise failure or no_leader()
             await self._wait_for_leader_change(delay)
 
-    async def stream_from_leader(
+    def stream_from_leader(
         self, method: str, request: Message, purpose: Purpose
     ) -> AsyncGenerator[bytes, None]:
         """Forward a server-streaming RPC, without retries.
@@ -163,10 +163,7 @@ class Forwarder:
         leader = self.leader()
         if leader is None:
             raise no_leader()
-        stream = self._client.stream(leader, method, request.SerializeToString(), purpose, None)
-        async with aclosing(stream) as responses:
-            async for response in responses:
-                yield response
+        return self._client.stream(leader, method, request.SerializeToString(), purpose, None)
 
     async def _run_locally(self, handler: Callable[[], Awaitable[Response]]) -> Response:
         try:

@@ -70,27 +70,18 @@ class SnapshotSender:
         if remote is None:
             raise PeerUnreachable(f"the address of store {announcement.receiver:016x} is not known")
         async with await self._client.open_connected(remote) as channel:
-            await self._send(channel, remote, announcement, chunks)
-
-    async def _send(
-        self,
-        channel: grpc.aio.Channel,
-        remote: RemoteNode,
-        announcement: InstallSnapshot,
-        chunks: AsyncIterator[bytes],
-    ) -> None:
-        call: SnapshotCall = ConsensusStub(channel).InstallSnapshot(metadata=self._client.metadata(remote))
-        tracker = StatusTracker(call)
-        try:
-            await self._write_all(call, announcement, chunks)
-            async with asyncio.timeout(self._finish_timeout_s):
-                await call
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.BaseError):
-            raise wrap_rpc_error(await tracker.status()).error() from None
-        except TimeoutError:
-            raise PeerUnreachable(f"{remote.name} stopped accepting a snapshot") from None
-        finally:
-            call.cancel()
+            call = ConsensusStub(channel).InstallSnapshot(metadata=self._client.metadata(remote))
+            tracker = StatusTracker(call)
+            try:
+                await self._write_all(call, announcement, chunks)
+                async with asyncio.timeout(self._finish_timeout_s):
+                    await call
+            except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.BaseError):
+                raise wrap_rpc_error(await tracker.status()).error() from None
+            except TimeoutError:
+                raise PeerUnreachable(f"{remote.name} stopped accepting a snapshot") from None
+            finally:
+                call.cancel()
 
     async def _write_all(
         self, call: SnapshotCall, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]

@@ -99,16 +99,13 @@ class SubmissionHandler(MemberService):
             raise Overloaded("the leader is overloaded: too many pending requests", hint="retry shortly")
         self._in_flight += request_count
         try:
-            return await self._prepare_and_submit(request, context)
+            check_count(request.submissions, "submissions")
+            check_task_count(count_tasks(self._member.state, request.submissions))
+            self._assign_ids(request.submissions)
+            ownership.assign_owner(request.submissions)
+            return await self._submit(request, context)
         finally:
             self._in_flight -= request_count
-
-    async def _prepare_and_submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
-        check_count(request.submissions, "submissions")
-        check_task_count(count_tasks(self._member.state, request.submissions))
-        self._assign_ids(request.submissions)
-        ownership.assign_owner(request.submissions)
-        return await self._submit(request, context)
 
     async def submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
         """Accept or reject a task graph atomically."""
