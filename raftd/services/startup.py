@@ -22,7 +22,7 @@ from raftd.transport.member_client import LATEST_START
 from raftd.transport.partitions import FaultTable
 
 
-class StartupServer(Listeners):
+class StartupServer(Listeners, grpc.GenericRpcHandler):
     """Serves ``GetLatestStart``, and rejects all other RPCs with a retryable error.
 
     Args:
@@ -55,14 +55,19 @@ class StartupServer(Listeners):
         self._removed = removed
         self._make_error = make_error
         self.reached_self = False
-        handlers = (_Handlers(self._get_latest_start, self._reject),)
         super().__init__(
             listen,
             local.tls,
-            lambda server: server.add_generic_rpc_handlers(handlers),
+            lambda server: server.add_generic_rpc_handlers((self,)),
             ClientInterceptor(local, CredentialVerifier()),
             NodeInterceptor(local, faults, self, CredentialVerifier()),
         )
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        """See ``grpc.GenericRpcHandler``."""
+        if handler_call_details.method == LATEST_START:
+            return grpc.unary_unary_rpc_method_handler(self._get_latest_start)
+        return grpc.stream_stream_rpc_method_handler(self._reject)
 
     def name_of(self, store_id: int) -> str:
         """See ``StoreDirectory``."""
@@ -80,13 +85,3 @@ class StartupServer(Listeners):
 
     async def _reject(self, _: AsyncIterator[bytes], context: Context) -> None:
         await abort_with(context, self._make_error())
-
-
-class _Handlers(grpc.GenericRpcHandler):
-    def __init__(self, get_latest_start: Any, reject: Any) -> None:
-        self._get_latest_start: Any = grpc.unary_unary_rpc_method_handler(get_latest_start)
-        self._reject: Any = grpc.stream_stream_rpc_method_handler(reject)
-
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
-        """See ``grpc.GenericRpcHandler``."""
-        return self._get_latest_start if handler_call_details.method == LATEST_START else self._reject
