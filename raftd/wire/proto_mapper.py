@@ -1,7 +1,7 @@
 """Declarative mapping between records (msgspec structs) and protobuf messages.
 
 ``ProtoMapper`` matches fields by name, so a field added to both sides needs no conversion code. If one side is missing,
-the first conversion fails and names the field. The tests call ``validate_mappers`` to catch this early.
+the first conversion fails and names the field. A test validates all mappers to catch this early.
 
 The record field's type determines its protobuf representation:
 
@@ -189,22 +189,6 @@ class ProtoMapper(Generic[R, M]):
 
 _MAPPERS: dict[tuple[type[Any], str], ProtoMapper[Any, Any]] = {}
 """Registry of mappers by (record type, full message name), used to resolve nested records."""
-
-
-def validate_mappers() -> int:
-    """Validate every registered mapper and return the total number of mapped fields.
-
-    Raises:
-        TypeError: a field is missing on one side, or its types do not match.
-    """
-    validated: set[ProtoMapper[Any, Any]] = set()
-    # Building converters for nested records registers more mappers.
-    while pending := [mapper for mapper in _MAPPERS.values() if mapper not in validated]:
-        validated.update(pending)
-        for field in (field for mapper in pending for field in mapper.fields):
-            for encoding in (True, False):
-                _converter(field.type, field.descriptor, encoding=encoding)
-    return sum(len(mapper.fields) for mapper in validated)
 
 
 def _record_fields(record: type[Any]) -> Iterable[structs.FieldInfo]:

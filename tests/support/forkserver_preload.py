@@ -4,7 +4,7 @@ import gc
 import importlib
 
 from raftctl.cli import root
-from raftd.wire import proto_mapper
+from tests.support.proto_mappers import validate_mappers
 
 for module in (
     "grpc._channel",
@@ -16,6 +16,6 @@ for module in (
     importlib.import_module(module)
 for command in root.COMMANDS:
     root.get_root().get_command(None, command)
-proto_mapper.validate_mappers()  # otherwise each command would spend a fifth of its time building converters
+validate_mappers()  # otherwise each command would spend a fifth of its time building converters
 # Without `freeze`, garbage collection in a forked command would touch all these objects and trigger copy-on-write.
 gc.freeze()

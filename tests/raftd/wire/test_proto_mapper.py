@@ -6,7 +6,8 @@ import pytest
 from msgspec import Struct
 
 from raftd.pb import scheduler_pb2 as pb
-from raftd.wire.proto_mapper import ProtoMapper, validate_mappers
+from raftd.wire.proto_mapper import ProtoMapper
+from tests.support.proto_mappers import validate_mappers
 
 
 def test_all_records_and_messages_have_the_same_fields() -> None:
