@@ -204,11 +204,10 @@ def local_context() -> Context:
     return cast("Context", LocalContext(DEFAULT_DEADLINE_S))
 
 
-def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> float:
+def remaining_s(context: Context) -> float:
     """Return the handler's time budget in seconds, leaving a margin for the response to reach the client.
 
-    Args:
-        default_s: the budget if the RPC has no deadline.
+    An RPC without a deadline gets ``DEFAULT_DEADLINE_S``.
 
     Raises:
         DeadlinePassed: the deadline has already passed.
@@ -216,7 +215,7 @@ def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> floa
     # None if the caller set no deadline, although gRPC's type stubs exclude it.
     remaining: float | None = context.time_remaining()
     if remaining is None:
-        return default_s
+        return DEFAULT_DEADLINE_S
     if remaining <= 0:
         raise errors.DeadlinePassed("the deadline expired before the request was handled")
     return remaining - min(RESPONSE_MARGIN_S + remaining / 100, remaining / 10)
