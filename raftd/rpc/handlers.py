@@ -20,11 +20,7 @@ Continuation: TypeAlias = "Callable[[grpc.HandlerCallDetails], Awaitable[MethodH
 
 def get_behaviour(handler: MethodHandler) -> Callable[..., Any]:
     """Return the function that implements a handler (gRPC calls it the behaviour)."""
-    behaviour: Callable[..., Any] | None = (
-        (handler.stream_stream if handler.response_streaming else handler.stream_unary)
-        if handler.request_streaming
-        else (handler.unary_stream if handler.response_streaming else handler.unary_unary)
-    )
+    behaviour = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     assert behaviour is not None, "the handler has no unary or streaming function"
     return behaviour
 
