@@ -211,12 +211,10 @@ def main() -> NoReturn:
     except RaftdError as error:
         print_error(error)
         sys.exit(exit_code(error))
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, typer.Abort):
         sys.exit(130)
     except Exception as error:
-        # Typer raises its own exceptions for usage errors and Ctrl-C. Anything else is a bug, so log the traceback.
-        if isinstance(error, typer.Abort):
-            sys.exit(130)
+        # Typer raises its own exceptions for usage errors. Anything else is a bug, so log the traceback.
         show = getattr(error, "show", None)
         if show is None:
             logging.getLogger("raftd").exception("raftd failed")
