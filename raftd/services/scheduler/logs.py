@@ -7,7 +7,6 @@ stores replicas, and ``HandOverLogs`` hands them off when this member is decommi
 from __future__ import annotations
 
 import asyncio
-import errno
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, suppress
 
@@ -39,6 +38,7 @@ from raftd.services import ownership
 from raftd.services.member_service import MemberService
 from raftd.services.scheduler.local_attempts import serve_logs
 from raftd.services.scheduler.worker_responses import sanitize_errors
+from raftd.storage.errors import is_disk_full
 from raftd.transport.channels import hex_id
 from raftd.transport.peer_client import Purpose, RpcFailed
 from raftd.wire.proto_mapper import parse_id
@@ -88,7 +88,7 @@ class LogsHandler(MemberService):
                 filter_batch(request.batch, attempts), is_handed_over=request.is_handed_over
             )
         except OSError as error:
-            cls = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
+            cls = DiskFull if is_disk_full(error) else StorageError
             raise cls(f"{self._member.local.name} cannot store output replicas: {error.strerror}") from None
         response = pb.StoreLogsResponse()
         if request.is_handed_over:
