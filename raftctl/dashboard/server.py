@@ -33,6 +33,7 @@ from raftctl.dashboard.state import dump_job_row
 from raftctl.dashboard.task_lists import Data, TaskFilter, TaskQueries, parse_filter
 from raftctl.views import data, resources
 from raftd.base.bounded_read import decode
+from raftd.base.cancellation import run_until
 
 ELIGIBILITIES = ("ready", "cordoned", "draining")
 MAX_BODY_BYTES = 1024 * 1024
@@ -196,14 +197,8 @@ async def _search(query: Callable[[TaskFilter], Coroutine[Any, Any, Data]], requ
         while (await request.receive())["type"] != "http.disconnect":
             continue
 
-    search = asyncio.create_task(query(parse_filter(request.query_params)))
-    disconnect = asyncio.create_task(wait_for_disconnect())
-    try:
-        await asyncio.wait((search, disconnect), return_when=asyncio.FIRST_COMPLETED)
-        return JSONResponse(search.result()) if search.done() else Response()
-    finally:
-        search.cancel()
-        disconnect.cancel()
+    result = await run_until(query(parse_filter(request.query_params)), wait_for_disconnect())
+    return Response() if result is None else JSONResponse(result)
 
 
 async def _read_ids(request: Request) -> list[str]:

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import cache
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import NamedTuple, TypeVar, cast
 
 import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from raftd.base.cancellation import run_until
 from raftd.errors import (
     NoLeader,
     NotLeader,
@@ -179,32 +180,20 @@ class Forwarder:
             rpc = self._client.unary(
                 leader, method.path, request.SerializeToString(), remaining_s(context), caller=header
             )
-            response = await self._await_response(leader, rpc)
+            response = await run_until(rpc, self._wait_until_deposed(leader))
         except PeerUnreachable as error:
             raise _RetryableError(error) from None
+        if response is None:
+            raise RpcFailed(grpc.StatusCode.UNAVAILABLE, "no response, and the leader has changed")
         # Let the client send its next RPC directly to the leader.
         context.set_trailing_metadata((leader_hint(leader),))
         return method.response.FromString(response)
 
-    async def _await_response(self, leader: RemoteNode, rpc: Coroutine[Any, Any, bytes]) -> bytes:
-        """Await the leader's response. Raise ``RpcFailed`` if it is deposed and does not respond promptly."""
-        response = asyncio.create_task(rpc)
-        deposed = asyncio.create_task(self._wait_until_deposed(leader))
-        try:
-            await asyncio.wait((response, deposed), return_when=asyncio.FIRST_COMPLETED)
-            if not response.done():
-                await asyncio.wait((response,), timeout=DEPOSED_GRACE_S)
-            if response.done():
-                return response.result()
-        finally:
-            response.cancel()
-            deposed.cancel()
-        raise RpcFailed(grpc.StatusCode.UNAVAILABLE, "no response, and the leader has changed")
-
     async def _wait_until_deposed(self, leader: RemoteNode) -> None:
-        """Wait until a different node is the leader."""
+        """Wait until a different node is the leader, and the old one has had a grace period to respond."""
         while self._node.leader in (0, leader.store_id):
             await self._node.leader_changed()
+        await asyncio.sleep(DEPOSED_GRACE_S)
 
     def _on_failure(self, status: RpcFailed, leader: RemoteNode, method: _Method, idempotent: bool) -> None:
         """Raise if the leader did not handle the RPC, or rejects this node altogether.
@@ -256,16 +245,10 @@ class Forwarder:
         """
         if self._node.is_leader:
             return await self._node.read_barrier(timeout=timeout_s)
-        changed = asyncio.ensure_future(self._node.leader_changed())
-        barrier = asyncio.ensure_future(self._node.read_barrier(timeout=timeout_s))
-        try:
-            await asyncio.wait((changed, barrier), return_when=asyncio.FIRST_COMPLETED)
-            if barrier.done():
-                return barrier.result()
-        finally:
-            changed.cancel()
-            barrier.cancel()
-        raise NotLeader("the leader changed before it confirmed the read", hint="retry the request")
+        index = await run_until(self._node.read_barrier(timeout=timeout_s), self._node.leader_changed())
+        if index is None:
+            raise NotLeader("the leader changed before it confirmed the read", hint="retry the request")
+        return index
 
     async def _wait_for_leader_change(self, timeout_s: float) -> None:
         with suppress(TimeoutError):

@@ -15,6 +15,7 @@ from raftctl.client.routing import timeouts
 from raftctl.client.routing.channels import ChannelPool
 from raftctl.client.routing.failover import Failover
 from raftd.base.backoff import ExponentialBackoff
+from raftd.base.cancellation import run_until
 from raftd.pb.admin_pb2 import WatchMembersRequest, WatchMembersResponse
 
 T = TypeVar("T")
@@ -29,15 +30,9 @@ async def abort_on_new_leader(channels: ChannelPool, address: str, rpc: Coroutin
     Raises:
         NodeUnreachable: another node is the leader. It has been recorded in the address book.
     """
-    response = asyncio.create_task(rpc)
-    leader_change = asyncio.create_task(wait_for_new_leader(channels, address))
-    try:
-        await asyncio.wait((response, leader_change), return_when=asyncio.FIRST_COMPLETED)
-        if response.done():
-            return response.result()
-    finally:
-        response.cancel()
-        leader_change.cancel()
+    response = await run_until(rpc, wait_for_new_leader(channels, address))
+    if response is not None:
+        return response
     raise errors.NodeUnreachable(f"{channels.nodes.name_of(address)} is not responding; the leader changed")
 
 

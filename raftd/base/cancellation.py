@@ -1,0 +1,20 @@
+"""Cancellation of an operation whose result is no longer worth waiting for."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+async def run_until(operation: Awaitable[T], interrupt: Awaitable[object]) -> T | None:
+    """Return the operation's result, or None if ``interrupt`` finishes first. Whichever is pending is cancelled."""
+    task, interrupted = asyncio.ensure_future(operation), asyncio.ensure_future(interrupt)
+    try:
+        await asyncio.wait((task, interrupted), return_when=asyncio.FIRST_COMPLETED)
+        return task.result() if task.done() else None
+    finally:
+        task.cancel()
+        interrupted.cancel()
