@@ -383,10 +383,7 @@ class Administration:
         """Return the invitations that are valid or still have workers, oldest first."""
         request = admin.GetInvitationsRequest()
         response = await self._sender.call_once(lambda s: s.admin.GetInvitations, request, timeout)
-        return tuple(
-            n.Invitation(row.name, row.role, row.left_ms or None, row.state, tuple(row.workers))
-            for row in response.invitations
-        )
+        return tuple(map(wire.INVITATION.from_message, response.invitations))
 
     async def _call(
         self, node: str, method: UnaryRpc[Req, Res], request: Req, timeout: Duration | None

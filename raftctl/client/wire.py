@@ -58,6 +58,7 @@ DEMAND = ProtoMapper(m.Demand, pb.GetDemandResponse)
 LOG_CHUNK = ProtoMapper(m.LogChunk, pb.LogsResponse)
 NODE_INFO = ProtoMapper(n.NodeInfo, admin_pb2.NodeInfoResponse, only_message=["clock_ms"])
 SETTING = ProtoMapper(n.Setting, admin_pb2.Setting)
+INVITATION = ProtoMapper(n.Invitation, admin_pb2.Invitation)
 NODE_LOG = ProtoMapper(n.NodeLog, admin_pb2.ReadLogResponse)
 _RAFT_EVENT = ProtoMapper(
     n.RaftEvent, admin_pb2.RaftEvent, only_record=["node", "started_at_ms", "at_ms"], only_message=["time_us"]
