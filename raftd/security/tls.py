@@ -162,17 +162,13 @@ class TlsConfig:
     def __init__(self, trusted: bytes, identity: bytes = b"") -> None:
         _silence_handshakes()
         self.trusted = trusted
-        self.keys = tuple(map(key_id, pem_blocks(trusted)))
-        self.identity = b""
         self.cluster_id = _cluster_id(trusted)
-        self._credentials = grpc.ssl_channel_credentials(trusted)
-        if identity:
-            self.renew(identity)
+        self.renew(identity)
 
     def renew(self, identity: bytes, trusted: bytes = b"") -> None:
         """Replace the identity and, if given, the CA bundle. Established connections are unaffected."""
         trusted = trusted or self.trusted
-        self._credentials = grpc.ssl_channel_credentials(trusted, identity, identity)
+        self._credentials = grpc.ssl_channel_credentials(trusted, identity or None, identity or None)
         self.trusted = trusted
         self.keys = tuple(map(key_id, pem_blocks(trusted)))
         self.identity = identity
