@@ -319,11 +319,6 @@ class EndReport(Frame, tag=21):
     in_setup: bool = False
     forwarded: CallOutput | None = None
 
-    @property
-    def times(self) -> tuple[int, int]:
-        """``started_at_ms`` and ``ended_at_ms``."""
-        return self.started_at_ms, self.ended_at_ms
-
 
 # --- between a slot and its interpreters -----------------------------------------------------------------------------
 

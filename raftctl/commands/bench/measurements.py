@@ -70,9 +70,9 @@ class Workbench:
         self._tasks.append(accepted.task_id)
         await self.client.wait([accepted.task_id])
 
-    async def run_array(self, count: int, kind: str = "noop", *args: str) -> None:
+    async def run_array(self, count: int) -> None:
         """Run a job array to completion."""
-        array = Submission(kind, args, name=self._name, array=ArrayRange(0, count - 1))
+        array = replace(self._noop, array=ArrayRange(0, count - 1))
         accepted = await self.client.submit(array)
         self._jobs.append(accepted.job_id)
         await self.client.wait_job(accepted.job_id)

@@ -218,7 +218,7 @@ async def _submit(
     except RequestIdConflict:  # 0.4.0 submitted the same render without these fields
         [job] = await send(options, client, replace(submission, name="", files={}), show_ids=detach)
     if detach:
-        warn_accepted(options, [job])
+        warn_accepted([job])
         await warn_unschedulable(options, client, [(submission, job.task_ids[0])])
     return job
 

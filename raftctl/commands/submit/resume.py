@@ -311,7 +311,7 @@ async def resume(
             output.emit(options, None, [], lambda: "")
         else:
             print_ids(options, [accepted], as_list=False)
-            messages.warn_accepted(options, [accepted])
+            messages.warn_accepted([accepted])
         await messages.warn_unschedulable(options, client, submitted)
         return
     downloader.reused_indexes = plan.indexes

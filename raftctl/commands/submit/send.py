@@ -34,7 +34,7 @@ async def submit_detached(
     """Submit a workload with `send`, warn about tasks that cannot start, and return the ids."""
     accepted = await send(options, client, workload, request_id)
     submitted = _pair_with_task_ids(workload, accepted)
-    messages.warn_accepted(options, accepted)
+    messages.warn_accepted(accepted)
     messages.report_schedules(options, submitted)
     await messages.warn_unschedulable(options, client, submitted)
     return _accepted_ids(accepted)
@@ -63,7 +63,7 @@ async def submit_and_wait(
     if follow:
         output.notify(options, messages.format_submitted(accepted[0]))
     else:  # following a job fetches each result before it is evicted
-        messages.warn_accepted(options, accepted)
+        messages.warn_accepted(accepted)
     ids, finished = _accepted_ids(accepted), []
     try:
         submitted = _pair_with_task_ids(workload, accepted)

@@ -70,7 +70,7 @@ def report_detached(options: GlobalOptions, ids: Sequence[str]) -> None:
     output.suggest(options, f"{preview} {verb} in the cluster; to cancel: raftctl cancel {preview}")
 
 
-def warn_accepted(options: GlobalOptions, accepted: Iterable[Accepted]) -> None:
+def warn_accepted(accepted: Iterable[Accepted]) -> None:
     """Print the cluster's submission warnings. They concern lost results, so ``-q`` does not suppress them."""
     for reply in accepted:
         if reply.note:
