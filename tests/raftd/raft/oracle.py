@@ -235,6 +235,8 @@ class Oracle:
             self._report(f"CommitMonotone: the commit index of {peer.id} fell from {before} to {commit}")
         self._commits[peer.id] = commit
         if peer.role is not Role.LEADER:
+            if commit > before:
+                self._check_commit_term(peer)
             return
         if peer.term not in self._leaders:
             self._leaders[peer.term] = peer.id
@@ -248,6 +250,12 @@ class Oracle:
             )
         if commit > before:
             self._check_commit(peer, before, commit)
+
+    def _check_commit_term(self, peer: Peer) -> None:
+        """Check CommitWithinTerm: a commit index covers only entries that were committed by the node's term."""
+        term = min((term for term, (index, _) in self._committed.items() if index >= peer.commit), default=0)
+        if term > peer.term:
+            self._report(f"CommitWithinTerm: {peer.id} is in term {peer.term} with a commit from term {term}")
 
     def _check_leader_has(self, leader: Peer, index: int, term: int) -> None:
         log = leader.raw.state.log

@@ -123,3 +123,37 @@ def test_figure_8_e_an_old_entry_is_committed_with_a_later_one_of_the_own_term()
     cluster.tick(40)
     assert len(cluster.leaders()) == 1
     assert cluster[5].terms[:3] == [1, 2, 4]
+
+
+def test_figure_8_with_a_commit_learned_from_a_pre_vote() -> None:
+    """S2 misses two elections, learns that its entry 2 is committed, and then hears from the deposed leader."""
+    logs = {node: make_log(1, 1) if node <= 2 else make_log(1) for node in range(1, 6)}
+    cluster = CoreCluster(5, logs=logs, max_message_bytes=1)
+
+    # S5 leads term 2, but its conflicting entry 2 reaches nobody.
+    cluster.isolate(2)
+    cluster.is_lost = lambda m: isinstance(m, AppendEntries)
+    cluster.elect(5)
+    delayed = AppendEntries(5, 2, 2, 1, 1, tuple(cluster[5].disk.entries.held[1:]), 0)
+
+    # S1 leads term 3 and commits entry 2 of term 1. S5 catches up only to that entry.
+    cluster.is_lost = lambda m: 5 in (m.sender, m.receiver)
+    cluster.elect(1)
+    cluster.is_lost = lambda m: (
+        isinstance(m, AppendEntries) and bool(m.entries) and cluster[5].terms == [1, 1]
+    )
+    cluster.tick(3, only=[1])
+    assert (cluster[5].commit, cluster[2].commit, cluster[2].term) == (2, 0, 1)
+
+    # S2 learns the commit index from S5's pre-vote, so it must reject the append from term 2.
+    cluster.heal()
+    cluster.isolate(2, 5)
+    cluster[5].campaign()
+    cluster.settle()
+    cluster[2].step(delayed)
+    assert (cluster[2].term, cluster[2].commit, cluster[2].terms) == (3, 2, [1, 1])
+
+    cluster.heal()
+    cluster.tick(3)
+    assert cluster.leaders() == [1]
+    assert cluster.logs_agree()

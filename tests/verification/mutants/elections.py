@@ -163,6 +163,20 @@ MUTANTS = (
         (Edit(CORE, "        _reject_stale(state, message)\n        return\n", "        return\n"),),
     ),
     Mutant(
+        "learn a commit from a pre-vote without its term",
+        "a node that knows of a commit rejects the leaders of earlier terms",
+        (Edit(ELECTION, "and message.term - 1 > state.term:", "and False:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/raft/test_paper_figures.py",),
+    ),
+    Mutant(
+        "grant a pre-vote with a commit from a later term",
+        "a node that knows of a commit rejects the leaders of earlier terms",
+        (Edit(ELECTION, "may_vote = False", "pass"),),
+        checks=(TESTS,),
+        tests=ELECTION_TESTS,
+    ),
+    Mutant(
         "stay leader without a quorum",
         "a leader steps down if a quorum does not answer",
         (Edit(LEADER, "if not state.tracker.quorum_is_active() and config.check_quorum:", "if False:"),),
