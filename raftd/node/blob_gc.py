@@ -174,7 +174,8 @@ class BlobGarbageCollector:
         self._last_bad_count = self._local.bad_replica_count
 
         def is_missing(record: BlobRecord) -> bool:
-            return self._member.local.name in record.holders and self._local.stat(record.ref.digest) is None
+            stat = self._local.stat(record.ref.digest)  # an unpinned copy could be evicted
+            return self._member.local.name in record.holders and not (stat and stat.pinned)
 
         async for missing in scan_blobs(self._member.state, is_missing):
             log.warning("refetching %d corrupt or missing replicas", len(missing))

@@ -17,9 +17,10 @@ from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, loca
 
 NAMES = ("n1", "n2")
 LARGE = b"some bytes" + bytes(PACKED_BLOB_BYTES)
+MEDIUM = LARGE[:PACKED_BLOB_BYTES]
 INTERVAL_MS = round(INTERVAL_S * 1000)
 
-any_size = pytest.mark.parametrize("data", [b"some bytes", LARGE], ids=["small", "large"])
+any_size = pytest.mark.parametrize("data", [b"some bytes", MEDIUM, LARGE], ids=["small", "medium", "large"])
 
 
 class GcCluster:
@@ -168,6 +169,25 @@ async def test_damaged_and_missing_files_are_replaced(tmp_path: Path) -> None:
     await cluster.clean("n1", 1)
     for name in NAMES:
         assert (tmp_path / name / "pinned" / digest).read_bytes() == LARGE
+
+
+async def test_a_cached_file_does_not_hide_the_loss_of_a_packed_replica(tmp_path: Path) -> None:
+    cluster = GcCluster(tmp_path)
+    await cluster.put(MEDIUM)
+    await cluster.network.nodes["n1"].path(compute_ref(MEDIUM).digest)  # extracts an evictable copy
+    (tmp_path / "n1" / "packs" / "0000000001.pack").write_bytes(b"")
+    await cluster.clean("n1", 1)
+    assert cluster.network.holders(MEDIUM) == set(NAMES)
+
+
+async def test_a_blob_stored_in_both_formats_is_deleted_completely(tmp_path: Path) -> None:
+    cluster = GcCluster(tmp_path)
+    for cluster_format in (6, 7):
+        cluster.network.format = cluster_format
+        await cluster.put(MEDIUM)
+    cluster.end_retention()
+    await cluster.clean("n1")
+    assert cluster.network.nodes["n1"].usage() == (0, 0)
 
 
 async def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) -> None:
