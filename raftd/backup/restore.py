@@ -132,7 +132,7 @@ def _check_blobs(blobs: _Blobs) -> set[str]:
 
 
 def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
-    """Store blobs locally and return their digests."""
+    """Store blobs locally and return their digests. A restored cluster always has the newest format."""
     directory = data_dir / BLOBS_DIRECTORY
     disk, packs = DiskBlobs(directory), PackStore(fs, str(directory / "packs"))
     stored: set[str] = set()

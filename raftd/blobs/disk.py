@@ -339,13 +339,10 @@ class DiskBlobs:
         if not self._make_space(min(MIN_FREE_BYTES, shutil.disk_usage(root).total // 10)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def put(
-        self, data: bytes, *, digest: str | None = None, size_bytes: int | None = None, pinned: bool = True
-    ) -> BlobRef:
-        """Durably store an in-memory blob. See ``begin`` for the arguments. Raises like ``Upload``."""
-        size_bytes = len(data) if size_bytes is None else size_bytes
+    def put(self, data: bytes, *, pinned: bool = True) -> BlobRef:
+        """Durably store an in-memory blob. Raises like ``Upload``."""
         # Unpinned blobs are task inputs, and tasks must still be able to start when replicas have filled the disk.
-        upload = self.begin(digest=digest, size_bytes=size_bytes, urgent=not pinned)
+        upload = self.begin(size_bytes=len(data), urgent=not pinned)
         try:
             for frame in split_frames(data):
                 upload.write(frame)

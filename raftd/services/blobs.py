@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 
 from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES
 from raftd.base.stall_detection import with_keepalives
-from raftd.blobs.local import GROUP_COUNT, Chunk, is_small, split_groups
+from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Chunk, is_packable, is_small, split_groups
 from raftd.blobs.ref import check_blob_name, check_digest
 from raftd.codec.api import task_name
 from raftd.errors import (
@@ -126,9 +126,8 @@ class BlobsService(MemberService, BlobsServicer):
     async def _check_upload(self, ref: BlobRef) -> None:
         """Reject a blob that will not fit before the client uploads it."""
         if not is_small(ref):
-            await asyncio.to_thread(
-                self._member.blobs.local.disk.check_upload, ref.digest or None, ref.size_bytes
-            )
+            disk = self._member.blobs.local.disk
+            await asyncio.to_thread(disk.check_upload, ref.digest or None, ref.size_bytes)
 
     @rpc_handler
     async def PutCopies(
@@ -215,6 +214,9 @@ class BlobsService(MemberService, BlobsServicer):
         """Stream a group of local replicas to a peer; see blobs.proto."""
         _check_group(request.digests)
         local = self._member.blobs.local
+        refs = [stat.ref for stat in map(local.stat, request.digests) if stat]
+        if sum(ref.size_bytes for ref in refs if is_packable(ref)) > 2 * GROUP_BYTES:
+            raise InvalidRequest("blob group exceeds the size limit")
         blobs = await local.load(request.digests)
         async with aclosing(local.send(blobs, current_principal().node)) as chunks:
             async for chunk in chunks:

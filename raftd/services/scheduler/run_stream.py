@@ -243,7 +243,7 @@ class RunStream:
             count += 1
         tasks = self._completed[:count]
         del self._completed[:count]
-        # Inline small blob results to save the client a round trip for each.
+        # Inline blob results to save the client a round trip for each.
         results = await self._blobs.read(digests) if digests else {}
         response = pb.RunResponse(
             replies=self._replies,

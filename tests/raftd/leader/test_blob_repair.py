@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
+from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES, compute_ref
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.commands import NodeLost
@@ -144,7 +144,7 @@ async def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_pat
     async with running_repair(tmp_path) as cluster:
         result, large = (
             await cluster.put(b"result", *NAMES[:3]),
-            await cluster.put(bytes(PACKED_BLOB_BYTES + 1), *NAMES[:3]),
+            await cluster.put(bytes(SMALL_BLOB_BYTES + 1), *NAMES[:3]),
         )
         cluster.padding_bytes = 0
         environment = await cluster.put(b"environment", *NAMES[2:])

@@ -21,7 +21,7 @@ from raftd.base.frame_size import MAX_FRAME_BYTES
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.local import Blob, Chunk, LocalBlobs
 from raftd.blobs.quorum_write import TransferTimeouts
-from raftd.blobs.ref import FRAME_BYTES, compute_ref
+from raftd.blobs.ref import FRAME_BYTES, PACKED_BLOB_BYTES, compute_ref
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
@@ -42,6 +42,7 @@ from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
 DATA = bytes(range(256)) * 4_500  # needs several messages and its own file
+MEDIUM = DATA[:PACKED_BLOB_BYTES]  # needs several messages, but is held in memory
 DIGEST = digest_of(DATA)
 NAMES = ("n1", "n2", "n3")
 
@@ -479,6 +480,16 @@ async def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
         assert n3.files() == [f"pinned/{DIGEST}"]
 
 
+async def test_a_pull_cannot_make_a_node_load_more_than_a_group(tmp_path: Path) -> None:
+    async with three_nodes(tmp_path) as (n1, n2, _):
+        blobs = [MEDIUM[start:] for start in range(3)]
+        for data in blobs:
+            await store_replica(n2.blobs, data)
+        async with aclosing(n1.peers.pull("n2", list(map(digest_of, blobs)))) as chunks:
+            with pytest.raises(errors.InvalidRequest):
+                await n1.blobs.receive_group(chunks)
+
+
 async def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) -> None:
     frame = b"x" * FRAME_BYTES
     ref = compute_ref(64 * frame)
@@ -496,7 +507,7 @@ async def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) 
         await eventually(lambda: not n2.files(), 10, "no file is left")
 
 
-@pytest.mark.parametrize("data", [DATA, b"small"], ids=["large", "small"])
+@pytest.mark.parametrize("data", [DATA, MEDIUM, b"small"], ids=["large", "medium", "small"])
 async def test_transfers_free_their_bytes_without_the_garbage_collector(
     tmp_path: Path, request: pytest.FixtureRequest, data: bytes
 ) -> None:
