@@ -33,12 +33,7 @@ from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle
 from raftctl.commands.submit.option_values import parse_pair
 from raftctl.commands.submit.send import send
 from raftctl.commands.submit.task_options import Detach, Name, Priority
-from raftctl.commands.waiting.messages import (
-    post_submit_error,
-    report_detached,
-    warn_accepted,
-    warn_unschedulable,
-)
+from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode, InvalidRequest, RequestIdConflict
@@ -150,12 +145,13 @@ async def render(
         )
         job = await _submit(options, client, submission, detach=detach)
         if detach:
-            output.suggest(options, _suggest_result(job, file))
+            output.suggest(options, f"to write the image: {_suggest_result(job, file)}")
             return
         summary = await _finish_render(options, client, job, frame, file, start_s)
     except (InvalidRequest, TaskFailed) as error:
         # Tiling limits the frame size, and Mitsuba detects some errors only while rendering.
-        error.hint = failure_hint or error.hint
+        if failure_hint and (isinstance(error, TaskFailed) or not error.hint):
+            error.hint = failure_hint
         raise
     output.emit(options, summary, [str(file)], lambda: format_summary(summary))
 
@@ -197,7 +193,7 @@ def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:
     try:
         return make_bundle(scene, parameters)
     except (BundleError, UsageError) as error:
-        if scene.suffix == ".xml":
+        if scene.suffix.lower() == ".xml":
             raise UsageError(str(error), suggest_mitsuba(scene, parameters)) from None
         message = f"{scene} is not a Mitsuba scene (XML)"
         hint = f"run its renderer as a program, for example: raftctl run blender -b {shlex.quote(str(scene))} -f 1"
@@ -218,14 +214,13 @@ async def _submit(
     except RequestIdConflict:  # 0.4.0 submitted the same render without these fields
         [job] = await send(options, client, replace(submission, name="", files={}), show_ids=detach)
     if detach:
-        warn_accepted([job])
-        await warn_unschedulable(options, client, [(submission, job.task_ids[0])])
+        messages.warn_accepted([job])
+        await messages.warn_unschedulable(options, client, [(submission, job.task_ids[0])])
     return job
 
 
 def _suggest_result(job: Accepted, file: Path) -> str:
-    path = shlex.quote(str(file))
-    return f"to write the image: raftctl wait {job.job_id} && raftctl result {job.job_id} -o {path}"
+    return f"raftctl wait {job.job_id} && raftctl result {job.job_id} -o {shlex.quote(str(file))}"
 
 
 async def _finish_render(
@@ -244,11 +239,11 @@ async def _finish_render(
         )
         await asyncio.to_thread(image.write_image, image.assemble(tiles), file)
     except asyncio.CancelledError:
-        report_detached(options, (job.job_id,))
-        output.suggest(options, hint)
+        messages.report_detached(options, (job.job_id,))
+        output.suggest(options, f"to write the image: {hint}")
         raise
     except OSError as error:
-        raise CliError(post_submit_error(error, job.job_id).message, hint) from error
+        raise CliError(messages.post_submit_error(error, job.job_id).message, hint) from error
     return {
         "output": str(file),
         "sha256": hashlib.sha256(await asyncio.to_thread(file.read_bytes)).hexdigest(),

@@ -36,23 +36,29 @@ class TileError(CliError):
 
 
 @dataclass(frozen=True, slots=True)
+class Frame:
+    """The header fields that all tiles of an image share."""
+
+    width: int
+    height: int
+    tile_count: int
+    digest: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class Tile:
     """The decoded result of a render task.
 
     Attributes:
-        frame: the bounds of the whole frame.
-        tile_count: the number of tiles in the frame.
+        frame: the frame that the tile belongs to.
         number: the tile's zero-based index, in row-major order.
         rect: the tile's bounds in the frame.
-        frame_digest: identifies the frame; shared by all its tiles.
         pixels: row-major linear RGB, float32.
     """
 
-    frame: TileRect
-    tile_count: int
+    frame: Frame
     number: int
     rect: TileRect
-    frame_digest: bytes
     pixels: bytes
 
 
@@ -106,24 +112,26 @@ def assemble(tiles: Iterable[Tile]) -> Image:
     tiles = list(tiles)
     if not tiles:
         raise TileError("there are no tiles")
-    first = tiles[0]
+    frame = tiles[0].frame
     numbers: set[int] = set()
     for tile in tiles:
-        _check_same_frame(tile, first, numbers)
+        if tile.frame != frame:
+            raise TileError(f"tiles {tiles[0].number} and {tile.number} are from different frames")
+        if tile.number in numbers:
+            raise TileError(f"tile {tile.number} appears twice")
         numbers.add(tile.number)
-    if missing := sorted(set(range(first.tile_count)) - numbers):
+    if missing := sorted(set(range(frame.tile_count)) - numbers):
         preview = ", ".join(map(str, missing[:10])) + (", ..." if len(missing) > 10 else "")
-        raise TileError(f"{len(missing)} of {first.tile_count} tiles are missing: {preview}")
-    width, height = first.frame.width, first.frame.height
-    if (area := sum(tile.rect.width * tile.rect.height for tile in tiles)) != width * height:
-        raise TileError(f"the tiles cover {area} of {width * height} pixels")
+        raise TileError(f"{len(missing)} of {frame.tile_count} tiles are missing: {preview}")
+    if (area := sum(tile.rect.width * tile.rect.height for tile in tiles)) != frame.width * frame.height:
+        raise TileError(f"the tiles cover {area} of {frame.width * frame.height} pixels")
     pixels = bytearray(area * PIXEL_BYTES)
     for tile in tiles:
         row_bytes = tile.rect.width * PIXEL_BYTES
         for row in range(tile.rect.height):
-            start = ((tile.rect.y + row) * width + tile.rect.x) * PIXEL_BYTES
+            start = ((tile.rect.y + row) * frame.width + tile.rect.x) * PIXEL_BYTES
             pixels[start : start + row_bytes] = tile.pixels[row * row_bytes : (row + 1) * row_bytes]
-    return Image(width, height, bytes(pixels))
+    return Image(frame.width, frame.height, bytes(pixels))
 
 
 def _read_at(data: bytes, offset: int) -> tuple[Tile, int]:
@@ -142,26 +150,15 @@ def _read_at(data: bytes, offset: int) -> tuple[Tile, int]:
     is_inside = x < x + width <= frame_width and y < y + height <= frame_height
     if not is_inside or not number < tile_count <= MAX_TILE_COUNT:
         raise TileError(f"tile {number} of {tile_count} is outside its frame")
-    frame, rect = TileRect(0, 0, frame_width, frame_height), TileRect(x, y, width, height)
-    return Tile(frame, tile_count, number, rect, digest, data[start:end]), end
-
-
-def _check_same_frame(tile: Tile, first: Tile, placed: set[int]) -> None:
-    if (tile.frame, tile.tile_count, tile.frame_digest) != (
-        first.frame,
-        first.tile_count,
-        first.frame_digest,
-    ):
-        raise TileError(f"tiles {first.number} and {tile.number} are from different frames")
-    if tile.number in placed:
-        raise TileError(f"tile {tile.number} appears twice")
+    frame = Frame(frame_width, frame_height, tile_count, digest)
+    return Tile(frame, number, TileRect(x, y, width, height), data[start:end]), end
 
 
 def check_output(path: Path) -> None:
     """Validate the output path before rendering starts.
 
     Raises:
-        UsageError: the suffix is not .png or .exr, or the directory does not exist.
+        UsageError: the suffix is not .png or .exr, the path is a directory, or its parent does not exist.
         OSError: the path is relative and the working directory was deleted.
         CliError: Mitsuba is not installed.
     """
@@ -171,6 +168,8 @@ def check_output(path: Path) -> None:
         raise UsageError(f"{path.name}: an image must end in .png or .exr")
     if not path.absolute().parent.is_dir():
         raise UsageError(f"{path.parent}: no such directory")
+    if path.is_dir():
+        raise UsageError(f"{path} is a directory")
 
 
 def write_image(image: Image, path: Path) -> None:

@@ -16,7 +16,6 @@ import xml.etree.ElementTree as ET
 import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from types import MappingProxyType
 from typing import Final
 
 from raftctl.cli.input_files import read_file
@@ -25,11 +24,11 @@ from raftd.tasks.render import bundle
 from raftd.tasks.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML_BYTES, filename_attribute
 
 ROOT_NAME: Final = "scene.xml"
+MAX_SEARCH_PATHS: Final = 100
 UNWRAPPED: Final = "raftctl_unwrapped"
 """The name of an otherwise unused ``<default>`` that records the type of a removed wrapper integrator."""
 _WRAPPERS: Final = frozenset({"aov", "moment"})
 """Integrators that only add channels to a nested integrator's image. ``stokes`` also needs a polarized variant."""
-_NO_PARAMETERS: Final[Mapping[str, str]] = MappingProxyType({})
 _EPOCH: Final = (1980, 1, 1, 0, 0, 0)
 _UNSAFE_CHARS = re.compile(r"[^A-Za-z0-9._-]+")
 _SearchPath = tuple[Path, ...]
@@ -47,7 +46,7 @@ class BundleError(ValueError):
         self.elements = elements
 
 
-def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> bytes:
+def make_bundle(scene: Path, parameters: Mapping[str, str] | None = None) -> bytes:
     """Pack a scene into a bundle.
 
     Args:
@@ -62,7 +61,7 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> 
         OSError: a file cannot be read.
     """
     try:
-        return _build_zip(_Packer(scene, parameters).pack())
+        return _build_zip(_Packer(scene, parameters or {}).pack())
     except InvalidRequest as error:
         raise BundleError(f"{scene}: {error.message}") from None
     except RecursionError:
@@ -135,9 +134,8 @@ class _Packer:
         """Return the bundle's files by archive name."""
         files = {}
         for element, attribute, document, paths in self._references:
-            source = self._resolve(
-                element, attribute, document, self._final_paths if element.tag == "string" else paths
-            )
+            search_path = self._final_paths if element.tag == "string" else paths
+            source = self._resolve(element, attribute, document, search_path)
             if source.suffix.casefold() not in DATA_SUFFIXES:
                 raise BundleError(
                     f"{document}: {source.name} is not scene data (allowed: {' '.join(sorted(DATA_SUFFIXES))})"
@@ -163,6 +161,8 @@ class _Packer:
             if element.tag == "default":
                 self._parameters.values.setdefault(self._get(element, "name"), self._get(element, "value"))
             elif element.tag == "path":
+                if len(paths) >= MAX_SEARCH_PATHS:
+                    raise BundleError(f"{document}: more than {MAX_SEARCH_PATHS} search paths")
                 paths = (self._resolve(element, "value", document, (document.parent, *paths)), *paths)
             elif element.tag in ("film", "sampler"):
                 self._objects[self._get(element, "id")] = element

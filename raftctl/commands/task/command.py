@@ -20,10 +20,9 @@ from raftctl.client.errors import JobNotFound, RaftdError, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_hidden, reject_schedule
-from raftctl.commands.render import image
 from raftctl.commands.task import listing
 from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused
-from raftctl.commands.task.results import print_results, save_image, save_outputs
+from raftctl.commands.task.results import print_results, save_image, save_outputs, wants_image
 from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_each, read_tasks
 from raftctl.commands.waiting.follow import follow_tasks
 from raftctl.commands.waiting.messages import format_submitted
@@ -156,13 +155,9 @@ async def result(
     task_ids = await resolve_ids(client, ids, IdKind.TASKS)
     tasks = await read_tasks(client, task_ids)
     reject_hidden(*tasks)
-    if (
-        options.output_file
-        and not into
-        and len(task_ids) > 1
-        and all(task.kind == image.KIND for task in tasks)
-    ):
-        await save_image(options, client, tasks, len(task_ids), options.output_file)
+    is_frame = len(task_ids) > 1 or is_job(ids[0])
+    if (file := options.output_file) and not into and is_frame and wants_image(tasks, file):
+        await save_image(options, client, tasks, len(task_ids), file)
         return
     for task in tasks:
         reject_schedule(task)

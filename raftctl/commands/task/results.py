@@ -2,6 +2,7 @@
 
 import pickle
 import re
+import shlex
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -21,10 +22,17 @@ from raftctl.commands.render import image
 from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import CliError, UsageError, attach_filename
+from raftd.tasks.render.frame import TileRect
 
 _IMAGE_SUFFIX = (
     r"\.(a?png|avif|bmp|exr|gif|hdr|hei[cf]|ico|jfif|jp2|jpe?g|jxl|p[abfgnp]m|psd|rgbe|svg|tga|tiff?|webp)"
 )
+
+
+def wants_image(tasks: Sequence[Task], file: Path) -> bool:
+    """Return whether the tasks render tiles and `file` has an image suffix, even an unsupported one."""
+    is_image = re.fullmatch(_IMAGE_SUFFIX, file.suffix.lower()) is not None
+    return is_image and all(task.kind == image.KIND for task in tasks)
 
 
 async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task]) -> None:
@@ -33,28 +41,27 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
     Raises:
         TaskFailed: a task did not succeed. The other results are printed first.
     """
-    if options.output_file is not None and len(tasks) > 1:
-        raise UsageError(
-            f"-o {options.output_file} requires a single task, got {len(tasks)}",
-            f"raftctl result {tasks[0].task_id} -o {options.output_file}",
-        )
+    if (file := options.output_file) is not None and len(tasks) > 1:
+        hint = f"raftctl result {tasks[0].task_id} -o {shlex.quote(str(file))}"
+        raise UsageError(f"-o {file} requires a single task, got {len(tasks)}", hint)
     # For a single failed task, let `client.result` raise with the failure reason.
     readable = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
     results, tiles = {}, []
     async for task, content in read_each(readable, client.result):
         with interrupts.interruptible():  # writing may block on a slow reader
+            if file is not None:
+                _write_result(task, content, file)
             if options.for_scripts:
                 results[task.task_id] = views.data.dump_result(TaskResult(inline=content, blob=None))
-            elif (file := options.output_file) is not None:
-                with attach_filename(file):
-                    _write_result(content, file)
+            elif file is not None:
                 output.notify(options, f"wrote {file.stat().st_size} bytes to {file}")
-            elif content.startswith(image.MAGIC) and output.supports_images():
+            elif task.kind == image.KIND and output.supports_images():
                 tiles.append(image.read_tile(content))
             else:
-                _print_result(task.task_id, content)
-    for (frame, _), group in groupby(tiles, lambda tile: (tile.frame, tile.frame_digest)):
-        canvas = views.canvas.Canvas(tiles[0].rect if len(tasks) == 1 else frame)
+                _print_result(task, content)
+    for frame, group in groupby(tiles, lambda tile: tile.frame):
+        bounds = tiles[0].rect if len(tasks) == 1 else TileRect(0, 0, frame.width, frame.height)
+        canvas = views.canvas.Canvas(bounds)
         canvas.tiles = {tile.rect: tile.pixels for tile in group}
         output.make_console().print(canvas)
     if options.for_scripts:
@@ -70,10 +77,8 @@ async def save_image(
     """Assemble the tiles of `total` tasks, of which `tasks` still have a record. Write nothing if any is missing."""
     image.check_output(file)
     missing = [task for task in tasks if task.state is not TaskState.SUCCEEDED]
-    counts = Counter(str(task.state) for task in missing) + Counter(
-        {"deleted or not created yet": total - len(tasks)}
-    )
-    if counts:
+    states = [str(task.state) for task in missing] + ["deleted or not created yet"] * (total - len(tasks))
+    if counts := Counter(states):
         reasons = ", ".join(f"{count} {state}" for state, count in counts.items())
         message = f"{file} was not written: missing {counts.total()} of {total} tiles ({reasons})"
         if failed := next((task for task in missing if task.state.terminal), None):
@@ -86,29 +91,30 @@ async def save_image(
     output.emit(options, {"output": str(file)}, [str(file)], lambda: f"{file}: {frame.width}x{frame.height}")
 
 
-def _write_result(content: bytes, file: Path) -> None:
+def _write_result(task: Task, content: bytes, file: Path) -> None:
     """Write a result to a file. If that has an image suffix, a render tile is converted or rejected."""
-    if content.startswith(image.MAGIC) and re.fullmatch(_IMAGE_SUFFIX, file.suffix.lower()):
+    if wants_image([task], file):
         tile = image.read_tile(content)
         image.write_image(image.Image(tile.rect.width, tile.rect.height, tile.pixels), file)
     else:
-        file.write_bytes(content)
+        with attach_filename(file):
+            file.write_bytes(content)
 
 
-def _print_result(task_id: str, content: bytes) -> None:
+def _print_result(task: Task, content: bytes) -> None:
     if sys.stdout.isatty() and content.startswith(pickle.PROTO):
         # Show a Python return value as its repr. Pipes and files receive the raw pickle.
         try:
             output.write_data(sanitize(repr(load_plain(content))) + "\n")
         except Exception as error:
             raise CliError(
-                f"the result of {task_id} is a pickled Python object",
-                f"in Python: pickle.loads(raftctl.Client().result({task_id!r}))",
+                f"the result of {task.task_id} is a pickled Python object",
+                f"in Python: pickle.loads(raftctl.Client().result({task.task_id!r}))",
             ) from error
         return
     if sys.stdout.isatty() and b"\0" in content:
-        hint = "-o FILE.png" if content.startswith(image.MAGIC) else "-o FILE"
-        raise CliError(f"the result of {task_id} is binary ({len(content)} bytes)", hint)
+        hint = "-o FILE.png" if task.kind == image.KIND else "-o FILE"
+        raise CliError(f"the result of {task.task_id} is binary ({len(content)} bytes)", hint)
     output.write_output(content)
     if sys.stdout.isatty() and content and not content.endswith(b"\n"):
         output.write_data("\n")

@@ -26,8 +26,6 @@ from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import ArraySpec
-from raftd.tasks.render.frame import FrameSpec
-from tests.raftctl.commands.render.tiles import tile_bytes
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.harness.shell import BackgroundCommand, CommandResult, Shell
@@ -225,17 +223,6 @@ def test_task_result_is_bytes(shell: Shell, cluster: ThreadedCluster, tmp_path: 
         ExitCode.ERROR,
         "error: t2 has no result yet: it is pending\ntry: raftctl wait t2\n",
     )
-
-
-def test_a_tile_can_be_written_as_a_picture(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
-    shell("submit", "noop", "--array", "0-1")
-    cluster.end("t1", blob=tile_bytes(FrameSpec(8, 6, 2, 2), 3))
-    cluster.end("t2", blob=b"no tile")
-    file = tmp_path / "result.png"
-    assert shell("task", "result", "t1", "-o", str(file)).code == 0
-    assert file.read_bytes().startswith(b"\x89PNG")
-    assert shell("task", "result", "t2", "-o", str(file)).code == 0
-    assert file.read_bytes() == b"no tile"
 
 
 def test_cancel_continues_after_an_unknown_id(shell: Shell, cluster: ThreadedCluster) -> None:

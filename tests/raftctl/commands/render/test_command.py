@@ -65,12 +65,67 @@ def test_result_writes_nothing_while_tiles_are_missing(shell: Shell, cluster: Th
 def test_a_tile_rejects_only_unsupported_image_suffixes(shell: Shell, cluster: ThreadedCluster) -> None:
     shell(*RENDER, "-d")
     finish(cluster, 0)
-    cluster.end("t2", blob=b"no tile")
     assert shell("result", "t1", "-o", "a.JPG").code == ExitCode.USAGE
     assert not Path("a.JPG").exists()
     shell("result", "t1", "-o", "a.bin")
-    shell("result", "t2", "-o", "b.jpg")
-    assert (Path("a.bin").read_bytes(), Path("b.jpg").read_bytes()) == (tile_bytes(FRAME, 0), b"no tile")
+    assert Path("a.bin").read_bytes() == tile_bytes(FRAME, 0)
+
+
+@pytest.mark.parametrize("flags", [(), ("-o", "json")])
+def test_a_tile_is_written_as_an_image(
+    shell: Shell, cluster: ThreadedCluster, flags: tuple[str, ...]
+) -> None:
+    shell(*RENDER, "-d")
+    finish(cluster, 0)
+    assert shell("result", "t1", "-o", "a.PNG", *flags).code == 0
+    assert Path("a.PNG").read_bytes().startswith(b"\x89PNG")
+
+
+def test_other_results_are_not_mistaken_for_tiles(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shell("submit", "noop")
+    cluster.end("t1", blob=b"RAFTTILE is the magic")
+    assert shell("result", "t1", "-o", "a.jpg").code == 0
+    assert Path("a.jpg").read_bytes() == b"RAFTTILE is the magic"
+    with on_terminal(monkeypatch) as terminal:
+        assert shell("result", "t1").code == 0
+    assert "is the magic" in terminal.text()
+
+
+@pytest.mark.parametrize("selector", ["frame", "last", "j2"])
+def test_a_partial_retry_yields_the_whole_image(
+    shell: Shell, cluster: ThreadedCluster, selector: str
+) -> None:
+    shell(*RENDER, "-d", "--name", "frame")
+    finish(cluster, 0)
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    shell("retry", "j1", "--failed")
+    cluster.end("t3", blob=tile_bytes(FRAME, 1))
+    shell("result", "j1", "-o", "whole.png")
+    assert shell("result", selector, "-o", "a.png").code == 0
+    assert Path("a.png").read_bytes() == Path("whole.png").read_bytes()
+
+
+def test_a_job_with_one_of_two_tiles_is_no_image(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "--array", "0-0", "render-tile", "--", "{}", *ARGS)
+    finish(cluster, 0)
+    assert "1 of 2 tiles" in shell("result", "last", "-o", "a.png").err
+    assert not Path("a.png").exists()
+
+
+@pytest.mark.parametrize(
+    ("args", "text"),
+    [(("a.xml", "--tiles", "8"), "8x8"), (("-o", "dir.png"), "directory"), (("B.XML",), "gone.xml")],
+)
+def test_mistakes_are_explained_before_submitting(
+    shell: Shell, cluster: ThreadedCluster, args: tuple[str, ...], text: str
+) -> None:
+    Path("a.xml").write_text(SCENE)
+    Path("B.XML").write_text('<scene><include filename="gone.xml"/></scene>')
+    Path("dir.png").mkdir()
+    assert text in shell("render", "-d", *args).err
+    assert not cluster.tasks
 
 
 @pytest.mark.parametrize(

@@ -109,3 +109,9 @@ def test_includes_with_exponentially_many_search_paths_are_rejected(
     (tmp_path / "12.xml").write_text("<scene/>")
     with pytest.raises(BundleError, match="more than 50"):
         make_bundle(tmp_path / "0.xml")
+
+
+def test_the_search_path_is_bounded(tmp_path: Path) -> None:
+    """Every file is looked up in every directory, so the work would be quadratic."""
+    with pytest.raises(BundleError, match="search paths"):
+        make_bundle(write_scene(tmp_path, '<path value="parts"/>' * 1000))

@@ -86,10 +86,10 @@ def test_a_picture_of_separate_tiles_equals_the_reference(reference: list[bytes]
 def test_raftctl_can_read_the_result_of_a_task(reference: list[bytes]) -> None:
     for number, data in enumerate(reference):
         read = read_tile(data)
-        assert (read.frame.width, read.frame.height, read.tile_count) == (83, 47, 12)
+        assert (read.frame.width, read.frame.height, read.frame.tile_count) == (83, 47, 12)
         rect = FRAME.tile_rect(number)
         assert (read.number, read.rect) == (number, rect)
-        assert read.frame_digest == FRAME.digest()
+        assert read.frame.digest == FRAME.digest()
         assert len(data) == tile.HEADER.size + 12 * rect.width * rect.height
 
 
