@@ -194,7 +194,7 @@ class AttachLoop:
         """Shut down and wait until every attempt finishes or exhausts its grace period. Lease renewal continues."""
         self.shut_down()
         if wait_ms := self._attempts.remaining_grace_ms:
-            tasks = ", ".join(f"t{attempt.task_id}" for attempt in self._attempts.running())
+            tasks = ", ".join(f"t{attempt.assignment.task_id}" for attempt in self._attempts.running())
             log.info("waiting up to %.0f s for %s to finish; signal again to stop now", wait_ms / 1000, tasks)
             await _race(self._wait_until(lambda: self._attempts.is_empty), asyncio.sleep(wait_ms / 1000))
 
@@ -418,11 +418,12 @@ class AttachLoop:
         self._has_progress = False
         progress = []
         for attempt in self._attempts.running():
-            sent_bytes, size_bytes = self._uploaded(attempt.task_id) if attempt.started_at_ms else (0, 0)
+            assignment = attempt.assignment
+            sent_bytes, size_bytes = self._uploaded(assignment.task_id) if attempt.started_at_ms else (0, 0)
             if size_bytes:
-                progress.append(AttemptProgress(attempt.token, sent_bytes / size_bytes, STORING))
+                progress.append(AttemptProgress(assignment.token, sent_bytes / size_bytes, STORING))
             elif attempt.fraction >= 0 or attempt.message:
-                progress.append(AttemptProgress(attempt.token, attempt.fraction, attempt.message))
+                progress.append(AttemptProgress(assignment.token, attempt.fraction, attempt.message))
         return tuple(progress)
 
     def _next_report_batch(self) -> tuple[AttemptEnded, ...]:

@@ -195,7 +195,7 @@ class Executor:
         # A cancelled RPC must not leave its dump in the file.
         stacks = await asyncio.shield(dump_file.sample()) if dump_file else ""
         # Check afterwards, or the stacks could belong to the interpreter's next task.
-        if not any(attempt.task_id == task_id for attempt in self.slots.running()):
+        if not any(attempt.assignment.task_id == task_id for attempt in self.slots.running()):
             raise NotRunning(f"t{task_id} is not running", hint=f"raftctl task info t{task_id}")
         if not stacks:
             cause = (
@@ -218,7 +218,8 @@ class Executor:
         """
         if name not in SIGNALS:
             raise InvalidRequest(f"invalid signal {name[:20]!r}: expected one of {', '.join(SIGNALS)}")
-        running = next((attempt for attempt in self.slots.running() if attempt.task_id == task_id), None)
+        assignments = (attempt.assignment for attempt in self.slots.running())
+        running = next((assignment for assignment in assignments if assignment.task_id == task_id), None)
         if running is not None and running.kind != "shell":
             raise InvalidRequest(
                 f"cannot signal t{task_id}: its kind is {running.kind}, not shell",

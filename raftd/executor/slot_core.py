@@ -53,7 +53,6 @@ from raftd.executor.slot_states import (
     AttemptState,
     Phase,
     Report,
-    RunningAttempt,
     SlotProcessState,
     SlotState,
 )
@@ -203,9 +202,9 @@ class SlotCore:
             attempt.killed_after_grace and attempt.kill_at_ms < cutoff_ms for attempt in attempts
         ) and any(self.fault or attempt.stopping is StopReason.DRAINED for attempt in attempts)
 
-    def running(self) -> tuple[RunningAttempt, ...]:
+    def running(self) -> tuple[AttemptState, ...]:
         """Return the unfinished attempts in assignment order."""
-        return tuple(attempt.snapshot() for attempt in self._attempts.values() if not attempt.discarded)
+        return tuple(attempt for attempt in self._attempts.values() if not attempt.discarded)
 
     def tokens(self) -> frozenset[FencingToken]:
         """Return the fencing tokens of the unfinished attempts."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum
 from typing import Literal, Protocol
 
@@ -48,28 +47,6 @@ class Phase(Enum):
     """Reported or discarded."""
 
 
-@dataclass(frozen=True, slots=True)
-class RunningAttempt:
-    """A snapshot of an unfinished attempt, for status queries.
-
-    Attributes:
-        started_at_ms: the start time (``syscalls.boottime_ms``); 0 if not started.
-        fraction: progress from 0 to 1; negative if unknown.
-        message: the latest progress message.
-        stopping: the pending stop request, if any.
-    """
-
-    task_id: int
-    attempt: int
-    token: FencingToken
-    slot: int
-    kind: str
-    started_at_ms: int
-    fraction: float
-    message: str
-    stopping: StopReason | None
-
-
 class Report(Protocol):
     """The subset of ``frames.EndReport`` that the core reads."""
 
@@ -104,6 +81,8 @@ class AttemptState(Struct, eq=False):
         discarded: whether the cluster has abandoned the attempt, for example after lease expiry. Discarded attempts are
             not reported.
         disk_error: whether one of its blob transfers failed on this node's disk.
+        fraction: progress from 0 to 1; negative if unknown.
+        message: the latest progress message.
         report: the slot's final report, once received.
         cancel_timer: cancels the pending timer, if any.
     """
@@ -154,21 +133,6 @@ class AttemptState(Struct, eq=False):
                 )
         ids = (self.assignment.task_id, self.assignment.attempt, self.assignment.token)
         return AttemptEnded(*ids, outcome, reason, result, (), started_ms, ended_ms, output_files, measured)
-
-    def snapshot(self) -> RunningAttempt:
-        """Return the attempt's current state for status queries."""
-        assignment = self.assignment
-        return RunningAttempt(
-            task_id=assignment.task_id,
-            attempt=assignment.attempt,
-            token=assignment.token,
-            slot=assignment.slot,
-            kind=assignment.kind,
-            started_at_ms=self.started_at_ms,
-            fraction=self.fraction,
-            message=self.message,
-            stopping=self.stopping,
-        )
 
 
 class SlotProcessState(Enum):

@@ -63,7 +63,9 @@ def executor_metrics(executor: Executor) -> Iterator[Metric]:
     yield gauge("raftd_executor_attached", "1 if the executor is attached to the leader.", attached)
     faults = {executor.slots.fault: 1} if executor.slots.fault else {"": 0}
     yield gauges("raftd_node_unhealthy", "1 if this node's disk probe fails, by cause.", "cause", faults)
-    running = Counter(attempt.kind for attempt in executor.slots.running() if attempt.started_at_ms)
+    running = Counter(
+        attempt.assignment.kind for attempt in executor.slots.running() if attempt.started_at_ms
+    )
     capped = cap_kinds(config.kinds, running)
     yield gauges("raftd_running_tasks", "Tasks running on this node, by kind.", "kind", capped)
 

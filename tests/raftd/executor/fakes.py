@@ -19,7 +19,7 @@ from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.executor import Executor
 from raftd.executor.slot_core import SlotCore
-from raftd.executor.slot_states import RunningAttempt
+from raftd.executor.slot_states import AttemptState
 from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
@@ -364,9 +364,9 @@ class Rig(AbstractAsyncContextManager["Rig"]):
         slots = self.executor.slots
         await eventually(lambda: slots.slots_ready == self.config.node.slots, 60, "the slots to be ready")
 
-    def find_running(self, token: FencingToken) -> RunningAttempt | None:
+    def find_running(self, token: FencingToken) -> AttemptState | None:
         """Return the attempt with this token, or None if it has finished or not yet arrived."""
-        return next((one for one in self.executor.slots.running() if one.token == token), None)
+        return next((one for one in self.executor.slots.running() if one.assignment.token == token), None)
 
     async def __aenter__(self) -> Self:
         await self.executor.start()

@@ -52,7 +52,7 @@ async def wait_until_started(rig: Rig, counter: int) -> None:
         attempt = rig.find_running(token(counter))
         if attempt is None or not attempt.started_at_ms:
             return False
-        link = rig.executor._pool._links.get(attempt.slot)
+        link = rig.executor._pool._links.get(attempt.assignment.slot)
         return link is not None and not select.select([link.queue._reader], [], [], 0)[0]
 
     await eventually(has_started, WAIT_S, f"{counter} to be on its slot")

@@ -266,7 +266,7 @@ async def test_an_attempt_with_a_longer_lease_is_killed_later(tmp_path: Path) ->
         await eventually(lambda: len(rig.leader.heartbeats) > beats + 1, WAIT_S, "a renewal for both")
         rig.leader.renewing = False
         assert (await rig.leader.wait_for_end(token(2))).outcome is AttemptOutcome.LOST
-        assert [attempt.token for attempt in rig.executor.slots.running()] == [token(1)]
+        assert [attempt.assignment.token for attempt in rig.executor.slots.running()] == [token(1)]
         assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.LOST
         assert rig.executor.attach.incarnation == 1
 
