@@ -26,6 +26,7 @@ from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, find_elections
 from raftctl.dashboard.logs import LogTail, read_logs
 from raftctl.dashboard.state import dump_state
+from raftd.base.cancellation import cancel_and_wait
 
 POLL_INTERVAL_S = 0.7
 BATCH_DELAY_S = 0.2
@@ -122,9 +123,7 @@ class Feed:
     async def stop(self) -> None:
         """Stop collecting until the next subscriber arrives."""
         collectors, self._collectors = self._collectors, []
-        for task in collectors:
-            task.cancel()
-        await asyncio.gather(*collectors, return_exceptions=True)
+        await cancel_and_wait(*collectors)
 
     async def _supervise(self, source: str, collect: Callable[[], Awaitable[None]]) -> None:
         """Restart a collector whenever it returns or raises a RaftdError, and report errors to subscribers."""

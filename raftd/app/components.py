@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
 from raftd.app.credentials import build_client_env, load_member, load_worker
+from raftd.base.cancellation import cancel_and_wait
 from raftd.base.capacity import gpu_variable
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.filesystem import RealFileSystem
@@ -149,7 +150,7 @@ class NodeComponents:
         for coro in coros:
             task = asyncio.create_task(coro)
             task.add_done_callback(self._on_task_done)
-            self.exit_stack.push_async_callback(_cancel, task)
+            self.exit_stack.push_async_callback(cancel_and_wait, task)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -224,8 +225,3 @@ class NodeComponents:
             except StorageError as failure:
                 log.error("%s", failure.message)
         self.fatal(error)
-
-
-async def _cancel(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)

@@ -16,6 +16,8 @@ from contextlib import aclosing, contextmanager
 from contextvars import ContextVar, copy_context
 from typing import Any, Generic, TypeVar
 
+from raftd.base.cancellation import cancel_and_wait
+
 T = TypeVar("T")
 
 KEEPALIVE_S = 0.25
@@ -81,8 +83,7 @@ class MonitoredTask(Generic[T]):
 
     async def stop(self) -> None:
         """Cancel the task and wait for its cleanup, discarding the result."""
-        self.task.cancel()
-        await asyncio.gather(self.task, return_exceptions=True)
+        await cancel_and_wait(self.task)
 
 
 class SharedProgress:

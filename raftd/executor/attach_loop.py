@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftd.base.backoff import ExponentialBackoff, until_next_multiple_s
+from raftd.base.cancellation import cancel_and_wait
 from raftd.errors import (
     DiskFull,
     IncarnationLost,
@@ -506,9 +507,7 @@ async def _race(*coroutines: Coroutine[Any, Any, Any]) -> None:
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
     for task in tasks:
         if task in done:
             task.result()

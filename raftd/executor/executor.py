@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from signal import Signals
 
+from raftd.base.cancellation import cancel_and_wait
 from raftd.errors import (
     InvalidRequest,
     NameTaken,
@@ -152,8 +153,7 @@ class Executor:
             await leave()
         for task in (self._attach_task, self._stall_task, self._health_task):
             if task is not None:
-                task.cancel()
-                await asyncio.gather(task, return_exceptions=True)
+                await cancel_and_wait(task)
         self._probe_thread.shutdown(wait=False)
         await self.supervisor.stop(SHUTDOWN_MARGIN_MS / 1000)
         self._pool.close()

@@ -15,6 +15,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from raftd.base.addresses import split_address
+from raftd.base.cancellation import cancel_and_wait
 from raftd.base.fd_limits import max_connections
 from raftd.errors import ConfigError, PortInUse
 from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
@@ -175,8 +176,7 @@ class RpcServer:
     async def stop(self, grace_s: float) -> None:
         """Stop accepting RPCs, and cancel those still in flight after ``grace_s`` seconds."""
         if self._health_task is not None:
-            self._health_task.cancel()
-            await asyncio.gather(self._health_task, return_exceptions=True)
+            await cancel_and_wait(self._health_task)
             self._health_task = None
         await self._health.enter_graceful_shutdown()
         await self._listeners.stop(grace_s)

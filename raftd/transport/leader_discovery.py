@@ -19,6 +19,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 
 from raftd.base.backoff import ExponentialBackoff
+from raftd.base.cancellation import cancel_and_wait
 from raftd.errors import RaftdError, StoreRemoved
 from raftd.scheduler.state.members import Leader, Member
 from raftd.transport.channels import RemoteNode
@@ -189,8 +190,7 @@ class LeaderDiscovery:
                     continue
                 self._wake.clear()
         finally:
-            reader.cancel()
-            await asyncio.gather(reader, return_exceptions=True)
+            await cancel_and_wait(reader)
             self._mark_unconfirmed()
         if not reader.cancelled():
             reader.result()

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 import grpc
 
 from raftd.base.backoff import ExponentialBackoff
+from raftd.base.cancellation import cancel_and_wait
 from raftd.codec.raft_messages import encode_message
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import consensus_pb2 as pb
@@ -122,8 +123,7 @@ class RaftSender:
 
     async def close(self) -> None:
         """Close the stream without flushing the queue."""
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         backoff = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)

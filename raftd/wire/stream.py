@@ -18,6 +18,8 @@ from typing import Any, Generic, TypeVar, cast
 import grpc
 from grpc.aio import AioRpcError
 
+from raftd.base.cancellation import cancel_and_wait
+
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 
@@ -138,9 +140,7 @@ async def upload(
         status.__traceback__ = None
     finally:
         call.cancel()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
 
 @contextmanager

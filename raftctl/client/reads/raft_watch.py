@@ -14,6 +14,7 @@ from raftctl.client import errors, wire
 from raftctl.client.nodes import RaftEvent, RaftUpdate
 from raftctl.client.routing import diagnosis, probe
 from raftctl.client.routing.router import Router
+from raftd.base.cancellation import cancel_and_wait
 from raftd.pb import admin_pb2 as pb
 
 BATCH_WINDOW_S = 0.2
@@ -72,9 +73,7 @@ class RaftWatcher:
                         raise error
                 yield self._flush()
         finally:
-            for reader in readers.values():
-                reader.cancel()
-            await asyncio.gather(*readers.values(), return_exceptions=True)
+            await cancel_and_wait(*readers.values())
 
     def _flush(self) -> RaftUpdate:
         """Return and clear the buffered events and errors."""

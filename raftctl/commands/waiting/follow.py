@@ -21,6 +21,7 @@ from raftctl.commands.waiting.messages import report_pending
 from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd.base.backoff import ExponentialBackoff
+from raftd.base.cancellation import cancel_and_wait
 
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
 """Backoff between output requests. It starts low because most attempts start quickly."""
@@ -112,9 +113,7 @@ class TaskWatch:
             for waiter in done:
                 waiter.result()
         finally:
-            for waiter in waiters:
-                waiter.cancel()
-            await asyncio.gather(*waiters, return_exceptions=True)
+            await cancel_and_wait(*waiters)
 
 
 @asynccontextmanager
