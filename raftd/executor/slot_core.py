@@ -158,26 +158,18 @@ class SlotCore:
         self._slots = [SlotState(index) for index in range(slot_count)]
         self._attempts: dict[FencingToken, AttemptState] = {}
         self._wait_counts: Counter[FencingToken] = Counter()  # active declare_waiting blocks per attempt
-        self._deadline_ms = 0
-        self._closed = False
+        self.deadline_ms = 0
+        """When the node lease expires."""
+        self.is_closed = False
+        """Whether the node is shutting down."""
         self.fault = ""
 
     # --- queries ----------------------------------------------------------------------------------------------------
 
     @property
-    def deadline_ms(self) -> int:
-        """When the node lease expires."""
-        return self._deadline_ms
-
-    @property
     def slots_ready(self) -> int:
         """The number of slots with a ready process, excluding added slots."""
         return sum(slot.process is SlotProcessState.READY for slot in self._slots[: self._base_count])
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether the node is shutting down."""
-        return self._closed
 
     @property
     def is_empty(self) -> bool:
@@ -245,7 +237,7 @@ class SlotCore:
         Args:
             attempts: the deadlines of attempts that have their own, longer lease.
         """
-        self._deadline_ms = deadline_ms
+        self.deadline_ms = deadline_ms
         for slot in self._slots:
             if len(slot.sent) > 1:
                 # Queued requests carry the old deadline. They are resent when the current attempt finishes.
@@ -311,7 +303,7 @@ class SlotCore:
             limit_ms: the time until SIGKILL. It also caps grace periods that are already in progress. None gives each
                 attempt its own grace period.
         """
-        self._closed = True
+        self.is_closed = True
         attempts = list(self._attempts.values())
         with self._drained_queues(attempts):
             for attempt in attempts:
@@ -450,7 +442,7 @@ class SlotCore:
     # --- sending and draining ---------------------------------------------------------------------------------------
 
     def _validate_assignment(self, assignment: Assignment) -> str:
-        if self._closed:
+        if self.is_closed:
             return f"node {self._name} is shutting down"
         if self.fault:
             return f"{self._name} is unhealthy: {self.fault}"
@@ -480,15 +472,15 @@ class SlotCore:
         Call only when the process is idle or has just finished an attempt. Otherwise the attempts queued behind a long
         one would be resent on every lease renewal.
         """
-        if not slot.unsent or slot.process is not SlotProcessState.READY or self._closed:
+        if not slot.unsent or slot.process is not SlotProcessState.READY or self.is_closed:
             return
-        if self._port.now_ms() >= self._deadline_ms:
+        if self._port.now_ms() >= self.deadline_ms:
             return
         if slot.has_lease:
             slot.has_lease = False
             self._port.set_slot_lease(slot.index, 0)
         is_idle = not slot.sent
-        while slot.unsent and self._port.send(slot.unsent[0], self._deadline_ms):
+        while slot.unsent and self._port.send(slot.unsent[0], self.deadline_ms):
             slot.unsent[0].phase = Phase.SENT
             slot.sent.append(slot.unsent.popleft())
         slot.send_threshold = len(slot.sent) // 2 if slot.unsent else len(slot.sent)

@@ -90,7 +90,8 @@ class SupervisorClient:
         self._config = config
         self._listener = listener
         self._process: subprocess.Popen[bytes] | None = None  # the guard, the supervisor's parent
-        self._pid = 0
+        self.pid = 0
+        """The supervisor's pid; 0 until it is ready."""
         self._sock: socket.socket | None = None
         self._inbox = b""
         self._fds: list[int] = []
@@ -100,11 +101,6 @@ class SupervisorClient:
         self._exited = asyncio.Event()
         self._stopping = asyncio.Event()
         self._restart_task: asyncio.Task[None] | None = None
-
-    @property
-    def pid(self) -> int:
-        """The supervisor's pid; 0 until it is ready."""
-        return self._pid
 
     async def start(self, timeout_s: float = 30.0) -> None:
         """Start the supervisor and wait until it is ready and all leftover processes are gone.
@@ -264,7 +260,7 @@ class SupervisorClient:
 
     def _on_message(self, message: SupervisorMessage, fds: list[int]) -> None:
         if message.op is Op.READY:
-            self._pid = message.pid
+            self.pid = message.pid
             for index in self._added_slots:
                 self._send(SupervisorMessage(Op.ADD, slot=index))
             self._ready.set()

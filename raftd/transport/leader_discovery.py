@@ -58,7 +58,8 @@ class LeaderDiscovery:
         self._persist = persist
         self._removed_stores: frozenset[int] = frozenset()
         self._leader: Leader | None = None
-        self._term = 0
+        self.term = 0
+        """The latest leader's term."""
         self._is_confirmed = False
         self._unconfirmed_at_s = 0.0
         self._changed = asyncio.Event()
@@ -90,11 +91,6 @@ class LeaderDiscovery:
             self._mark_confirmed()
 
     # --- raftd.rpc.server.LeaderStatus ------------------------------------------------------------------------------
-
-    @property
-    def term(self) -> int:
-        """The latest leader's term."""
-        return self._term
 
     @property
     def leader_name(self) -> str:
@@ -212,18 +208,18 @@ class LeaderDiscovery:
 
     async def _handle_report(self, report: MemberReport) -> None:
         self._removed_stores = report.removed_stores
-        if report.members and report.members != self._members and report.term >= self._term:
+        if report.members and report.members != self._members and report.term >= self.term:
             self._members = report.members
             await self._save_members(report.members)
-        if report.leader is None or report.term < self._term:
+        if report.leader is None or report.term < self.term:
             # The member may be lagging or partitioned. ``_watch`` waits for a better report.
             self._mark_unconfirmed()
             return
-        if report.term > self._term or report.leader != self._leader:
+        if report.term > self.term or report.leader != self._leader:
             log.info(
                 "%s is the leader of term %d, according to %s", report.leader[0], report.term, report.node
             )
-            self._leader, self._term = report.leader, report.term
+            self._leader, self.term = report.leader, report.term
         self._mark_confirmed()
 
     async def _save_members(self, members: Sequence[Member]) -> None:

@@ -261,7 +261,7 @@ class FakeSlotCore(SlotCore):
         self.are_dying = False
         self._attempts = {}
         self._wait_counts = Counter()
-        self._closed = False
+        self.is_closed = False
         self.fault = ""
 
     @property

@@ -112,7 +112,7 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
             slot.process is SlotProcessState.READY
             and slot.unsent
             and now_ms < core.deadline_ms
-            and not core._closed
+            and not core.is_closed
         ):
             assert slot.sent, f"slot {slot.index} is idle, but raftd sends nothing"
     off_slot = [one for one in core._attempts.values() if one.phase in (Phase.INTERRUPTED, Phase.STORING)]

@@ -212,7 +212,7 @@ MUTANTS = (
     Mutant(
         "send attempts to the slots without a lease",
         "nothing starts on a node that has no valid lease",
-        (Edit(SLOTS, "        if self._port.now_ms() >= self._deadline_ms:\n            return\n", ""),),
+        (Edit(SLOTS, "        if self._port.now_ms() >= self.deadline_ms:\n            return\n", ""),),
         checks=DEFAULT_CHECKS,
         tests=SLOT_TESTS,
         focus="isolated leaders",
