@@ -169,12 +169,12 @@ class SupervisorClient:
             started_at = loop.time()
             self._exited.clear()
             try:
-                self._launch(loop)
+                process = self._launch(loop)
             except OSError as error:
                 log.error("cannot start the supervisor: %s", error)
             else:
                 await self._exited.wait()
-                await asyncio.to_thread(self._reap)
+                await asyncio.to_thread(process.wait)
             if self._stopping.is_set():
                 return
             log.error("supervisor and all slots died; restarting")
@@ -182,7 +182,7 @@ class SupervisorClient:
                 backoff.reset()
             await asyncio.sleep(backoff.next_delay())
 
-    def _launch(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _launch(self, loop: asyncio.AbstractEventLoop) -> subprocess.Popen[bytes]:
         config = self._config
         (config.node.data_dir / "work").mkdir(0o700, parents=True, exist_ok=True)
         parent_sock, child_sock = socket.socketpair()
@@ -207,10 +207,7 @@ class SupervisorClient:
         loop.add_reader(parent_sock, self._on_readable)
         if self._deadline_ms:
             self._send(SupervisorMessage(Op.LEASE, value=self._deadline_ms))
-
-    def _reap(self) -> None:
-        assert self._process is not None
-        self._process.wait()
+        return self._process
 
     def _build_env(self) -> Mapping[str, str]:
         env = self._config.base_env()
