@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from dataclasses import dataclass
 
 from raftd.backup.salvage_log import EntryId, SalvagedLog, list_names, salvage_log
@@ -48,11 +49,8 @@ def salvage_store(fs: FileSystem, path: str, identity: Identity) -> SalvagedStor
             continue
         file = f"{path}/{SNAPSHOT_DIRECTORY}/{name}"
         try:
-            reader = open_snapshot(fs, file, identity.cluster_id)
-            try:
+            with closing(open_snapshot(fs, file, identity.cluster_id)) as reader:
                 newest, received, reason = reader.verify(), reader.received, ""
-            finally:
-                reader.close()
             snapshots[EntryId(newest.term, newest.index)] = file
         except StorageError as error:
             reason = error.message  # only the newest snapshot, which sorts last, can prevent startup

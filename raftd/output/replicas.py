@@ -82,12 +82,8 @@ class OutputBatch:
         """
         contents = []
         for piece, path, offset in self.pieces:
-            with suppress(FileNotFoundError):
-                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-                try:
-                    data = os.pread(fd, piece.size, offset)
-                finally:
-                    os.close(fd)
+            with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+                data = os.pread(file.fileno(), piece.size, offset)
                 contents.append((piece._replace(size=len(data)), data))
         return _encode(contents) if contents else b""
 
