@@ -31,6 +31,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
@@ -652,12 +653,8 @@ class OutputStore:
 
     def finished_after(self, finished_ns: int) -> list[tuple[AttemptKey, FinishedOutput]]:
         """Return the outputs that finished after ``finished_ns``, oldest first."""
-        outputs = []
-        for key in reversed(self._finished):
-            if self._finished[key].finished_ns <= finished_ns:
-                break
-            outputs.append((key, self._finished[key]))
-        return outputs[::-1]
+        newer = takewhile(lambda item: item[1].finished_ns > finished_ns, reversed(self._finished.items()))
+        return list(newer)[::-1]
 
     def path(self, key: AttemptKey, stream: str, start: int) -> Path:
         """Return a segment's path: ``t17.2.stdout`` for the first segment, ``t17.2.stdout.524288`` for a later one."""
