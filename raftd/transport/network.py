@@ -119,11 +119,10 @@ class Network:
         if timer is not None:
             timer.cancel()
         sender = self._senders.get(store_id)
-        if sender is not None and sender.remote != remote:
-            self._close_sender(store_id)
-            sender = None
         if sender is not None:
-            return False
+            if sender.remote == remote:
+                return False
+            self._close_sender(store_id)
         self._senders[store_id] = RaftSender(
             self._local, self._incarnation, remote, self._faults, self._on_unreachable, self._on_rejected
         )
