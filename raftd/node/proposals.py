@@ -14,6 +14,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from raftd.codec.entries import encode_batch, encode_conf_change, to_core
 from raftd.errors import (
@@ -289,11 +290,9 @@ class ProposalTracker:
         self._clients.fail(error)
 
 
-def fail(proposals: Sequence[Proposal] | deque[Proposal], error: RaftdError) -> None:
+def fail(proposals: Iterable[Proposal], error: RaftdError) -> None:
     """Fail the proposals that are still pending."""
-    for proposal in proposals:
-        if not proposal.done.done():
-            proposal.done.set_exception(error)
+    _fail_futures((proposal.done for proposal in proposals), error)
 
 
 class Proposer:
@@ -421,13 +420,10 @@ class Proposer:
     def _fail_all(self, queued: RaftdError, appended: RaftdError) -> None:
         self._proposals.fail_queued(queued)
         self._proposals.fail_appended(appended)
-        changes = [(change, queued) for change in self._changes]
-        changes += [(change, appended) for _, change in self._appended_changes.values()]
+        _fail_futures((change.done for change in self._changes), queued)
+        _fail_futures((change.done for _, change in self._appended_changes.values()), appended)
         self._changes.clear()
         self._appended_changes.clear()
-        for change, error in changes:
-            if not change.done.done():
-                change.done.set_exception(error)
 
     def _append_change(self, change: ProposedChange, now: float) -> None:
         if change.expires_at <= now:
@@ -561,22 +557,22 @@ class ReadTracker:
     def dropped(self, contexts: Iterable[ReadContext], error: RaftdError) -> None:
         """Fail the reads in rounds that will never be confirmed."""
         for context in contexts:
-            _fail(self._in_flight.pop(context, []), error)
+            _fail_futures(self._in_flight.pop(context, []), error)
 
     def fail_all(self, error: RaftdError) -> None:
         """Fail all reads."""
         self.fail_queued(error)
         self.dropped(tuple(self._in_flight), error)
         while self._confirmed:
-            _fail(self._confirmed.pop()[2], error)
+            _fail_futures(self._confirmed.pop()[2], error)
 
     def fail_queued(self, error: RaftdError) -> None:
         """Fail the reads that are not yet in a round."""
         queued, self._queued = self._queued, []
-        _fail(queued, error)
+        _fail_futures(queued, error)
 
 
-def _fail(waiters: list[Waiter], error: RaftdError) -> None:
-    for waiter in waiters:
-        if not waiter.done():
-            waiter.set_exception(error)
+def _fail_futures(futures: Iterable[asyncio.Future[Any]], error: RaftdError) -> None:
+    for future in futures:
+        if not future.done():
+            future.set_exception(error)
