@@ -141,8 +141,9 @@ async def submit(
             notify(options, f"note: {args[-1]} is passed to the program; to wait, put it before `shell`")
         warn_detached(options, submission, ident)
     if is_interactive() and not options.for_scripts and not submission.cron:
-        command = f"logs -f {ident}" if kind == "shell" else f"wait {ident} && raftctl result {ident}"
-        suggest(options, f"try: raftctl status --watch\n     raftctl {command}")
+        logs, result = f"raftctl logs -f {ident}", f"raftctl wait {ident} && raftctl result {ident}"
+        suggest(options, "try: raftctl status --watch")
+        suggest(options, f"     {logs if kind == 'shell' else result}")
 
 
 async def _submit_file(
