@@ -15,7 +15,6 @@ from raftd.app.startup_retry import retry_until
 from raftd.base.config import NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
-from raftd.pb.admin_pb2 import JoinResponse
 from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state.members import Member
 from raftd.security.certificates import (
@@ -39,7 +38,7 @@ from raftd.storage.key_files import (
     write_trusted,
 )
 from raftd.transport.channels import LocalNode, RemoteNode, hex_id
-from raftd.transport.member_client import join_cluster, renew_certificate
+from raftd.transport.member_client import WorkerCredentials, join_cluster, renew_certificate
 from raftd.transport.peer_client import PeerClient
 
 log = logging.getLogger(__name__)
@@ -159,7 +158,7 @@ async def renew_cert(data_dir: str, client: PeerClient, members: Sequence[Member
     raise failure
 
 
-def _store_certificate(data_dir: str, pem: bytes, credentials: JoinResponse) -> bytes:
+def _store_certificate(data_dir: str, pem: bytes, credentials: WorkerCredentials) -> bytes:
     """Store a worker's new certificate, and return it bundled with the private key from ``pem``."""
     key = private_key(pem)
     write_certificate(RealFileSystem(), data_dir, key, credentials.certificate, credentials.trusted)

@@ -209,7 +209,15 @@ async def watch_members(client: PeerClient, remote: RemoteNode) -> AsyncGenerato
 JOIN = "/raftd.v1.Admin/Join"
 
 
-async def join_cluster(address: str, tls: TlsConfig, token: str, public_key: bytes) -> admin_pb2.JoinResponse:
+@dataclass(frozen=True, slots=True, repr=False)
+class WorkerCredentials:
+    """The certificates issued to a joining worker. See ``JoinResponse`` in admin.proto."""
+
+    certificate: bytes
+    trusted: bytes
+
+
+async def join_cluster(address: str, tls: TlsConfig, token: str, public_key: bytes) -> WorkerCredentials:
     """Exchange an invitation token for a worker certificate. Having none yet, the worker connects as a client.
 
     Raises:
@@ -219,14 +227,15 @@ async def join_cluster(address: str, tls: TlsConfig, token: str, public_key: byt
     request, metadata = admin_pb2.JoinRequest(public_key=public_key), (("authorization", f"Bearer {token}"),)
     async with open_channel(address, tls) as channel:
         try:
-            return await AdminStub(channel).Join(request, metadata=metadata, timeout=RPC_TIMEOUT_S)
+            response = await AdminStub(channel).Join(request, metadata=metadata, timeout=RPC_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise wrap_rpc_error(error).error() from None
+    return WorkerCredentials(response.certificate, response.trusted)
 
 
 async def renew_certificate(
     client: PeerClient, remote: RemoteNode, public_key: bytes, token: str
-) -> admin_pb2.JoinResponse:
+) -> WorkerCredentials:
     """Request a new worker certificate from a member. The current one must still be valid.
 
     Raises:
@@ -237,7 +246,8 @@ async def renew_certificate(
         data = await client.unary(remote, JOIN, request.SerializeToString(), RPC_TIMEOUT_S)
     except RpcFailed as failure:
         raise failure.error() from None
-    return admin_pb2.JoinResponse.FromString(data)
+    response = admin_pb2.JoinResponse.FromString(data)
+    return WorkerCredentials(response.certificate, response.trusted)
 
 
 def _decode_report(response: admin_pb2.WatchMembersResponse) -> MemberReport:
