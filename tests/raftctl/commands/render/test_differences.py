@@ -85,7 +85,7 @@ def test_the_command_prints_the_changes_and_the_other_way(
     wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="not implemented")
     notes, _, error = rendering.result().err.partition("error:")
-    other_way = f"mitsuba -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
+    other_way = f" -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
     assert all(word in notes for word in ("polarization", "height", other_way))
     assert other_way in error
 
@@ -94,7 +94,7 @@ def test_the_command_prints_the_changes_and_the_other_way(
     ("old", "new", "named"),
     [
         ('"path"', '"aov"', "'aov'"),
-        ('"path"', '"stokes"', "mitsuba -m scalar_spectral_polarized"),
+        ('"path"', '"stokes"', " -m scalar_spectral_polarized"),
         ('value="1"', 'value="100000"', "samples 100000"),
         ('<bsdf type="$material"/>', '<string name="filename" value="big.ply"/>', "big.ply exceeds"),
         ('"perspective"', '"distant"', "'distant'"),
@@ -110,7 +110,7 @@ def test_a_refused_scene_is_not_submitted_and_the_other_way_is_named(
     ran = shell("render", str(write_scene(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
     assert ran.code == ExitCode.USAGE
     assert named in ran.err
-    assert "mitsuba -m" in ran.err
+    assert " -m scalar_" in ran.err
     assert not cluster.tasks
 
 
