@@ -24,8 +24,8 @@ def test_the_tasks_of_a_slow_leader_end_there(cluster: ClusterFactory, patient: 
         made.run("node", "thaw", slow)
         found = made.json("doctor", code=None)
         return any(
-            one["see"] == "docs/deployment/operations.md#slow-node" and slow in one["message"]
-            for one in found
+            finding["see"] == "docs/deployment/operations.md#slow-node" and slow in finding["message"]
+            for finding in found
         )
 
     wait_until(is_named, 120, "doctor names the slow node")

@@ -100,9 +100,9 @@ def test_a_situation_is_named_with_the_words_of_the_page(
     shell: Shell, cluster: ThreadedCluster, situation: Runbook
 ) -> None:
     FAULTS[situation](cluster)
-    found = [one for one in shell("doctor", "-o", "json").value if one["see"]]
-    assert {one["see"] for one in found} == {f"docs/deployment/operations.md#{situation}"}
-    assert {mask_numbers(one["message"]) for one in found} <= set(rows()[situation].messages)
+    found = [finding for finding in shell("doctor", "-o", "json").value if finding["see"]]
+    assert {finding["see"] for finding in found} == {f"docs/deployment/operations.md#{situation}"}
+    assert {mask_numbers(finding["message"]) for finding in found} <= set(rows()[situation].messages)
 
 
 @pytest.mark.usefixtures("_short_timeouts")

@@ -366,7 +366,9 @@ class Rig(AbstractAsyncContextManager["Rig"]):
 
     def find_running(self, token: FencingToken) -> AttemptState | None:
         """Return the attempt with this token, or None if it has finished or not yet arrived."""
-        return next((one for one in self.executor.slots.running() if one.assignment.token == token), None)
+        return next(
+            (attempt for attempt in self.executor.slots.running() if attempt.assignment.token == token), None
+        )
 
     async def __aenter__(self) -> Self:
         await self.executor.start()
