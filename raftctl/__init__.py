@@ -6,7 +6,7 @@ SDK classes are imported lazily, because task processes also import this package
 import importlib
 from typing import TYPE_CHECKING
 
-__version__ = "0.5.0"
+__version__ = "1.0.0.dev0"
 
 __all__ = [
     "Accepted", "Affected", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome", "Backoff",

@@ -158,18 +158,14 @@ def enums() -> Inventory:
 # --- Python interfaces ------------------------------------------------------------------------------------------------
 
 
-def interfaces(names: Iterable[str], deprecated: Iterable[tuple[str, str]] = ()) -> Inventory:
-    """Describe objects given as ``module:qualified.name``. Omit those that do not exist.
-
-    ``deprecated`` lists renamed parameters as (old, new) pairs.
-    """
+def interfaces(names: Iterable[str]) -> Inventory:
+    """Describe objects given as ``module:qualified.name``. Omit those that do not exist."""
     found = {}
-    old_names = {new: old for old, new in deprecated}
     for name in names:
         with suppress(ImportError, AttributeError):
             value = pkgutil.resolve_name(name)
             describe = _class_facts if isinstance(value, type) else _signature_facts
-            found[name] = list(describe(value, old_names))
+            found[name] = list(describe(value))
     return found
 
 
@@ -191,37 +187,30 @@ def attributes(cls: type) -> list[str]:
     return sorted(name for name in names if re.match(r"[^_]|__(a?enter|a?iter|await|call|len)__", name))
 
 
-def _class_facts(cls: type, old_names: Mapping[str, str]) -> Iterator[str]:
+def _class_facts(cls: type) -> Iterator[str]:
     if issubclass(cls, Enum):
         yield from (f"{member.name} = {member.value!r}" for member in cls)
     elif issubclass(cls, msgspec.Struct):
         yield from _parameter_facts(_struct_parameters(cls))
     elif issubclass(cls, tuple) or is_ours(inspect.getattr_static(cls, "__init__")):
-        yield from _signature_facts(cls, old_names)
+        yield from _signature_facts(cls)
     yield from (f".{name}" for name in attributes(cls))
-    if issubclass(cls, BaseException):
+    if issubclass(cls, BaseException | msgspec.Struct):
         yield f"pickled as {cls.__module__}:{cls.__qualname__}"
+    if issubclass(cls, BaseException):
         yield from (f"is a {base.__name__}" for base in cls.__mro__[1:-2])
         for name in ("code", "exit_code", "retryable"):
             if hasattr(cls, name):
                 yield f".{name} = {_literal(getattr(cls, name))}"
 
 
-def _signature_facts(function: Any, old_names: Mapping[str, str]) -> Iterator[str]:
+def _signature_facts(function: Any) -> Iterator[str]:
     if not (callable(function) and is_ours(function)):
         return
     is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
     yield "async def" if is_async else "def"
     parameters = [item for item in inspect.signature(function).parameters.values() if item.name != "self"]
     yield from _parameter_facts(parameters)
-    # Only a decorated function can accept deprecated keywords.
-    if hasattr(
-        inspect.getattr_static(function, "__init__") if isinstance(function, type) else function,
-        "__wrapped__",
-    ):
-        yield from _parameter_facts(
-            item.replace(name=old_names.get(item.name, item.name)) for item in parameters
-        )
 
 
 def _struct_parameters(cls: Any) -> Iterator[Parameter]:

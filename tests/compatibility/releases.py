@@ -1,10 +1,12 @@
 """The releases that the current code must be compatible with: one per directory in ``fixtures``."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from raftd.base.formats import release_number
 
@@ -32,5 +34,25 @@ class Release:
 
 
 RELEASES = sorted(map(Release, FIXTURES.glob("*.*.*")), key=lambda release: release_number(str(release)))
-V0_4_0 = Release(FIXTURES / "0.4.0")
-SINCE_0_5_0 = RELEASES[RELEASES.index(V0_4_0) + 1 :]
+
+
+def release_fixture(*generators: Callable[[Release], None], level: pytest.MarkDecorator) -> object:
+    """Return a fixture that yields each release, and then this checkout as if it had been released.
+
+    The latter keeps the generators and the checks working between releases.
+
+    Args:
+        generators: write the files that the module's tests read.
+        level: the test level at which they run.
+    """
+
+    @pytest.fixture(scope="module", params=[*RELEASES, pytest.param("checkout", marks=level)], ids=str)
+    def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
+        if isinstance(request.param, Release):
+            return request.param
+        checkout = Release(tmp_path_factory.mktemp("checkout"))
+        for generate in generators:
+            generate(checkout)
+        return checkout
+
+    return release

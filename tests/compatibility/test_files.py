@@ -26,7 +26,10 @@ from raftd.security import join_file
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import Condemned
 from raftd.storage.key_files import read_certificate, read_trusted
-from tests.compatibility.releases import SINCE_0_5_0, V0_4_0, Release
+from tests.compatibility.generate.cluster_files import write_cluster_files
+from tests.compatibility.releases import Release, release_fixture
+
+release = release_fixture(write_cluster_files, level=pytest.mark.ci)
 
 
 @pytest.fixture
@@ -81,9 +84,7 @@ async def test_blobs(cluster: ClusterDirectory, size_bytes: int) -> None:
         assert path.read_bytes() == content
 
 
-@pytest.mark.parametrize("release", SINCE_0_5_0, ids=str)
 def test_large_packed_blob(cluster: ClusterDirectory) -> None:
-    """Format 7 raised the size limit for packed blobs to 1 MiB."""
     content = b"x" * 1_048_000
     with closing(PackStore(RealFileSystem(), str(cluster.data("n1") / "blobs" / "packs"))) as packs:
         assert list(packs.read([digest_of(content)]).values()) == [content]
@@ -97,8 +98,7 @@ async def test_task_output_and_its_replica(cluster: ClusterDirectory) -> None:
 
 
 @pytest.mark.usefixtures("cluster")
-def test_backup(release: Release, tmp_path: Path) -> None:
+def test_backup(tmp_path: Path) -> None:
     backup = check_restorable(tmp_path / "cluster.backup")
     assert (backup.about.succeeded, backup.about.pending) == (1, 1)
-    blob_count = 2 if release == V0_4_0 else 3
-    assert (backup.blob_count, backup.missing_count, backup.one_machine) == (blob_count, 0, True)
+    assert (backup.blob_count, backup.missing_count, backup.one_machine) == (3, 0, True)

@@ -6,13 +6,15 @@ If one of these tests fails, restore the old name or value. Do not change the fi
 import pytest
 from typer.main import get_command
 
-from raftctl.base.arguments import DEPRECATED_NAMES
 from raftctl.cli.root import get_root
 from raftd import __version__
 from raftd.app.cli import app
 from tests.compatibility import inventory
+from tests.compatibility.generate.inventories import write_inventories, write_mixed_code
 from tests.compatibility.inventory import Inventory, find_violations
-from tests.compatibility.releases import RELEASES, Release
+from tests.compatibility.releases import RELEASES, Release, release_fixture
+
+release = release_fixture(write_inventories, write_mixed_code, level=pytest.mark.ci)
 
 
 def assert_compatible(release: Release, fixture: str, current: Inventory, *, may_move: bool = False) -> None:
@@ -45,11 +47,7 @@ def test_literals(release: Release, fixture: str) -> None:
 
 @pytest.mark.parametrize("fixture", ["api", "mixed_interfaces"])
 def test_python_interfaces(release: Release, fixture: str) -> None:
-    assert_compatible(
-        release,
-        fixture,
-        inventory.interfaces(release.load(fixture), [("try_", "hint"), *DEPRECATED_NAMES.items()]),
-    )
+    assert_compatible(release, fixture, inventory.interfaces(release.load(fixture)))
 
 
 def test_entry_points_that_a_running_node_spawns(release: Release) -> None:

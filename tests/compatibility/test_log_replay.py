@@ -15,15 +15,19 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd.codec.entries import decode_batch, decode_conf_change, decode_genesis
-from raftd.codec.released_formats import released_schema
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retry_digest
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Batch, Command, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.replicated import State
+from tests.compatibility.generate.logs import write_logs
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher, state_tables
-from tests.compatibility.releases import RELEASES, Release
+from tests.compatibility.releases import Release, release_fixture
+from tests.raftd.codec.formats import schema_of
+
+pytestmark = pytest.mark.timeout(1800)  # includes generating the corpus
+release = release_fixture(write_logs, level=pytest.mark.nightly)
 
 FAST_GROUPS = ("directed", "workflows", "random")
 SLOW_GROUP = "limits"
@@ -63,7 +67,7 @@ def apply(machine: StateMachine, entry: LogEntry) -> None:
 
 def first_divergence(release: Release, history: History, restart_from: str) -> str | None:
     """Replay a history, and describe the first checkpoint that differs from the release."""
-    machine, hasher, verified_index = StateMachine(), StateHasher(released_schema(newest_format(release))), 0
+    machine, hasher, verified_index = StateMachine(), StateHasher(schema_of(newest_format(release))), 0
     assert history.entries[-1].digests
     assert any(entry.snapshot for entry in history.entries)
     for entry in history.entries:
@@ -87,14 +91,13 @@ def first_divergence(release: Release, history: History, restart_from: str) -> s
 
 
 def replay_cases() -> Iterator[object]:
-    for release in RELEASES:
-        for group, source in product(FAST_GROUPS, ("never", "own_snapshot", "released_snapshot")):
-            is_short = group == "directed" or source == "never"
-            yield pytest.param(release, group, source, marks=() if is_short else pytest.mark.ci)
-        yield pytest.param(release, SLOW_GROUP, "never", marks=[pytest.mark.ci, pytest.mark.timeout(600)])
+    for group, source in product(FAST_GROUPS, ("never", "own_snapshot", "released_snapshot")):
+        is_short = group == "directed" or source == "never"
+        yield pytest.param(group, source, marks=() if is_short else pytest.mark.ci)
+    yield pytest.param(SLOW_GROUP, "never", marks=pytest.mark.ci)
 
 
-@pytest.mark.parametrize(("release", "group", "restart_from"), list(replay_cases()), ids=str)
+@pytest.mark.parametrize(("group", "restart_from"), list(replay_cases()), ids=str)
 def test_replay_produces_the_released_state(release: Release, group: str, restart_from: str) -> None:
     if divergences := list(
         filter(None, (first_divergence(release, history, restart_from) for history in load(release, group)))
@@ -124,14 +127,14 @@ def last_command_has_effect(release: Release, state: State, batch: Batch) -> boo
     def digests_after(commands: tuple[Command, ...]) -> dict[str, bytes]:
         copy = StateMachine(decode_snapshot(encode_snapshot(state.freeze())))
         copy.apply(state.applied_index + 1, replace(batch, commands=commands))
-        return StateHasher(released_schema(newest_format(release))).digests(state_tables(copy.state))
+        return StateHasher(schema_of(newest_format(release))).digests(state_tables(copy.state))
 
     return digests_after(batch.commands) != digests_after(batch.commands[:-1])
 
 
 def test_every_command_changes_the_state_at_a_checkpoint(release: Release) -> None:
-    stateless = {"CompareStates", "RecordBackup", "UseFormat"}  # 0.4.0 has no newer format to switch to
-    schema = released_schema(newest_format(release))
+    stateless = {"CompareStates", "RecordBackup", "UseFormat"}  # there may be no newer format
+    schema = schema_of(newest_format(release))
     missing = {name.removeprefix("tag of ") for name in schema if name.startswith("tag of ")}
     assert missing > stateless
     for history in load(release, "directed"):
@@ -155,7 +158,7 @@ def test_every_kind_of_membership_change_is_replayed(release: Release) -> None:
         if entry.kind == "membership"
     ]
     kinds = {change.kind for data in logged if data for change in decode_conf_change(data)}
-    schema = released_schema(newest_format(release))
+    schema = schema_of(newest_format(release))
     assert {f"{kind.name} {kind.value}" for kind in kinds} == set(schema["MembershipChangeKind"])
     assert b"" in logged, "no history leaves a joint configuration"
 

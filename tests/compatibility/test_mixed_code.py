@@ -1,35 +1,33 @@
 """Current code that runs in one process with a release's code, or exchanges pickles and messages with it."""
 
-import ast
 import json
 import pickle
-import re
 import zlib
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
 import pytest
 
-import raftctl
 from raftctl.client import errors, pickling
 from raftd.executor import supervisor
 from raftd.security import attempt_tokens
 from raftd.slot import frames
 from raftd.tasks import call_output, call_warnings, locations, surroundings
 from tests.compatibility.calls import run_call, run_submitter
-from tests.compatibility.releases import RELEASES, SINCE_0_5_0, V0_4_0, Release
-from tests.compatibility.sources import MODULES, imports, parse, reachable
+from tests.compatibility.generate.inventories import write_mixed_code
+from tests.compatibility.generate.samples import write_samples
+from tests.compatibility.releases import Release, release_fixture
+from tests.compatibility.sources import imports, reachable
+
+release = release_fixture(write_samples, write_mixed_code, level=pytest.mark.ci)
 
 
-@pytest.mark.filterwarnings("ignore:try_ is deprecated")
-@pytest.mark.parametrize(
-    ("release", "name"),
-    [(release, name) for release in RELEASES for name in release.load("pickles")["calls"]],
-    ids=str,
-)
-def test_old_calls_return_the_same_results(release: Release, name: str, tmp_path: Path) -> None:
+def test_old_calls_return_the_same_results(
+    release: Release, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     pickles = release.load("pickles")
-    assert run_call(pickles, name, tmp_path) == pickles["results"][name]
+    results = {name: run_call(pickles, name, tmp_path_factory.mktemp("call")) for name in pickles["calls"]}
+    assert results == pickles["results"]
 
 
 def test_old_failure_carries_its_exception_and_warnings(
@@ -39,21 +37,15 @@ def test_old_failure_carries_its_exception_and_warnings(
     failure = bytes.fromhex(release.load("pickles")["failure"])
     with pytest.warns(UserWarning, match="a warning from the task"):
         packages = call_warnings.issue(failure)
-    assert packages == (None if release == V0_4_0 else ({"late": ("late", "1.0")}, "n1", False))
+    assert packages == ({"late": ("late", "1.0")}, "n1", False)
     error = pickling.load_error("t1", failure)
     assert isinstance(error, errors.TaskFailed)
     assert vars(error) == vars(errors.TaskFailed("failed", "retry"))
-    assert error.hint == vars(error)["try_"] == "retry"
+    assert error.hint == "retry"
 
 
 def test_new_pickles_use_the_old_names(release: Release) -> None:
     assert run_submitter()["names"] == release.load("pickles")["names"]
-
-
-def test_sdk_records_are_pickled_under_their_old_module() -> None:
-    classes = [getattr(raftctl, name) for name in raftctl.__all__]
-    data = pickle.dumps([classes, raftctl.ArrayRange.each(["a"])], protocol=0)
-    assert set(re.findall(rb"raftd\.scheduler[\w.]*", data)) == {b"raftd.scheduler.state.model"}
 
 
 def lazily_imported(release: Release) -> set[str]:
@@ -76,25 +68,9 @@ def find_missing_imports(
     )
 
 
-def test_pickled_client_modules_work_with_the_old_raftd() -> None:
-    """An interpreter on a 0.4.0 node combines the node's raftd with the caller's raftctl."""
-    node_modules = {module for module in MODULES if module.startswith("raftd")}
-    roots = set(V0_4_0.load("modules")["pickled"]) - node_modules
-    client_modules = reachable(roots, lambda edge: edge.module not in node_modules)
-    assert find_missing_imports(V0_4_0, client_modules, node_modules) == []
-
-
 def test_lazily_imported_modules_work_in_an_old_slot(release: Release) -> None:
     """After an installation over a running node, its slots load new files next to any of their old modules."""
     assert find_missing_imports(release, lazily_imported(release), release.load("exports")) == []
-
-
-def test_lazily_imported_modules_pass_hints_by_position() -> None:
-    for module in lazily_imported(V0_4_0):
-        for node in ast.walk(parse(module)):
-            match node:
-                case ast.keyword(arg="hint") | ast.Attribute(attr="hint"):
-                    pytest.fail(f"{module}:{node.lineno}: the errors of 0.4.0 have no `hint`")
 
 
 def test_supervisor_record(release: Release) -> None:
@@ -118,7 +94,6 @@ def test_encrypted_runtime_environment(release: Release, tmp_path: Path) -> None
     assert (environment.cwd, environment.env) == ("/project", {b"A": b"1"})
 
 
-@pytest.mark.parametrize("release", SINCE_0_5_0, ids=str)
 def test_forwarded_output(release: Release) -> None:
     output, result = call_output.split(bytes.fromhex(release.load("messages")["output"]))
     assert json.loads(output.records) == {"msg": "hello"}
@@ -127,7 +102,6 @@ def test_forwarded_output(release: Release) -> None:
     assert pickle.loads(result) == 7
 
 
-@pytest.mark.parametrize("release", SINCE_0_5_0, ids=str)
 def test_location_in_a_failure_reason(release: Release) -> None:
     assert locations.format_location(7, "job.py:12 in work") == release.load("messages")["location"]
 

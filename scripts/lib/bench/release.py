@@ -11,8 +11,8 @@ from pathlib import Path
 
 from scripts.lib.bench import peers, report
 
-RELEASE = "758639bbb644be5a9c54d8daf9e67189e5e264a6"
-VERSION = "0.4.0"
+RELEASE = "e740964340cd65fd62a53c0945b6ebbe3efa7409"
+VERSION = "0.5.0"
 ROUNDS = 5
 TOLERANCE = 0.8
 """Minimum acceptable speed, as a fraction of the release's."""

@@ -3,27 +3,17 @@
 Run it once per release, with the oldest supported Python, after extending ``inventories.py`` and ``scenarios.py``.
 """
 
-import lzma
 import shutil
 import sys
 import tempfile
 from pathlib import Path
 
-from msgspec import msgpack
-
 from raftd import __version__
-from tests.compatibility.generate import random_histories, scenarios
 from tests.compatibility.generate.cluster_files import write_cluster_files
-from tests.compatibility.generate.inventories import write_inventories
+from tests.compatibility.generate.inventories import write_inventories, write_mixed_code
+from tests.compatibility.generate.logs import write_logs
 from tests.compatibility.generate.samples import write_samples
-from tests.compatibility.releases import FIXTURES, RELEASES, Release
-
-
-def write_logs(release: Release) -> None:
-    directory = release.directory / "logs"
-    directory.mkdir()
-    for group, generate in (scenarios.GROUPS | random_histories.GROUPS).items():
-        (directory / f"{group}.msgpack.xz").write_bytes(lzma.compress(msgpack.encode(list(generate()))))
+from tests.compatibility.releases import FIXTURES, Release
 
 
 def main() -> None:
@@ -35,7 +25,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as staging:  # so that a failure leaves no partial fixtures
         release = Release(Path(staging, __version__))
         release.directory.mkdir()
-        write_inventories(release, previous=RELEASES[-1])
+        write_inventories(release)
+        write_mixed_code(release)
         write_samples(release)
         write_cluster_files(release)
         write_logs(release)

@@ -17,8 +17,10 @@ from tests.compatibility.releases import Release
 def run_cluster(home: Path) -> None:
     """Run two members and a worker. Leave a snapshot, later log entries, blobs, task output and a backup."""
 
+    environment = {"PATH": os.defpath, "HOME": str(home), "XDG_STATE_HOME": str(home), "LOGNAME": "alice"}
+
     def cli(*args: str) -> None:
-        subprocess.run([sys.executable, "-m", "raftctl", *args], cwd=home, check=True)
+        subprocess.run([sys.executable, "-m", "raftctl", *args], cwd=home, env=environment, check=True)
 
     (home / "config.toml").write_text('segment_bytes = 65536\nlabels = ["mem=1G"]\n')
     try:
@@ -40,11 +42,8 @@ def run_cluster(home: Path) -> None:
 
 
 def write_cluster_files(release: Release) -> None:
-
     with tempfile.TemporaryDirectory() as directory:
         home = Path(directory)
-        os.environ.clear()
-        os.environ.update(PATH=os.defpath, HOME=directory, XDG_STATE_HOME=directory, LOGNAME="alice")
         run_cluster(home)
         cluster = home / "raftctl/default"
         write_condemned(RealFileSystem(), str(cluster / "n2/data"), f"banned by {release}", "store_removed")

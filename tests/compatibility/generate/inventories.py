@@ -1,10 +1,9 @@
-"""Selects the declarations that leave the process: all that the previous release pinned, plus those listed here."""
+"""Selects the declarations that leave the process."""
 
 import ast
 import inspect
 import re
 from collections.abc import Collection, Iterable, Iterator
-from difflib import get_close_matches
 from importlib import import_module
 from importlib.metadata import distribution
 from pkgutil import resolve_name
@@ -13,8 +12,6 @@ from typing import TypeVar
 from typer.main import get_command
 
 import raftctl
-from raftctl.base.arguments import DEPRECATED_NAMES
-from raftctl.cli.deprecations import RENAMED
 from raftctl.cli.root import get_root
 from raftd.app.cli import app
 from tests.compatibility import inventory, sources
@@ -24,14 +21,42 @@ from tests.compatibility.releases import Release
 
 Node = TypeVar("Node", bound=ast.AST)
 
-# Whitespace-separated regular expressions for the end of an inventory name. Those that name a single declaration can
-# be deleted once a release has pinned it.
-STRUCTS = r"frames:(?!InterpreterOwner|Frame)\w+ cluster_record:\w+ :CallOutput :Forwarding"
-ENUMS = r"supervisor:\w+ replies:\w+Change segment:\w+Kind"
+# Whitespace-separated regular expressions for the end of an inventory name.
+STRUCTS = r"""
+    frames:(?!InterpreterOwner|Frame)\w+ cluster_record:\w+ :CallOutput :Forwarding
+    cluster.resource_split:(ResourceSplit|Share) cluster.up_options:_Settings bench.measurements:Finding
+    submit.submission_file:(_RawGraph|_RawTask) dashboard.elections:(Election|Step) dashboard.logs:LogTail
+    dashboard.recording:_Message discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
+    discovery.defaults:TaskDefaults backup.archive:(About|BackupReport|_VersionInfo) backup.recover:Recovery
+    base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
+    codec.entries:(_BatchHeader|_Changes|_Genesis) leader.decommission:DecommissionProgress output.replicas:Piece
+    rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile slot.resource_limits:ResourceLimits
+    storage.wal:LogEnd tasks.surroundings:(MainProgram|Setup|Surroundings|_VersionHeader)
+"""
+ENUMS = r"""
+    supervisor:\w+ replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
+    monitoring.raft_events:RaftEventKind rpc.permissions:AccessRole
+"""
 CONSTANTS = r"""
-    storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL|FD) :_?MAGIC :MARK
-    :(ALL|SOME)_CALLS_FAILED :DISK_ERROR :ALL_UNHEALTHY ref:UNREADABLE :PACKED_BLOB_BYTES :_ACCEPT_LOSS
-    :DUMP_SIGNAL debugging:HEADER locations:([A-Z_]+|encode_item) :SCENE_PIN :UNWRAPPED
+    storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL|FD) :_?MAGIC :MARK :(ALL|SOME)_CALLS_FAILED :DISK_ERROR
+    :ALL_UNHEALTHY ref:UNREADABLE :PACKED_BLOB_BYTES :DUMP_SIGNAL debugging:HEADER locations:([A-Z_]+|encode_item)
+    :SCENE_PIN :UNWRAPPED client.map_input:_SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
+    render.image:HEADER render.scenes:ROOT_NAME submit.send:RESUME_ID_PREFIX dashboard.attempts:COLUMNS
+    discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
+    backup.archive:(ABOUT|BLOBS|CHECKSUM|MISSING|ONE_MACHINE|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
+    blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:HANDLER_FAILED
+    executor.supervisor:(FDS_COUNT|GUARD_NAME|_LAYOUT) monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
+    rules.request_ids:OWNER_SEPARATOR state.attach:STORING
+    state.file_names:(MAP_INPUT|NOT_IN_BACKUP|PROJECT|STDIN|SURROUNDINGS|_INDEX_SEPARATOR)
+    state.resources:(MISSING_ON|WAITS_FOR_PYTHON) state.stored_strings:MAX_RUNNING_LIMIT_PREFIX
+    security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
+    scheduler.status:REMOVED slot.frames:(LEASE_EXPIRED|_REPORT_FILE|_SIZE)
+    slot.syscalls:(ADDED_SLOT_NAME|SLOT_MODULE|SLOT_NAME)
+    storage.segment:(TEMP_NAME|_BASE|_ENTRY|_HARD_STATE|_HEADER|_HEADER_CHECKED|_SEGMENT_HEADER|_TAG)
+    storage.snapshot_files:(SUFFIX|TEMP_SUFFIX|_BLOCK|_CRC|_HEADER|_TRAILER) storage.wal:_MARK
+    tasks.call_warnings:_ONCE tasks.files:(PINNED_PREFIX|TASK_DIR) tasks.main_program:MEMBERS tasks.registry:GROUP
+    render.bundle:ROOT_NAME render.tile:HEADER tasks.surroundings:SETUP_FAILED
+    transport.channels:(CLUSTER|FROM_NAME|FROM_STORE|TO_STORE)
 """
 KEYS = r"""
     raftd.(storage|backup|monitoring).* views.(data|nodes|raft_events):[a-z].* dashboard.(feed|state|task_lists):.*
@@ -39,16 +64,17 @@ KEYS = r"""
 """
 STRINGS = r"""
     ^label.* ^text.(RAFT(D|CTL)_[A-Z_]+|raftd[-_](?!stacks)[a-z_-]+) ^text.[^*\s]+\.(lock|wal|pack|index|tmp)
-    ^path.(?!cpu|memory|proc|sys|formats|page|index|style|\.\{|\{\}\{).* ^text._call_outcomes
+    ^path.(?!cpu|memory|proc|sys|formats|page|index|style|\.\{|\{\}\{).*
+    ^text.exit.status.* ^text.*try.--mem. ^text.\{\}/(bin|packs)
 """
-PUBLIC_MODULES = r"raftd.errors raftd.raft.\w+ raftd.tasks.(context|registry|testing) raftctl.joblib"
-DEPRECATED = {
-    ".try_",
-    *RENAMED,
-    *(f"raftctl {command}" for command in RENAMED),
-    *(f"raftctl:ExecutorOptions.{option}" for option in DEPRECATED_NAMES),
-}
-"""Declarations, facts of any declaration, and attributes of one class."""
+PUBLIC_MODULES = r"raftd.errors raftd.raft.\w+ raftd.tasks.(context|kind|registry|testing) raftctl.joblib"
+UNEXPORTED_API = (
+    "raftctl.client.administration:Administration",
+    "raftctl.client.sync_client:BlockingAdministration",
+)
+"""Classes that users reach only through an attribute."""
+ENTRY_POINTS = ("raftd.executor.supervisor", "raftd.slot.interpreter", "raftd.slot.main")
+"""The modules that a running node spawns."""
 
 
 def select(names: Collection[str], patterns: str) -> set[str]:
@@ -60,24 +86,8 @@ def select(names: Collection[str], patterns: str) -> set[str]:
     return selected
 
 
-def pin(current: Inventory, previous: Inventory, patterns: str) -> dict[str, Collection[str]]:
-    """Return the declarations that match ``patterns`` or were pinned before, possibly under another name."""
-    names = select(current, patterns) | (previous.keys() & current.keys())
-    unpinned = current.keys() - previous.keys()
-    for old in previous.keys() - current.keys():
-        candidates = [name for name in unpinned if not inventory.compare(previous[old], current[name])]
-        assert candidates, f"{old} is gone"
-        names.update(get_close_matches(old, candidates, n=1, cutoff=0))
-    return {name: current[name] for name in names}
-
-
-def without_deprecated(declarations: Inventory) -> Inventory:
-    """Omit deprecated aliases, so that this release does not extend their life."""
-    return {
-        name: [fact for fact in facts if DEPRECATED.isdisjoint((fact, name + fact))]
-        for name, facts in declarations.items()
-        if name not in DEPRECATED
-    }
+def pin(declarations: Inventory, patterns: str) -> dict[str, Collection[str]]:
+    return {name: declarations[name] for name in select(declarations, patterns)}
 
 
 def nodes(modules: Iterable[str], kind: type[Node]) -> list[Node]:
@@ -94,8 +104,8 @@ def with_methods(names: Iterable[str]) -> Iterator[str]:
                     yield f"{name}.{attribute}"
 
 
-def public_api(previous: Inventory) -> Inventory:
-    names = [f"raftctl:{name}" for name in raftctl.__all__] + list(previous)
+def public_api() -> Inventory:
+    names = [f"raftctl:{name}" for name in raftctl.__all__] + list(UNEXPORTED_API)
     modules = select(sources.MODULES, PUBLIC_MODULES)
     for module in modules:
         for name, value in vars(import_module(module)).items():
@@ -150,10 +160,10 @@ def write_mixed_code(release: Release) -> None:
     pinned |= {f"{setup}.{field}": [] for field in resolve_name(setup).__struct_fields__}
     release.write("mixed_interfaces", pinned)
     release.write("exports", {module: sorted(vars(import_module(module))) for module in loadable})
-    release.write("modules", {"preloaded": preloaded, "lazy": lazy, "pickled": pickled_modules})
+    release.write("modules", {"preloaded": preloaded, "lazy": lazy})
 
 
-def shared_strings(previous: Inventory) -> Inventory:
+def shared_strings() -> Inventory:
     """Return names found by pattern, keys that are set one by one, and words that another program compares."""
     strings = {package: set(facts) for package, facts in inventory.literals()["strings"].items()}
     client = [module for module in sources.MODULES if module.startswith("raftctl")]
@@ -176,23 +186,22 @@ def shared_strings(previous: Inventory) -> Inventory:
     for node in nodes(writers, ast.Subscript):
         if isinstance(node.ctx, ast.Store) and isinstance(node.slice, ast.Constant):
             facts.add(f"key {node.slice.value!s}")
-    return {package: found & facts.union(previous[package]) for package, found in strings.items()}
+    return {package: found & facts for package, found in strings.items()}
 
 
-def write_inventories(release: Release, previous: Release) -> None:
+def write_inventories(release: Release) -> None:
     literals = inventory.literals()
-    structs = pin(inventory.structs(), previous.load("structs"), STRUCTS)
+    structs = pin(inventory.structs(), STRUCTS)
     # The defaults of settings are tuning, not format.
     settings = "raftd.base.config:NodeConfig"
     structs[settings] = [fact for fact in structs[settings] if "=" not in fact]
     commands = [*inventory.commands("raftctl", get_root()), *inventory.commands("raftd", get_command(app))]
     release.write("wire", inventory.wire())
     release.write("structs", structs)
-    release.write("enums", pin(inventory.enums(), previous.load("enums"), ENUMS))
-    release.write("constants", pin(literals["constants"], previous.load("constants"), CONSTANTS))
-    release.write("keys", pin(literals["keys"], previous.load("keys"), KEYS))
-    release.write("strings", shared_strings(previous.load("strings")))
-    release.write("api", without_deprecated(public_api(previous.load("api"))))
-    release.write("cli", without_deprecated(dict(commands)))
-    release.write("entry_points", inventory.entry_points(previous.load("entry_points")))
-    write_mixed_code(release)
+    release.write("enums", pin(inventory.enums(), ENUMS))
+    release.write("constants", pin(literals["constants"], CONSTANTS))
+    release.write("keys", pin(literals["keys"], KEYS))
+    release.write("strings", shared_strings())
+    release.write("api", public_api())
+    release.write("cli", dict(commands))
+    release.write("entry_points", inventory.entry_points(ENTRY_POINTS))

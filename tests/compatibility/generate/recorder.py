@@ -8,7 +8,6 @@ from msgspec.structs import astuple, replace
 
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch, encode_conf_change, encode_genesis
-from raftd.codec.released_formats import released_schema
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.restore import redact_environments
 from raftd.scheduler.rules.state_machine import ApplyResult
@@ -16,6 +15,7 @@ from raftd.scheduler.state.commands import Batch, Command, Header, SetSettings, 
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, BlobRef, Dependency, TaskSpec
 from raftd.scheduler.state.replies import Reply
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher, state_tables
+from tests.raftd.codec.formats import describe
 from tests.raftd.scheduler.histories import Entry, play, reread
 from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, job_resubmission, resubmission, submission
 
@@ -41,7 +41,7 @@ class Recorder(SchedulerWorld):
         super().__init__(format=BASE_FORMAT)
         self._name, self._interval = name, interval
         self._entries = [LogEntry(1, "genesis", encode_genesis(GENESIS))]
-        self._hasher = StateHasher(released_schema(FORMAT))
+        self._hasher = StateHasher(describe())
         self._stored, self._logged = set[object](), set[object]()
 
     def apply(self, *commands: Command, random_u64: int = 0) -> ApplyResult:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -42,6 +42,11 @@ def describe() -> dict[str, list[str]]:
                 schema[info.cls.__name__].append(f"{field.name} {type_name(field.type)}{default}")
         stack += child_types(info)
     return dict(sorted(schema.items()))
+
+
+def schema_of(number: int) -> Mapping[str, Sequence[str]]:
+    """Return a format's schema. The newest format has no file until it is released."""
+    return describe() if number == formats.FORMAT else released_formats.released_schema(number)
 
 
 def child_types(info: inspect.Type) -> list[inspect.Type]:

@@ -177,7 +177,7 @@ def test_invalid_data_is_a_damaged_snapshot() -> None:
 
 
 def test_a_later_snapshot_format_raises_an_error() -> None:
-    with pytest.raises(UnknownFormat, match=r"a snapshot has format \d+ of raftd 12\.3\.4; raftd 0"):
+    with pytest.raises(UnknownFormat, match=r"a snapshot has format \d+ of raftd 12\.3\.4; raftd \d"):
         decode_snapshot([frame((FORMAT + 1, "12.3.4")), frame("something else")])
 
 
