@@ -8,8 +8,6 @@ import functools
 import inspect
 import math
 import os
-import sys
-import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -40,23 +38,6 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a ``timedelta``."""
-
-DEPRECATED_NAMES = {
-    "timeout_s": "timeout",
-    "unreachable_timeout_s": "unreachable_timeout",
-    "leader_timeout_s": "leader_timeout",
-    "answer_s": "response_timeout",
-    "deadline_ms": "deadline",
-    "duration_ms": "duration",
-    "max_age_ms": "max_age",
-    "older_than_ms": "older_than",
-    "time_limit_ms": "time_limit",
-    "run_timeout_ms": "run_timeout",
-    "queue_timeout_ms": "queue_timeout",
-    "delay_ms": "delay",
-    "grace_ms": "grace",
-}
-"""The replacement for each deprecated parameter. An old name keeps the unit of its suffix."""
 
 _SEQUENCES = (tuple, Iterable, Sequence, Collection)
 _UNIONS = (UnionType, Union)
@@ -95,31 +76,11 @@ def to_ms(duration: Duration | None) -> int | None:
     return max(1, round(seconds * 1000)) if seconds else 0
 
 
-def rename_deprecated(function: str, kwargs: dict[str, Any], parameters: Collection[str]) -> None:
-    """Replace deprecated names of `parameters` in `kwargs`, with a warning. Raises TypeError if both names are used."""
-    for old in [name for name in kwargs if DEPRECATED_NAMES.get(name) in parameters]:
-        new = DEPRECATED_NAMES[old]
-        if new in kwargs:
-            raise TypeError(f"{function}: {old} cannot be used with {new}; try: omit {old}")
-        value = coerce_argument(function, old, kwargs.pop(old), float | None)
-        kwargs[new] = value / 1000 if value and old.endswith("_ms") else value
-        message = f"{function}: {old} is deprecated; use {new}, in seconds or as a timedelta"
-        warnings.warn(message, DeprecationWarning, stacklevel=_find_stacklevel())
-
-
 def attribute_error(owner: object, name: str, default_hint: str) -> AttributeError:
     """Return the error for an unknown attribute, suggesting related ones: ``jobs`` for ``list_jobs``."""
     related = [other for other in dir(type(owner)) if other in name.split("_") or other.endswith(f"_{name}")]
     hint = ", or ".join(other for other in related if not other.startswith("_")) or default_hint
     return AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}; try: {hint}")
-
-
-def _find_stacklevel() -> int:
-    """Return the ``stacklevel`` that attributes the calling function's warning to user code."""
-    frame, level = sys._getframe(1), 1  # noqa: SLF001  # a documented function
-    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("raftctl.", "joblib.")):
-        frame, level = frame.f_back, level + 1
-    return level
 
 
 class Coerced(Generic[T, Input]):
@@ -216,8 +177,6 @@ def validate_call(method: Method) -> Method:
 
     def wrapper(self: object, /, *args: Any, **kwargs: Any) -> Any:
         types = _get_type_hints(method)
-        if kwargs:
-            rename_deprecated(label, kwargs, types)
         positional = [
             coerce_argument(label, name, value, types[name]) for name, value in zip(names, args, strict=False)
         ]

@@ -26,7 +26,6 @@ from typing import Any, NoReturn, TypeVar, cast
 import typer
 from msgspec.structs import replace
 
-from raftctl.cli import deprecations
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.runner import run
 from raftctl.client.async_client import AsyncClient
@@ -70,7 +69,6 @@ def _make_callback(command: Command) -> Callable[..., None]:
 
     @wraps(command)
     def callback(ctx: typer.Context, **kwargs: Any) -> None:
-        deprecations.warn_if_used(ctx)
         options = resolve_options(ctx, kwargs.get("cluster_name"))
         run((run_with_client if needs_client else command)(options, **kwargs))
 

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from raftctl.base.text import sanitize
 from raftctl.cli import root
-from raftctl.cli.deprecations import RENAMED
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.up_options import ALLOW_NONE
@@ -208,7 +207,7 @@ class _LineParser:
         if not self.path:
             return {name: entry.help for name, entry in root.COMMANDS.items()}
         if hasattr(self.command, "commands"):
-            return _describe_matches(self.command.commands, prefix, f"{self.path} ")
+            return _describe_matches(self.command.commands, prefix)
         return self.complete_value()
 
     def complete_value(self) -> Candidates:
@@ -232,9 +231,9 @@ class _LineParser:
         return {flag: option for option in options for flag in (*option.opts, *option.secondary_opts)}
 
 
-def _describe_matches(items: Mapping[str, Any], prefix: str, group: str = "") -> Candidates:
-    """Describe the matching options or subcommands. Hidden ones are a fallback, unless they are deprecated."""
-    matches = [name for name in items if name.startswith(prefix) and group + name not in RENAMED]
+def _describe_matches(items: Mapping[str, Any], prefix: str) -> Candidates:
+    """Describe the matching options or subcommands. Hidden ones are a fallback."""
+    matches = [name for name in items if name.startswith(prefix)]
     visible = [name for name in matches if not items[name].hidden]
     return {name: (items[name].help or "").partition("\n")[0].rstrip(".") for name in visible or matches}
 

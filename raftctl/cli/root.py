@@ -14,7 +14,7 @@ import typer.core
 import typer.main
 
 import raftctl
-from raftctl.cli import deprecations, output
+from raftctl.cli import output
 from raftctl.cli.options import build_global_parameters
 
 
@@ -111,7 +111,7 @@ _EXAMPLES_HEADING = r"(?m)^( *)(Examples?:)$"
 
 
 def _prepare_command(path: str, command: Any, parameters: Sequence[Any]) -> Any:
-    """Recursively add help settings, old spellings, and the global options that a command does not override."""
+    """Recursively add help settings and the global options that a command does not override."""
     declared_flags = {name for parameter in command.params for name in parameter.opts}
     for parameter in parameters:
         if declared_flags.isdisjoint(parameter.opts):
@@ -130,7 +130,6 @@ def _prepare_command(path: str, command: Any, parameters: Sequence[Any]) -> Any:
         command.epilog = f"See also these top-level commands: {', '.join(top_level)}.\n\n{command.epilog}"
         for name in top_level:
             command.commands[name].hidden = True
-    deprecations.add_old_spellings(path, command)
     return command
 
 

@@ -65,10 +65,6 @@ class ExecutorOptions(TypedDict, total=False):
     queue_timeout: Duration
     delay: Duration
     grace: Duration
-    run_timeout_ms: int  # deprecated, like the next three
-    queue_timeout_ms: int
-    delay_ms: int
-    grace_ms: int
     after: Dependency | Selector | Iterable[Dependency | Selector]
     require: Mapping[str, str]
     slots: int

@@ -111,7 +111,7 @@ class Dependency(Record):
 class Submission(Record):
     """The specification of a task or, with `array`, a job array.
 
-    Durations are seconds or a ``timedelta``. Each has an older ``_ms`` field in milliseconds; set only one of the two.
+    Durations are seconds or a ``timedelta``.
 
     Attributes:
         kind: the task kind, such as ``shell`` or ``sleep``; see ``raftctl submit --help``.
@@ -169,9 +169,9 @@ class Submission(Record):
     priority: int = 0
     retries: int = 0
     backoff: Coerced[Backoff | None, tuple[Duration, Duration]] = _NONE
-    run_timeout_ms: int = 0
-    queue_timeout_ms: int = 0
-    delay_ms: int = 0
+    run_timeout: Duration = 0.0
+    queue_timeout: Duration = 0.0
+    delay: Duration = 0.0
     after: Coerced[tuple[Dependency, ...], "Dependency | Selector | Iterable[Dependency | Selector]"] = _EMPTY
     require: Mapping[str, str] = field(default_factory=dict)
     slots: int = 1
@@ -189,23 +189,15 @@ class Submission(Record):
     mem: str = ""
     gpus: float = 0.0
     limits: Mapping[str, int] = field(default_factory=dict)
-    grace_ms: int = 0
+    grace: Duration = 0.0
     cron: str = ""
     zone: str = ""
     stdout: str = ""
     stderr: str = ""
     replace: bool = False
     literal_braces: bool = False
-    run_timeout: Duration = 0.0
-    queue_timeout: Duration = 0.0
-    delay: Duration = 0.0
-    grace: Duration = 0.0
 
     def __post_init__(self) -> None:
-        if self.run_timeout or self.queue_timeout or self.delay or self.grace:
-            for name in SUBMISSION_DURATIONS:
-                if getattr(self, name) and getattr(self, f"{name}_ms"):
-                    raise TypeError(f"Submission: {name}_ms cannot be used with {name}; try: omit {name}_ms")
         # Fast path: most submissions need no conversion, and a program may create thousands per second.
         if (
             tuple(map(type, astuple(self))) in _validated_types

@@ -39,7 +39,15 @@ _SUBMISSION = ProtoMapper(
         "literal_braces",
         *m.SUBMISSION_DURATIONS,
     ],
-    only_message=["env", "request_age_ms", "program", "needs", "surroundings_digest", "refuse_other_python"],
+    only_message=[
+        "env",
+        "request_age_ms",
+        "program",
+        "needs",
+        "surroundings_digest",
+        "refuse_other_python",
+        *(f"{name}_ms" for name in m.SUBMISSION_DURATIONS),
+    ],
 )
 _NEEDS = ProtoMapper(Needs, pb.Needs)
 _ARRAY = ProtoMapper(m.ArrayRange, pb.Array)

@@ -54,11 +54,9 @@ else from the project.
 
 from __future__ import annotations
 
-import functools
-import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from enum import IntEnum, StrEnum
-from typing import Any, ClassVar, TypeVar, cast
+from typing import ClassVar
 
 REPLACE_STORE = (
     "do not reuse this directory: its state may be wrong or a vote may be missing. Keep a copy, and replace "
@@ -95,26 +93,6 @@ class Remedy(StrEnum):
     RECOVER = "recover"  # unappliable entry: recover the cluster, or replace the node if a quorum remains
 
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
-
-
-def _warn_try() -> None:
-    warnings.warn("try_ is deprecated; use hint", DeprecationWarning, stacklevel=3)
-
-
-def _accept_try(function: _Function) -> _Function:
-    """Accept the deprecated keyword ``try_`` for ``hint``."""
-
-    @functools.wraps(function)
-    def wrapper(*args: Any, try_: str | None = None, **kwargs: Any) -> Any:
-        if try_ is None:
-            return function(*args, **kwargs)
-        _warn_try()
-        return function(*args, hint=try_, **kwargs)
-
-    return cast(_Function, wrapper)
-
-
 class RaftdError(Exception):
     """Base class of all expected errors in nodes, the SDK and ``raftctl``.
 
@@ -136,13 +114,6 @@ class RaftdError(Exception):
     exit_code: ExitCode = ExitCode.ERROR
     remedy: Remedy = Remedy.NONE
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        super().__init_subclass__(**kwargs)
-        # Not a decorator there, because raftctl's errors also load beside the raftd of 0.4.0.
-        if "__init__" in vars(cls) and cls.__module__ in (__name__, "raftctl.errors"):
-            cls.__init__ = _accept_try(cls.__init__)  # type: ignore[method-assign]  # same signature
-
-    @_accept_try
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
         hint = hint or self.usual_try
@@ -150,30 +121,6 @@ class RaftdError(Exception):
         self.hint = hint
         if hint:
             self.add_note(f"try: {hint}")  # shown in tracebacks, below the message
-
-    @property
-    def hint(self) -> str:
-        """The suggested next step; empty if there is none."""
-        return cast(str, vars(self)["try_"])  # the key is frozen, because pickles contain it
-
-    @hint.setter
-    def hint(self, hint: str) -> None:
-        vars(self)["try_"] = hint
-
-    @property
-    def try_(self) -> str:
-        """Deprecated alias of `hint`."""
-        _warn_try()
-        return self.hint
-
-    @try_.setter
-    def try_(self, hint: str) -> None:
-        _warn_try()
-        self.hint = hint
-
-    def __setstate__(self, state: dict[str, Any] | None) -> None:
-        for name, value in (state or {}).items():
-            setattr(self, "hint" if name == "try_" else name, value)
 
 
 class InvalidRequest(RaftdError):
@@ -504,7 +451,6 @@ def _walk_subclasses(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
         yield from _walk_subclasses(subclass)
 
 
-@_accept_try
 def from_code(code: str, message: str, hint: str = "") -> RaftdError:
     """Reconstruct a remote error. An unknown code yields a plain ``RaftdError``."""
     for cls in _walk_subclasses(RaftdError):

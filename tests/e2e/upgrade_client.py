@@ -1,4 +1,4 @@
-"""The client program of ``test_upgrade.py``. It runs under both versions, so it uses only the public API of 0.4.0.
+"""The client program of ``test_upgrade.py``. It runs under both versions, so it uses only the public API.
 
 Usage: ``python upgrade_client.py STEP...``, where each step is a function of this module.
 """
@@ -65,7 +65,7 @@ def calls() -> None:
         assert isinstance(error, ZeroDivisionError), error
         error = failing.call(_raise_sdk_error).exception()
         assert isinstance(error, raftctl.InvalidRequest), error
-        assert error.try_ == "a hint"  # 0.4.0 has no `hint`
+        assert error.hint == "a hint"
 
 
 def batches() -> None:

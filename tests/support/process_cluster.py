@@ -116,7 +116,6 @@ class ProcessCluster:
         )
         assert code is None or outcome.code == code, f"expected exit code {code}\n{outcome}"
         assert "Traceback" not in outcome.stderr, outcome
-        assert "` is deprecated" not in outcome.stderr, outcome
         return outcome
 
     def start(self, *arguments: str) -> "subprocess.Popen[str]":

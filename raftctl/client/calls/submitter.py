@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 from msgspec.structs import fields, replace
 
-from raftctl.base.arguments import DEPRECATED_NAMES, rename_deprecated
 from raftctl.base.identifiers import is_id
 from raftctl.client import pickling, wire
 from raftctl.client.calls import futures
@@ -121,10 +120,7 @@ class CallSubmitter:
 
     def with_options(self, **options: Any) -> CallSubmitter:
         """See `Caller.with_options`."""
-        valid_names = (
-            {field.name for field in fields(Submission)} - _RESERVED_FIELDS - DEPRECATED_NAMES.keys()
-        )
-        rename_deprecated("call options", options, valid_names)
+        valid_names = {field.name for field in fields(Submission)} - _RESERVED_FIELDS
         for name in options.keys() - valid_names - {"send_modules", "forward_output", "setup"}:
             raise TypeError(f"unknown call option {name!r}; try: {', '.join(sorted(valid_names))}")
         parsed = Submission("python", **{name: options[name] for name in valid_names & options.keys()})

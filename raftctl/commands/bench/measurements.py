@@ -16,7 +16,6 @@ from functools import partial
 from statistics import median
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from raftctl.base.record import Record
@@ -48,7 +47,7 @@ class Workbench:
         self._name = f"raftctl bench {secrets.token_hex(4)}"
         self._noop = Submission("noop", name=self._name)
         # Never runs: it is deleted before its one-hour delay expires.
-        self._delayed = replace(self._noop, delay_ms=DELAY_MS)
+        self._delayed = replace(self._noop, delay=DELAY_MS / 1000)
         self._submitter = get_connection(client).create_submitter(name=self._name)
         self._tasks: list[str | Future[Any]] = []
         self._jobs: list[str] = []
@@ -243,7 +242,7 @@ class Finding(Record):
 
     code: str
     message: str
-    hint: str = msgspec.field(default="", name="try_")
+    hint: str = ""
 
 
 async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:

@@ -81,14 +81,14 @@ def parse_backoff(text: str | None) -> Backoff | None:
     return Backoff(first_ms, max_ms)
 
 
-def parse_optional_ms(text: str) -> int:
-    """Parse a duration such as ``5m``. An empty string yields 0: no limit or no delay."""
-    return parse_duration_ms(text) if text else 0
+def parse_optional_s(text: str) -> float:
+    """Parse a duration such as ``5m`` into seconds. An empty string yields 0: no limit or no delay."""
+    return parse_duration_ms(text) / 1000 if text else 0.0
 
 
-def parse_grace_ms(text: str) -> int:
+def parse_grace_s(text: str) -> float:
     """Parse a grace period. An empty string yields 0, the node's default, so ``0s`` is rounded up to 1 ms."""
-    return max(1, parse_duration_ms(text)) if text else 0
+    return max(0.001, parse_optional_s(text)) if text else 0.0
 
 
 def parse_limits(specs: Iterable[str]) -> dict[str, int]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TypeAlias
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from raftd.scheduler.state.members import MemberRecord
 from raftd.scheduler.state.model import Attempt, BlobRef, FencingToken, Job, Node, StopReason, Task, TaskState
@@ -27,7 +27,7 @@ class Rejection(Struct, frozen=True, gc=False):
 
     code: str
     message: str
-    hint: str = field(default="", name="try_")
+    hint: str = ""
     retryable: bool = False
 
 

@@ -217,7 +217,7 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
 
     async def store(self) -> None:
         # The one-hour delay keeps the task from running.
-        await self._client.submit(self._sdk.Submission("sleep", (new_value(),), delay_ms=3_600_000))
+        await self._client.submit(self._sdk.Submission("sleep", (new_value(),), delay=3600))
 
     async def fail_leader(self, signum: signal.Signals) -> float:
         await self.store()  # opens the connection

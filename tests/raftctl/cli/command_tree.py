@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftctl.cli import root
-from raftctl.cli.deprecations import RENAMED
 
 EXAMPLE = re.compile(r"^ +(?:eval \"\$\()?(raftctl .*?)(?:\)\")?(?: {2,}.*| \| .*)?$", re.MULTILINE)
 
@@ -15,8 +14,7 @@ def commands(path: str, command: Any) -> Iterator[tuple[str, Any]]:
     if below is None:
         yield path, command
     for name, one in (below or {}).items():
-        if f"{path} {name}" not in RENAMED:
-            yield from commands(f"{path} {name}", one)
+        yield from commands(f"{path} {name}", one)
 
 
 def every_command() -> Iterator[tuple[str, Any]]:

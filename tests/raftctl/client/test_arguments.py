@@ -153,8 +153,7 @@ def test_each_wrong_type_is_refused_with_the_name_of_the_argument(
         calls = [(one, *wrong) for one in functions for wrong in invalid_calls(one, right)]
         for name, bound in invalid_calls(Submission, right):
             option = inspect.signature(client.with_options).bind(**{name: bound.arguments[name]})
-            if not name.endswith("_ms"):  # deprecated as call options
-                calls.append((client.with_options, name, option))
+            calls.append((client.with_options, name, option))
         for function, name, bound in calls:
             try:
                 outcome = function(*bound.args, **bound.kwargs)

@@ -44,7 +44,6 @@ class Shell:
         addresses = ",".join(node.address for node in self._cluster.nodes.values() if not node.is_worker)
         code = run(["--address", addresses, *args])
         captured = self._capture.readouterr()
-        assert "` is deprecated" not in captured.err
         # Hints repeat the flag that this shell added. test_hints.py covers that.
         out, err = (text.replace(f"raftctl --address {addresses} ", "raftctl ") for text in captured)
         return CommandResult(code, out, err)

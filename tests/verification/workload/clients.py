@@ -18,6 +18,7 @@ from grpc import aio
 from msgspec.structs import replace
 
 from raftctl import AsyncClient, RaftExecutor
+from raftctl.base.arguments import to_ms
 from raftctl.client import models as m
 from raftctl.client import wire
 from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
@@ -94,7 +95,7 @@ class Request:
             "dying": int(dying),
             "result_bytes": int(result_bytes),
             "retries": submission.retries,
-            "run_timeout_ms": submission.run_timeout_ms,
+            "run_timeout_ms": to_ms(submission.run_timeout),
             "max_failures": submission.array.max_failures if submission.array is not None else 0,
         }
 
@@ -190,7 +191,7 @@ class Client:
             priority=random.choice((0, 0, 0, 5)),
             retries=random.choice((0, 1, 3)),
             backoff=m.Backoff(20, 500),
-            run_timeout_ms=random.choice((0,) * 9 + (1_500,)),
+            run_timeout=random.choice((0,) * 9 + (1.5,)),
             array=array,
             after=self._choose_dependencies(candidates),
             request_id=f"{self._name}-{self._request_count}",

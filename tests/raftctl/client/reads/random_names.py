@@ -26,9 +26,9 @@ async def apply_random_change(client: AsyncClient, state: State, random: Random)
             "noop",
             name=random.choice((name, name, "b")),
             array=array,
-            delay_ms=random.choice((0, 20, 100, 400)),
+            delay=random.choice((0, 0.02, 0.1, 0.4)),
             require={"no": "node"} if fails else {},
-            queue_timeout_ms=10 * fails,
+            queue_timeout=0.01 if fails else 0,
             after=(Dependency(random.choice((task, job))),) * (random.random() < 0.3),
         )
 
