@@ -34,7 +34,6 @@ class Backup:
 
     path: Path
     checksum: str
-    accept_loss: bool = False
 
 
 def prepare(
@@ -59,7 +58,7 @@ def prepare(
     if backup is not None:
         from raftd.backup.archive import RestoreSource
 
-        source = str(RestoreSource(now_ms(), backup.checksum, Path(backup.path.name), backup.accept_loss))
+        source = str(RestoreSource(now_ms(), backup.checksum, Path(backup.path.name)))
     members = join_file.prepare(cluster, addresses, allow, source, names)
     files = {directory / f"{member.name}.join": member for member in members}
     check_overwrite(files, force=force)

@@ -122,7 +122,7 @@ class Launcher:
             shutil.copyfile(overrides.config, directory.config_file)
         if backup is not None:
             directory.backup_link.symlink_to(backup.path.absolute())
-            backup = Backup(directory.backup_link, backup.checksum, backup.accept_loss)
+            backup = Backup(directory.backup_link, backup.checksum)
         with ports.reserve_ports(0 if overrides.hosts else size + worker_count, self.timeout_s) as reserved:
             nodes = list(overrides.hosts)
             nodes += [NodeRecord(f"n{n}", "", port) for n, port in enumerate(reserved[:size], 1)]

@@ -71,7 +71,6 @@ async def backup(
             report,
             about="",
             one_machine="",
-            lost_task_count="",
             blob_count="blobs",
             missing_count="missing_blobs",
         ),

@@ -131,7 +131,7 @@ def _verify_backup(config: NodeConfig, join_file: JoinFile) -> RestoreSource:
     backup = RestoreSource.parse(join_file.backup, config.join_file.parent)
     log.info("verifying backup %s", backup.path)
     next(backup.members())  # raises if the file is missing or is a different backup
-    check_restorable(backup.path, accept_loss=backup.accept_loss)
+    check_restorable(backup.path)
     return backup
 
 

@@ -47,9 +47,6 @@ MAX_DATA_BYTES = 64 * 1024 * 1024
 _BoundedInt = Annotated[int, msgspec.Meta(ge=0, le=10**14)]
 """A count or timestamp. In Unix milliseconds, the upper bound is in the year 5138."""
 
-_ACCEPT_LOSS = "+accept-loss"
-"""A checksum suffix in join files. It makes 0.4.0 nodes, which cannot skip corrupt records, reject the backup."""
-
 _BLOCK_BYTES = tarfile.BLOCKSIZE
 _END_OF_ARCHIVE = bytes(2 * _BLOCK_BYTES)
 """Every tar archive ends with two empty blocks."""
@@ -98,7 +95,6 @@ class BackupReport:
         missing_count: the number that were unavailable when it was created.
         one_machine: whether it comes from a local cluster, whose programs depend on that machine's directories.
         checksum: the SHA-256 that identifies its contents.
-        lost_task_count: the number of corrupt task records; only ``restore.check_restorable`` counts them.
     """
 
     about: About
@@ -107,7 +103,6 @@ class BackupReport:
     missing_count: int
     one_machine: bool
     checksum: str
-    lost_task_count: int = 0
 
 
 def encode_header(name: str, size_bytes: int) -> bytes:
@@ -317,17 +312,15 @@ class RestoreSource:
         epoch: when the new cluster was planned, in Unix milliseconds. It prefixes fencing tokens, so two clusters
             restored from the same backup issue different ones.
         checksum: the expected checksum, in hex.
-        accept_loss: whether to skip corrupt task records instead of rejecting the backup.
     """
 
     epoch: int
     checksum: str
     path: Path
-    accept_loss: bool = False
 
     @classmethod
     def parse(cls, text: str, directory: Path) -> RestoreSource:
-        """Parse ``EPOCH:CHECKSUM[+accept-loss]:FILE``. Raises ``ConfigError`` if it is malformed.
+        """Parse ``EPOCH:CHECKSUM:FILE``. Raises ``ConfigError`` if it is malformed.
 
         ``FILE`` is resolved against ``directory``, which is where the join file is.
         """
@@ -335,12 +328,10 @@ class RestoreSource:
         checksum, _, path = rest.partition(":")
         if not epoch.isdecimal() or len(epoch) > 14 or not path.isprintable() or not path:
             raise ConfigError(f"invalid backup {text!r:.200}: expected EPOCH:CHECKSUM:FILE")
-        return cls(
-            int(epoch), checksum.removesuffix(_ACCEPT_LOSS), directory / path, checksum.endswith(_ACCEPT_LOSS)
-        )
+        return cls(int(epoch), checksum, directory / path)
 
     def __str__(self) -> str:
-        return f"{self.epoch}:{self.checksum}{_ACCEPT_LOSS if self.accept_loss else ''}:{self.path}"
+        return f"{self.epoch}:{self.checksum}:{self.path}"
 
     def members(self) -> Iterator[ArchiveMember]:
         """Like ``read_backup``, but first check that this is the expected backup.

@@ -7,31 +7,28 @@ restored tasks would be lost.
 
 from __future__ import annotations
 
-import shlex
 import shutil
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby
 from pathlib import Path
 
 from raftd.backup import archive
 from raftd.backup.archive import RestoreSource
-from raftd.backup.task_records import load_intact
 from raftd.base.digests import Hash
 from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.packs import PackStore
 from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, PACKED_BLOB_BYTES, check_content, check_size, compute_ref
-from raftd.codec.snapshot import decode_frozen, decode_snapshot, encode_snapshot
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import BlobRef
-from raftd.scheduler.state.replicated import FrozenState
+from raftd.scheduler.state.replicated import FrozenState, State
 from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
 from raftd.storage.snapshot_files import open_snapshots
 
@@ -58,64 +55,51 @@ def restore_backup(
     for name in (BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY):
         with suppress(FileNotFoundError):
             shutil.rmtree(data_dir / name)
-    state, lost_count = _initial_state(source, genesis, partial(_store_blobs, fs, data_dir))
-    _check_loss(source, lost_count)
+    state = _initial_state(source, genesis, partial(_store_blobs, fs, data_dir))
     _write_snapshot(fs, data_dir, state, term)
 
 
-def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.BackupReport:
+def check_restorable(path: Path) -> archive.BackupReport:
     """Validate a backup by restoring it in memory, and return its summary.
 
     Anyone can produce a valid checksum, so ``archive.check_backup`` alone does not prove that a backup is usable.
 
-    Raises like ``archive.read_backup``. Corrupt task records raise ``StorageError`` unless ``accept_loss`` is set.
+    Raises like ``archive.read_backup``.
     """
     summary = archive.check_backup(path)
     genesis = Genesis(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
-    source = RestoreSource(0, summary.checksum, path, accept_loss)
+    source = RestoreSource(0, summary.checksum, path)
     try:
-        state, lost_count = _initial_state(source, genesis, _check_blobs)
+        state = _initial_state(source, genesis, _check_blobs)
         if not 0 < decode_snapshot(encode_snapshot(state)).applied_index < 1 << 63:
             raise ValueError("invalid log index")
     except (UnknownFormat, MemoryError):
         raise
     except Exception as error:  # inconsistent records can fail anywhere in the state machine
         raise archive.corrupt_error(path, f"its contents cannot be restored: {str(error)!r:.200}") from error
-    _check_loss(source, lost_count)
-    return replace(summary, lost_task_count=lost_count)
-
-
-def _check_loss(source: RestoreSource, lost_count: int) -> None:
-    if lost_count and not source.accept_loss:
-        raise StorageError(
-            f"{source.path} is corrupt: it has lost {lost_count} of its tasks to duplicate ids or invalid records "
-            "(a bug in backups of a busy 0.4.0 cluster)",
-            hint="use another backup, or restore the remaining tasks: "
-            f"raftctl cluster up NAME --from {shlex.quote(str(source.path))} --accept-loss",
-        )
+    return summary
 
 
 def _initial_state(
     source: RestoreSource, genesis: Genesis, store: Callable[[_Blobs], set[str]]
-) -> tuple[FrozenState, int]:
-    """Return the new cluster's initial state and the number of lost tasks. ``store`` returns the blobs' digests."""
+) -> FrozenState:
+    """Return the new cluster's initial state. ``store`` returns the blobs' digests."""
     reader = source.members()
     manifest = archive.decode_manifest(source.path, next(reader))
-    frozen: FrozenState | None = None
+    state: State | None = None
     stored: set[str] = set()
     for section, members in groupby(reader, lambda member: member.section):
         if section == archive.STATE:
-            frozen = decode_frozen(chain.from_iterable(member.chunks() for member in members))
+            state = decode_snapshot(chain.from_iterable(member.chunks() for member in members))
         elif section == archive.BLOBS:
             blobs = ((member.name, member.size_bytes, member.chunks()) for member in members)
             stored |= store(blobs)
-    if frozen is None:
+    if state is None:
         raise StorageError("the tasks are missing")
-    state, lost_count = load_intact(frozen)
     epoch = max(source.epoch, manifest.epoch + 1)
     new_genesis = Genesis(genesis.cluster_id, epoch, genesis.members)
     StateMachine(state).apply_restore(state.applied_index + 1, new_genesis, stored)
-    return state.freeze(), lost_count
+    return state.freeze()
 
 
 def _check_blobs(blobs: _Blobs) -> set[str]:
@@ -132,7 +116,7 @@ def _check_blobs(blobs: _Blobs) -> set[str]:
 
 
 def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
-    """Store blobs locally and return their digests. A restored cluster always has the newest format."""
+    """Store blobs locally and return their digests."""
     directory = data_dir / BLOBS_DIRECTORY
     disk, packs = DiskBlobs(directory), PackStore(fs, str(directory / "packs"))
     stored: set[str] = set()

@@ -166,11 +166,6 @@ def decode_snapshot(chunks: Iterable[bytes]) -> State:
         UnknownFormat: the snapshot is too old or too new for this version.
         StorageError: the snapshot is corrupt or truncated.
     """
-    return State.thaw(decode_frozen(chunks))
-
-
-def decode_frozen(chunks: Iterable[bytes]) -> FrozenState:
-    """Like ``decode_snapshot``, but leave the task records encoded and build no indexes."""
     frames = _split_frames(chunks)
     check_format("a snapshot", *_read_format(next(frames, b"")))
     reader = _Reader()
@@ -193,7 +188,7 @@ def _read_format(frame: bytes) -> tuple[int, str]:
 
 
 class _Reader:
-    """Assembles a ``FrozenState`` from slices."""
+    """Assembles a ``State`` from slices."""
 
     def __init__(self) -> None:
         self._head: Head | None = None
@@ -236,7 +231,7 @@ class _Reader:
             raise _corruption_error(f"spec {spec_id} is missing")
         return spec
 
-    def build(self) -> FrozenState:
+    def build(self) -> State:
         head = self._head
         if head is None:
             raise _corruption_error("missing header")
@@ -248,7 +243,7 @@ class _Reader:
         actual = Counts(*map(len, tables))
         if actual != self.counts:
             raise _corruption_error(f"record counts are {actual}, expected {self.counts}")
-        return FrozenState(
+        frozen = FrozenState(
             head=head,
             nodes=tuple(self._nodes),
             jobs=(self._jobs,),
@@ -258,6 +253,10 @@ class _Reader:
             blob_names=tuple(self._blob_names),
             arrays=tuple(self._arrays),
         )
+        state = State.thaw(frozen)
+        if len(state.tasks) != len(self._tasks):
+            raise _corruption_error("duplicate task ids")
+        return state
 
 
 def _split_frames(chunks: Iterable[bytes]) -> Iterator[bytes]:

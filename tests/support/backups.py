@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
-import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from raftd.backup import archive
 from raftd.backup.create import BackupCreator
 from raftd.blobs.ref import compute_ref
-from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import RecordBlob
-from raftd.scheduler.state.model import encode
-from raftd.scheduler.state.replicated import FrozenState, State
+from raftd.scheduler.state.replicated import State
 from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, store_replica
 from tests.raftd.scheduler.world import SchedulerWorld
 
@@ -60,22 +55,3 @@ class BackupSource:
         stream = self.backups.create(allow_missing=allow_missing, without_results=without_results)
         pieces = [piece async for piece in stream]
         await asyncio.to_thread(path.write_bytes, b"".join(pieces))
-
-
-def with_overwritten_task(frozen: FrozenState, task_id: int, data: bytes) -> FrozenState:
-    """Replace a task's record with other bytes, as the data race in version 0.4.0 did."""
-    chunks = tuple(chunk | {task_id: data} if task_id in chunk else chunk for chunk in frozen.tasks)
-    return dataclasses.replace(frozen, tasks=chunks)
-
-
-def backup_with_duplicate_task() -> bytes:
-    """Return a 0.4.0 backup of t1 to t3 with a valid checksum, in which t3 has overwritten t1."""
-    world = SchedulerWorld(["n1"], format=6)
-    for _ in range(3):
-        world.submit()
-    frozen = with_overwritten_task(world.state.freeze(), 1, encode(world.task(3)))
-    manifest = archive.About(f"{world.state.cluster_id:016x}", 1, 4, world.now_ms, "0.4.0", 3, 0, 0, 0, 0)
-    data = archive.encode_manifest(manifest) + archive.encode_member(
-        "state/0", b"".join(encode_snapshot(frozen))
-    )
-    return data + archive.encode_trailer(hashlib.sha256(data).hexdigest())

@@ -12,7 +12,6 @@ from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftctl.errors import attach_filename
-from raftd.errors import StorageError
 from raftd.pb import admin_pb2 as admin
 
 if TYPE_CHECKING:
@@ -49,21 +48,7 @@ async def write_backup(
         check_replaceable(path, members[0].cluster_id, "another path, or --force (Python: force=True)")
     with attach_filename(path), create_backup(path) as file:
         await _receive(router, file, request, idle_timeout_s)
-        backup = await asyncio.to_thread(finish_backup, file)
-        if backup.about.version == "0.4.0":
-            await asyncio.to_thread(_check_task_records, Path(file.name))
-        return backup
-
-
-def _check_task_records(path: Path) -> None:
-    """Reject a backup that a 0.4.0 node corrupted while writing it (``raftd.backup.task_records``)."""
-    from raftd.backup.restore import check_restorable  # slow to import
-
-    if check_restorable(path, accept_loss=True).lost_task_count:
-        raise StorageError(
-            "the node sent a corrupt backup: raftd 0.4.0 cannot safely back up a busy cluster",
-            hint="wait until the cluster is idle, or upgrade it first (docs/deployment/backup.md#backups-from-040)",
-        )
+        return await asyncio.to_thread(finish_backup, file)
 
 
 async def _receive(

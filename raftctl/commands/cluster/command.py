@@ -109,7 +109,6 @@ async def up(
     log_format: LogFormat = None,
     slow: Annotated[bool, typer.Option("--slow", help="Slow elections down so you can watch them.")] = False,
     from_: FromBackup = None,
-    accept_loss: join_files.AcceptLoss = False,
     wait: Wait = True,
 ) -> None:
     """Create a cluster, or start its nodes that are down.
@@ -131,7 +130,7 @@ async def up(
     ):
         problem = f"{cluster_name} would be the name of the new cluster"
         raise UsageError(problem, f"raftctl cluster up -n {cluster_name}")
-    backup = join_files.verify_backup(options, from_, remote=False, accept_loss=accept_loss)
+    backup = join_files.verify_backup(options, from_, remote=False)
     overrides = UpOptions(
         size=nodes,
         slots=slots,

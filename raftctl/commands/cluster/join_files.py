@@ -32,9 +32,6 @@ AllowOnly = Annotated[
     typer.Option(metavar="KIND", help="Allow only shell, python or none. [default: all kinds]"),
 ]
 Force = Annotated[bool, typer.Option("--force", help="Replace existing files.")]
-AcceptLoss = Annotated[
-    bool, typer.Option("--accept-loss", help="With --from: skip corrupt task records instead of failing.")
-]
 InvitationName = Annotated[str, typer.Argument(metavar="NAME", help="Invitation name.")]
 
 
@@ -46,7 +43,6 @@ async def prepare(
     from_: Annotated[
         Path | None, typer.Option("--from", metavar="FILE", help="Restore a backup; copy it to every host.")
     ] = None,
-    accept_loss: AcceptLoss = False,
     force: Force = False,
 ) -> None:
     """Write the files with which several machines start a cluster.
@@ -60,7 +56,7 @@ async def prepare(
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --from monday.backup
     """
     validate_cluster_name(name)
-    kinds, backup = _parse_allow(allow), verify_backup(options, from_, remote=True, accept_loss=accept_loss)
+    kinds, backup = _parse_allow(allow), verify_backup(options, from_, remote=True)
     contents = join_files.prepare(Path(), name, addresses, kinds, backup, force=force)
     files, members = list(contents), list(contents.values())
     rows = [
@@ -80,35 +76,26 @@ async def prepare(
         notify(options, f"try: copy each file to its machine{backup_hint}, and run there: {command}")
 
 
-def verify_backup(
-    options: GlobalOptions, path: Path | None, *, remote: bool, accept_loss: bool
-) -> Backup | None:
+def verify_backup(options: GlobalOptions, path: Path | None, *, remote: bool) -> Backup | None:
     """Verify the ``--from`` backup, if any. Raises StorageError if it is corrupt.
 
     Args:
         remote: whether the new cluster will run on other machines.
-        accept_loss: warn about corrupt task records instead of failing.
     """
     if path is None:
-        if accept_loss:
-            raise UsageError("--accept-loss requires --from", "add --from FILE, or omit --accept-loss")
         return None
     from raftd.backup.restore import check_restorable  # slow to import
 
     if remote and not (path.name.isascii() and path.name.isprintable()):
         raise UsageError(f"the name of {path} must be ASCII", "rename the file")
     with interrupts.interruptible():
-        info = check_restorable(path, accept_loss=accept_loss)
-    if info.lost_task_count:
-        notify(
-            options, f"warning: {path} is corrupt; restoring it without {info.lost_task_count} of its tasks"
-        )
+        info = check_restorable(path)
     if remote and info.one_machine and info.about.pending + info.about.running:
         notify(
             options,
             "warning: tasks from a local cluster depend on its paths and fail elsewhere; cancel and resubmit them",
         )
-    return Backup(path, info.checksum, accept_loss)
+    return Backup(path, info.checksum)
 
 
 async def invite(

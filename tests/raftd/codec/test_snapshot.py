@@ -1,5 +1,7 @@
 """Tests for snapshot encoding: round trips, bounded chunks and corruption detection."""
 
+import dataclasses
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -174,6 +176,14 @@ def test_invalid_data_is_a_damaged_snapshot() -> None:
     for data in (b"\x00\x00\x00\x02\xff\xff", b"\xff\xff\xff\xff\x00", b"\x00"):
         with pytest.raises(StorageError):
             decode_snapshot([data])
+
+
+def test_duplicate_task_ids_are_rejected() -> None:
+    world = SchedulerWorld(["n1"])
+    first, second = world.task(world.submit()), world.task(world.submit())
+    frozen = dataclasses.replace(world.state.freeze(), tasks=({1: second, 2: first, 3: second},))
+    with pytest.raises(StorageError, match="duplicate"):
+        decode_snapshot(encode_snapshot(frozen))
 
 
 def test_a_later_snapshot_format_raises_an_error() -> None:

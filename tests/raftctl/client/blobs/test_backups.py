@@ -18,7 +18,6 @@ from raftd.errors import StorageError
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.support.backups import backup_with_duplicate_task
 from tests.support.crash_points import kill_before_each_change, run_in_new_process
 from tests.support.sample_archive import MANIFEST, VALID_ARCHIVE, build_archive
 
@@ -137,13 +136,3 @@ def write_with_crashes(path: Path) -> None:
 def test_a_killed_command_leaves_the_earlier_backup_or_the_whole_new_one(tmp_path: Path) -> None:
     (tmp_path / "a.backup").write_bytes(b"earlier")
     run_in_new_process(write_with_crashes, tmp_path / "a.backup")
-
-
-async def test_corrupt_backup_from_an_old_node_does_not_replace_the_previous_one(
-    cluster: ThreadedCluster, tmp_path: Path
-) -> None:
-    cluster.nodes["n1"].override_response("Backup", data=backup_with_duplicate_task())
-    (tmp_path / "a.backup").write_bytes(b"earlier")
-    with pytest.raises(StorageError):
-        await take_backup(cluster, tmp_path / "a.backup", force=True)
-    assert (tmp_path / "a.backup").read_bytes() == b"earlier"
