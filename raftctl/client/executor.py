@@ -13,7 +13,6 @@ import sys
 import threading
 import time
 import weakref
-from collections import UserList
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
@@ -226,8 +225,11 @@ class RaftExecutor(concurrent.futures.Executor):
         if chunksize is None or chunksize == 1:
             return self._map(fn, iterables, timeout, kwargs, progress=progress, auto_chunk=chunksize is None)
         chunks = _split(zip(*iterables, strict=False), chunksize)
+        starts = itertools.count(0, chunksize)
         chunk_fn = EachRow(fn, function_name(fn))
-        return _flatten(self._map(chunk_fn, [chunks], timeout, kwargs, progress=progress, auto_chunk=False))
+        return _flatten(
+            self._map(chunk_fn, [starts, chunks], timeout, kwargs, progress=progress, auto_chunk=False)
+        )
 
     def _map(
         self,
@@ -337,10 +339,7 @@ def _iter_results(
 
 
 def _split(rows: Iterator[tuple[Any, ...]], size: int) -> Iterator[Sequence[tuple[Any, ...]]]:
-    """Yield chunks for `EachRow`. A ``UserList`` can carry the first index, and 0.4.0 can still unpickle it."""
-    starts = itertools.count(0, size)
-    while chunk := UserList(itertools.islice(rows, size)):
-        vars(chunk)["start"] = next(starts)
+    while chunk := list(itertools.islice(rows, size)):
         yield chunk
 
 

@@ -106,7 +106,7 @@ def encode_submission(submission: m.Submission) -> pb.Submission:
 def validate_submission(submission: m.Submission) -> None:
     """Raise InvalidRequest for a name or placeholder that the cluster would accept, but that is probably a mistake."""
     array, name = submission.array, submission.name
-    if name and not (array and array.reused):  # resumed work keeps the name that an older client accepted
+    if name:
         validate_name(name, array)
     if not submission.literal_braces:
         validate_separators(submission.args)

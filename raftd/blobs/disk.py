@@ -42,7 +42,6 @@ from raftd.base.stall_detection import record_progress
 from raftd.blobs.download import Download
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
-    BlobCorrupt,
     BlobUnreadable,
     ContentMismatch,
     check_content,
@@ -501,9 +500,8 @@ class DiskBlobs:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
         for directory in (self._pinned_dir, self._cache_dir, self._temp_dir, self._quarantine_dir):
             directory.mkdir(exist_ok=True, mode=0o700)
-        for leftover in self._temp_dir.iterdir():
+        for leftover in (*self._temp_dir.iterdir(), *self._quarantine_dir.iterdir()):
             leftover.unlink()
-        self._empty_quarantine()
         sync_directory(path.parent)
         sync_directory(path)
         # An earlier process may have crashed before syncing this directory, in which case a power failure could still
@@ -529,24 +527,6 @@ class DiskBlobs:
                 (self._cache_dir / digest).unlink()
             self._update_index(digest, info)
         self._evict(self._cache_limit_bytes)
-
-    def _empty_quarantine(self) -> None:
-        """Delete corrupt and replaced files, and pin the rest: 0.4.0 also quarantined files after a read error."""
-        replaced = set(os.listdir(self._pinned_dir))
-        for file in self._quarantine_dir.iterdir():
-            if file.name in replaced or self._is_corrupt(file):
-                file.unlink()
-                continue
-            with suppress(FileNotFoundError):  # a cached copy is newer, and has never failed
-                os.replace(self._cache_dir / file.name, file)
-            os.replace(file, self._pinned_dir / file.name)
-
-    def _is_corrupt(self, file: Path) -> bool:
-        try:
-            Download(self._open_file(file), file.name).close()
-        except (OSError, BlobNotFound) as error:
-            return isinstance(error, BlobCorrupt)
-        return False
 
     def _touch(self, digest: str, path: Path) -> None:
         with self._lock:

@@ -111,7 +111,7 @@ class Download:
 
 def open_offline(path: Path, digest: str) -> Download | None:
     """Open a blob read-only in a stopped node's ``blobs`` directory. Return None if there is no intact file."""
-    for subdir in ("pinned", "cache", "quarantine"):
+    for subdir in ("pinned", "cache"):
         try:
             return Download(FileIO(path / subdir / digest, "rb"), digest)
         except (OSError, BlobNotFound):

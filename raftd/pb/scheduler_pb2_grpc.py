@@ -330,7 +330,7 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Stack(self, request, context):
-        """Returns a running task's Python stacks without stopping it. Nodes running 0.4.0 do not implement this.
+        """Returns a running task's Python stacks without stopping it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -62,7 +62,7 @@ class SchedulerStub:
     Signal: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SignalRequest, _scheduler_pb2.SignalResponse]
     """Sends a signal to a task's process. Fails with `not_running` unless the task is running."""
     Stack: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StackRequest, _scheduler_pb2.StackResponse]
-    """Returns a running task's Python stacks without stopping it. Nodes running 0.4.0 do not implement this."""
+    """Returns a running task's Python stacks without stopping it."""
     EndInterpreters: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.EndInterpretersRequest, _scheduler_pb2.EndInterpretersResponse]
     """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited."""
     StoreLogs: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StoreLogsRequest, _scheduler_pb2.StoreLogsResponse]
@@ -259,7 +259,7 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         request: _scheduler_pb2.StackRequest,
         context: _aio.ServicerContext[_scheduler_pb2.StackRequest, _abc.Awaitable[_scheduler_pb2.StackResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.StackResponse]:
-        """Returns a running task's Python stacks without stopping it. Nodes running 0.4.0 do not implement this."""
+        """Returns a running task's Python stacks without stopping it."""
 
     @_abc_1.abstractmethod
     def EndInterpreters(

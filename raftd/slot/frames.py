@@ -261,7 +261,7 @@ class ProcessExited(Frame, tag=22):
 
 
 class OutputPipes(Frame, tag=23):
-    """Carries a new interpreter's stdout, stderr and (after 0.4.0) dump file descriptors as ancillary data."""
+    """Carries a new interpreter's stdout, stderr and dump file descriptors as ancillary data."""
 
     kind: str
     program: str

@@ -17,7 +17,7 @@ MAX_ECHOES = 5_000
 _ECHO_PREFIX_BYTES = 200
 
 MARK = pickle.PROTO + b"\x05" + pickle.NEWTRUE + pickle.POP + pickle.BINBYTES
-"""Differs from ``call_warnings.MARK``, so that a 0.4.0 client that resumes a named map skips the prefix."""
+"""The prefix of a result with output. It differs from ``call_warnings.MARK``, which may follow."""
 
 
 class CallOutput(Struct, array_like=True):

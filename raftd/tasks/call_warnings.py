@@ -1,8 +1,8 @@
 """Forwarding of Python warnings from an interpreter to the submitting program.
 
 Warnings piggyback on the next result or exception, and the caller reissues them under its own filters. They are sent as
-plain strings, so forwarding cannot cause a pickling or import error. The versions of newly imported packages follow
-in a second pickle, which 0.4.0 clients never read.
+plain strings, so forwarding cannot cause a pickling or import error. The versions of newly imported packages travel
+with them.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def add_to(result: bytes) -> bytes:
     report = IMPORTS.poll()
     if not _pending and not report:
         return result
-    data = pickle.dumps({record: _pending.pop(record) for record in list(_pending)}) + pickle.dumps(report)
+    data = pickle.dumps(({record: _pending.pop(record) for record in list(_pending)}, report))
     # Invalidate Python's warning registries, since the caller's filters may differ for the next call.
     with warnings.catch_warnings():
         pass
@@ -120,7 +120,9 @@ def issue(result: bytes) -> PackageReport | None:
         return None
     stream = io.BytesIO(result)
     stream.seek(len(MARK) + 4)
-    for record, module in pickle.load(stream).items():
+    report: PackageReport | None
+    records, report = pickle.load(stream)
+    for record, module in records.items():
         # Python's registry is not enough: any ``catch_warnings`` in a library resets it.
         filters, snapshot = _issued.get(record, (None, []))
         text, mro, filename, lineno = record
@@ -131,7 +133,7 @@ def issue(result: bytes) -> PackageReport | None:
             _issued[record] = warnings.filters, list(warnings.filters)
             if module == _ONCE:
                 _issued_subjects.add(filename)
-    return None if result.startswith(pickle.POP, stream.tell()) else pickle.load(stream)  # 0.4.0 sends none
+    return report
 
 
 def _resolve_category(mro: tuple[tuple[str, str], ...]) -> type[Warning]:

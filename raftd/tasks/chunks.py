@@ -32,17 +32,14 @@ class EachRow:
         self._function = function
         self.__name__ = name
 
-    def __call__(self, rows: Any) -> list[Any]:
-        """Call the function with each argument tuple and return the results.
-
-        `rows` is a ``UserList`` whose ``start`` is the first row's index in the map. 0.4.0 sends a plain list.
-        """
-        if not hasattr(rows, "start") or sys.byteorder != "little":
+    def __call__(self, start: int, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
+        """Call the function with each argument tuple and return the results. `start` is the first one's map index."""
+        if sys.byteorder != "little":
             return [self._function(*row) for row in rows]
         # Calls can be so short that `encode_item` would dominate, so store the little-endian tag as a native integer.
         tag = locations.running_item.cast("Q")
         results = []
-        for index, row in enumerate(rows.data, rows.start):  # a UserList itself iterates slowly
+        for index, row in enumerate(rows, start):
             tag[0] = index
             try:
                 results.append(self._function(*row))
@@ -104,8 +101,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
         # A child forked by the function must not run the remaining calls.
         if should_stop or size_bytes > RESULTS_BYTES or os.getpid() != pid:
             break
-    if hasattr(context := current_context(), "_call_outcomes"):  # absent in a 0.4.0 interpreter
-        context._call_outcomes = tuple([succeeded for succeeded, _ in outcomes])
+    current_context()._call_outcomes = tuple([succeeded for succeeded, _ in outcomes])
     return outcomes, time.monotonic() - start_s
 
 

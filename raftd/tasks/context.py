@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from io import RawIOBase
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -138,7 +139,7 @@ class TaskContext:
         self.cancelled = False
         self.blobs = Blobs(link)
         self._link = link
-        self._open_cached: Callable[..., object] | None = None  # an interpreter's `InputCache.open`
+        self._open_cached: Callable[..., RawIOBase] | None = None  # an interpreter's `InputCache.open`
         self._payload = payload
         self._digests = files or {}
         self._files: TaskFiles | None = None

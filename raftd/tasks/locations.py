@@ -1,6 +1,6 @@
 """Where a call is: its item in a ``map``, and its source line.
 
-The client appends an *item tag* to each call's pickled arguments, where unpickling (and thus 0.4.0) ignores it. The
+The client appends an *item tag* to each call's pickled arguments, where unpickling ignores it. The
 interpreter copies the tag to memory that it shares with raftd. If the attempt is stopped or crashes, raftd appends the
 location to its reason.
 """

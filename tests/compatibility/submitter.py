@@ -65,7 +65,7 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
         "future": parts.pickle_call(abs, (pickling.FutureValue(0),), {}).with_values([-3]).payload(),
         "single": function.passed_to(chunks.run_single, arguments).payload(),
         "chunk": function.passed_to(chunks.run_chunk, [arguments]).payload(),
-        "chunksize": pickling.dump_call(chunks.EachRow(abs, "abs"), ([(-1,), (-2,)],), {}),
+        "chunksize": pickling.dump_call(chunks.EachRow(abs, "abs"), (0, [(-1,), (-2,)]), {}),
         "named map": map_payload,
         "parts": parts.PickledCall([whole[:9], whole[9:]], {}, len(whole)).payload(),
         "joblib": pickling.dump_call(memmaps.joblib_batch, (functools.partial(abs, -8), False), {}),

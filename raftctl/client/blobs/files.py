@@ -26,6 +26,7 @@ from raftd.tasks.files import (
     TASK_DIR,
     archive_entries,
     check_name,
+    expand_pattern,
     iter_files,
     pack,
     reject_special_file,
@@ -258,9 +259,6 @@ def _expand_paths(paths: _Paths, array: ArrayRange | None) -> Iterator[tuple[int
 
 def glob_paths(pattern: str) -> list[str]:
     """Return the sorted local paths that match a glob pattern, which may contain ``**``."""
-    # Imported lazily: tasks on 0.4.0 nodes load this module with a raftd that does not define the function.
-    from raftd.tasks.files import expand_pattern
-
     return expand_pattern(pattern, Path())
 
 

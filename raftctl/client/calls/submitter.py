@@ -55,7 +55,10 @@ DEFAULT_TEMPLATE = Submission("python", args=(f"{sys.version_info.major}.{sys.ve
 
 def map_items(fn: object, index: int, args: tuple[Any, ...]) -> Sequence[int]:
     """Return the indexes of the items that a map's call covers: several if ``chunksize`` is set."""
-    return range(args[0].start, args[0].start + len(args[0])) if isinstance(fn, EachRow) else (index,)
+    if isinstance(fn, EachRow):
+        start, rows = args
+        return range(start, start + len(rows))
+    return (index,)
 
 
 class CallSubmitter:

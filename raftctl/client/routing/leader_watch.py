@@ -65,7 +65,7 @@ async def wait_for_new_leader(
                         nodes.set_leader(response.leader, leader_address)
                         return
         except errors.RaftdError as error:
-            # Any other error shows that the node is up. It may run an older version without this RPC.
+            # Any other error shows that the node is up.
             report(error if isinstance(error, errors.Unavailable) else None)
             await failover.on_failure(error)
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from msgspec.structs import replace
 
 from raftctl import views
 from raftctl.base.durations import format_duration
@@ -36,7 +35,7 @@ from raftctl.commands.submit.task_options import Detach, Name, Priority
 from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.errors import CliError, UsageError
-from raftd.errors import ExitCode, InvalidRequest, RequestIdConflict
+from raftd.errors import ExitCode, InvalidRequest
 from raftd.tasks.render.frame import FrameSpec, TileRect, parse_frame_args
 
 app = CommandGroup()
@@ -209,10 +208,7 @@ def _default_name(scene: Path) -> str:
 async def _submit(
     options: GlobalOptions, client: AsyncClient, submission: Submission, *, detach: bool
 ) -> Accepted:
-    try:
-        [job] = await send(options, client, submission, show_ids=detach)
-    except RequestIdConflict:  # 0.4.0 submitted the same render without these fields
-        [job] = await send(options, client, replace(submission, name="", files={}), show_ids=detach)
+    [job] = await send(options, client, submission, show_ids=detach)
     if detach:
         messages.warn_accepted([job])
         await messages.warn_unschedulable(options, client, [(submission, job.task_ids[0])])

@@ -138,7 +138,7 @@ async def send(
                 replies += await client.submit_many(batch)
         is_conflict = any(isinstance(reply, errors.RequestIdConflict) for reply in replies)
         if is_conflict and isinstance(workload, Submission) and workload.array is not None:
-            # The same array may have been submitted with or without -d, or by 0.4.0, which never set this flag.
+            # The same array may have been submitted with or without -d.
             variant = replace(workload, complete_output=not workload.complete_output)
             replies = [*await client.submit_many([variant])]
     except asyncio.CancelledError:

@@ -24,7 +24,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.placeholders import has_placeholder, placeholders
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
-from raftd.scheduler.state.resources import check_needs
+from raftd.scheduler.state.resources import check_max_running, check_needs
 from raftd.scheduler.state.sizes import input_sizes, values_bytes
 
 T = TypeVar("T")
@@ -303,10 +303,8 @@ def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
             f"array indexes must be ascending, from 0 to {MAX_ARRAY_INDEX}",
             "FIRST-LAST, such as 0-63",
         )
-    if not 0 <= array.max_running <= MAX_ARRAY_INDEX:
-        return Rejection(
-            "invalid_request", f"max_running must be 0 to {MAX_ARRAY_INDEX}, not {array.max_running}"
-        )
+    if rejection := validate_with(check_max_running, array.max_running):
+        return rejection
     rejection = validate_max_failures(array.max_failures) or _validate_parameters(array)
     rejection = rejection or _validate_expansion(array, spec, settings)
     return rejection or _validate_items(min(array.size, settings.max_array), spec)

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.disk import DiskBlobs
-from raftd.blobs.download import open_offline
 from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.errors import BlobNotFound, DiskFull, InvalidChange, StorageError
 from raftd.leader.blob_repair import RepairPass
@@ -186,26 +185,6 @@ def test_a_failed_stat_at_startup_deletes_nothing(tmp_path: Path) -> None:
         fail_stat(monkeypatch, digest)
         with pytest.raises(StorageError):
             DiskBlobs(tmp_path)
-    assert DiskBlobs(tmp_path).path(digest).read_bytes() == LARGE
-
-
-@pytest.mark.parametrize("is_unreadable", [False, True])
-def test_intact_files_that_0_4_0_quarantined_are_recovered(tmp_path: Path, is_unreadable: bool) -> None:
-    intact, corrupt = compute_ref(LARGE).digest, compute_ref(b"right").digest
-    (tmp_path / "quarantine").mkdir()
-    (tmp_path / "quarantine" / intact).write_bytes(LARGE)
-    (tmp_path / "quarantine" / corrupt).write_bytes(b"wrong")
-    assert open_offline(tmp_path, intact) is not None
-    local_blobs(tmp_path, is_unreadable=lambda: is_unreadable)
-    assert len(files(tmp_path)) == (2 if is_unreadable else 1)
-    assert DiskBlobs(tmp_path).path(intact) == tmp_path / "pinned" / intact
-
-
-@pytest.mark.parametrize("pinned", [False, True])
-def test_a_quarantined_file_does_not_overwrite_its_replacement(tmp_path: Path, pinned: bool) -> None:
-    digest = DiskBlobs(tmp_path).put(LARGE, pinned=pinned).digest
-    (tmp_path / "quarantine" / digest).write_bytes(b"wrong")
-    local_blobs(tmp_path, is_unreadable=lambda: True)
     assert DiskBlobs(tmp_path).path(digest).read_bytes() == LARGE
 
 

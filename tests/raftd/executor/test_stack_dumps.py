@@ -7,7 +7,6 @@ import pickle
 import re
 import signal
 import threading
-from collections import UserList
 from functools import partial
 from pathlib import Path
 
@@ -126,9 +125,8 @@ async def test_a_task_that_cannot_dump_keeps_running(tmp_path: Path) -> None:
 
 
 async def test_a_crash_names_its_item_with_an_explicit_chunksize(tmp_path: Path) -> None:
-    rows = UserList([(0,), (3,), (0,)])
-    vars(rows)["start"] = 300
-    payload = cloudpickle.dumps((EachRow(lambda code: code and os._exit(code), "exit"), (rows,), {}))
+    rows = [(0,), (3,), (0,)]
+    payload = cloudpickle.dumps((EachRow(lambda code: code and os._exit(code), "exit"), (300, rows), {}))
     async with Rig(tmp_path, kinds=("python",)) as rig:
         rig.leader.start(assignment(1, "python", PYTHON_VERSION, payload=payload))
         end = await rig.leader.wait_for_end(token(1))

@@ -1,7 +1,6 @@
 """Tests for the warning about package version mismatches."""
 
 import os
-import pickle
 import subprocess
 import sys
 import warnings
@@ -117,10 +116,3 @@ async def test_an_import_inside_a_call_is_reported_once_and_hidden_from_old_clie
     assert report is not None
     assert report[0]["inner"] == ("inner", "1")
     assert call_warnings.issue(second) is None
-    assert pickle.loads(first[len(call_warnings.MARK) + 4 :]) == {}  # the warnings that 0.4.0 reads
-
-
-def test_a_result_from_an_old_node_has_no_report() -> None:
-    data = pickle.dumps({})
-    result = call_warnings.MARK + len(data).to_bytes(4, "little") + data + pickle.POP + pickle.dumps(1)
-    assert call_warnings.issue(result) is None

@@ -81,7 +81,7 @@ def reactions() -> dict[str, Callable[[], object]]:
         "default action": partial(handles, signal.SIG_DFL),
         "close descriptors": closes,
         "automatic chunk": partial(run_chunk, lambda: (returns, (), {}), [cloudpickle.dumps(())]),
-        "explicit chunk": partial(EachRow(lambda step: step(), "steps"), [(int,), (returns,), (int,)]),
+        "explicit chunk": partial(EachRow(lambda step: step(), "steps"), 0, [(int,), (returns,), (int,)]),
     }
 
 

@@ -57,7 +57,3 @@ __all__ = [
     "Settings", "SparseRecord", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value", "encode",
     "encoded_bytes",
 ]  # fmt: skip
-
-# The SDK exposes these classes, so users can pickle them. Pickles must name a module that 0.4.0 can import.
-for _cls in (ArraySpec, Backoff, BlobRef, FencingToken, Parameter, ReusedTask, Value):
-    _cls.__module__ = __name__

@@ -149,12 +149,6 @@ def test_a_detached_job_references_its_scene(shell: Shell, cluster: ThreadedClus
     assert shell("blob", "list", "--unused", "-o", "json").value == []
 
 
-def test_request_id_resumes_an_unnamed_job_as_submitted_by_0_4_0(shell: Shell) -> None:
-    shell(*RENDER, "-d")
-    assert shell(*RENDER, "-d", "--name", "a.xml", "-q").out == "j1\n"
-    assert shell(*RENDER, "-d", "--seed", "9").code != 0
-
-
 def test_preview_labels_follow_a_takeover(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

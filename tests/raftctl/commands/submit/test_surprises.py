@@ -119,7 +119,7 @@ def test_info_shows_the_shell(
 def test_the_shell_does_not_affect_deduplication(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for login in ("/bin/sh", "/bin/bash", "/bin/zsh"):  # with sh, the request equals that of 0.4.0
+    for login in ("/bin/sh", "/bin/bash", "/bin/zsh"):
         monkeypatch.setenv("SHELL", login)
         assert shell("run", "-d", "--request-id", "once", "date | cat").code == 0
     assert list(cluster.tasks) == ["t1"]
