@@ -169,8 +169,7 @@ class _Packer:
             elif element.tag == "alias" and (target := self._get(element, "id")) in self._objects:
                 self._objects[self._get(element, "as")] = self._objects[target]
             elif element.tag == "include":
-                # Without a <path>, keep the order of 0.4.0, so that existing scenes keep their bundles.
-                inner_paths = (document.parent, *paths) if paths else ()
+                inner_paths = (document.parent, *paths)
                 source = self._resolve(element, "filename", document, inner_paths)
                 if (source, inner_paths) not in self._includes:
                     self._scan(included := _parse(source), source, inner_paths, depth + 1)
@@ -186,7 +185,7 @@ class _Packer:
     def _resolve(self, element: ET.Element, attribute: str, document: Path, paths: _SearchPath) -> Path:
         name = self._get(element, attribute)
         kind, exists = ("directory", Path.is_dir) if element.tag == "path" else ("file", Path.is_file)
-        for directory in (*paths, self._scene.parent, document.parent, Path()):
+        for directory in (*paths, self._scene.parent, Path(), document.parent):
             if exists(directory / name):
                 return directory / name
         raise BundleError(f"{document}: {kind} not found: {name}")

@@ -42,7 +42,7 @@ def write_scene(directory: Path, body: str, part: str = "") -> Path:
         (A + PART, SPECTRUM, "scene"),
         (A + INCLUDE, "", "scene"),
         (A + PART, INCLUDE, "scene/parts"),
-        (PART, INCLUDE, "scene"),  # as in 0.4.0; all other cases are as in Mitsuba 3.9
+        (PART, INCLUDE, "scene/parts"),
         (PART + A, MESH, "scene/a"),
         (PART + MESH, A, "scene"),
         (PART + '<path value="$dir"/>' + MESH, '<default name="dir" value="b"/>', "scene/b"),
