@@ -29,7 +29,7 @@ from raftctl.cluster.start_errors import RETRY_HINT, HostsFailed, NodesFailed, N
 from raftctl.cluster.startup import Stage, StartResult, Startup
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
+from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, LegacyCluster
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.discovery.locks import LockTimeout, lock_cluster
 from raftctl.discovery.process import ProcessState
@@ -79,6 +79,8 @@ class Launcher:
         """
         async with self._lock():
             record = self.directory.read()
+            if record is not None and record.is_legacy:
+                raise LegacyCluster(record)
             if record is not None and record.complete and (not record.uses_ssh or self.directory.ssh_nodes()):
                 overrides.check_matches(record)
                 return await self._start(record, record.names, Stage.READY if wait else Stage.LAUNCHED)

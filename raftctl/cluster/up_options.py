@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from raftctl.base.text import pluralize
 from raftctl.cluster.join_files import Backup
-from raftctl.discovery.cluster_files import LegacyCluster
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
 from raftd.base.bounded_read import decode, read_small
@@ -110,14 +109,12 @@ class UpOptions:
                 raise UsageError(f"{option} is only for local clusters", hint)
 
     def check_matches(self, record: ClusterRecord) -> None:
-        """Raise CliError (exit code 6) if an existing cluster conflicts with these options, or OldCluster."""
+        """Raise CliError (exit code 6) if an existing cluster conflicts with these options."""
         current, members, workers = record.options, len(record.members), len(record.workers)
         problem, hint = "", "raftctl node add, or raftctl node remove NODE"
         new_cluster = f"choose another NAME, or raftctl cluster down {record.name}"
         if self.backup is not None:
             problem, hint = "but --from requires a new cluster", "choose another NAME for the new cluster"
-        elif record.is_legacy:
-            raise LegacyCluster(record)
         elif self.hosts and (diff := _placements(self.hosts) ^ _placements(record.nodes)):
             problem = f"and differs in {', '.join(sorted({ssh or 'this machine' for ssh, *_ in diff}))}"
             hint = f"raftctl cluster start {record.name}; to change its nodes: {hint}"

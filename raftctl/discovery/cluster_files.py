@@ -27,7 +27,7 @@ from raftctl.base.durations import format_iso
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_record import FORMAT, LEGACY_FORMAT, ClusterRecord, HexId, NodeRecord
+from raftctl.discovery.cluster_record import LEGACY_FORMAT, ClusterRecord, HexId, NodeRecord
 from raftctl.discovery.endpoints import (
     NO_FILES,
     RUNNING_ON,
@@ -52,8 +52,10 @@ from raftctl.discovery.process import (
 )
 from raftctl.discovery.target import Target, state_home
 from raftctl.errors import CliError
+from raftd import __version__
 from raftd.base import last_error
 from raftd.base.bounded_read import decode, read_small
+from raftd.base.formats import BASE_FORMAT
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode, Remedy
 from raftd.security import join_file
@@ -79,8 +81,9 @@ class LegacyCluster(CliError):
 
     def __init__(self, record: ClusterRecord) -> None:
         super().__init__(
-            f"cluster {record.name!r} was created by version 0.3.0, which is no longer supported",
-            f"finish its work with 0.3.0, or delete it and its tasks: raftctl cluster down {record.name}",
+            f"cluster {record.name!r} is too old for raftctl {__version__}: it requires version 0.5.0",
+            "finish its work with 0.5.0, and start a second cluster: raftctl cluster up NAME. "
+            f"To delete it and its tasks: raftctl cluster down {record.name}",
         )
 
 
@@ -268,9 +271,12 @@ class ClusterDirectory:
             return None
         try:
             document = decode(text, dict[str, Any])
-            if document["format"] not in (LEGACY_FORMAT, FORMAT):
-                self._raise_corrupt(
-                    f"has format {document['format']!r:.20}, but this raftctl reads format {FORMAT}"
+            if document["format"] not in (LEGACY_FORMAT, BASE_FORMAT):
+                raise CorruptState(
+                    f"{self._record_file} has format {document['format']!r:.20}, "
+                    f"but raftctl {__version__} reads format {BASE_FORMAT}",
+                    "use the version that created the cluster. "
+                    f"To delete it and its tasks: raftctl cluster down {self.name} --purge",
                 )
             return decode(text, ClusterRecord, strict=False)
         except ValueError as error:

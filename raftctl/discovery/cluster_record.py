@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from raftctl.base.record import Record
 from raftctl.errors import CliError
+from raftd.base.formats import BASE_FORMAT
 from raftd.errors import ExitCode
 
-FORMAT: Final = 4
-LEGACY_FORMAT: Final = 3
-"""The format written by 0.3.0. Such clusters can only be listed, stopped and deleted."""
+LEGACY_FORMAT: Final = 4
+"""The ``cluster.json`` format of 0.5.0. Such clusters can only be listed, stopped and deleted."""
 HOST: Final = "127.0.0.1"
 
 DEFAULT_ALLOW: Final = ("python", "shell")
@@ -90,7 +90,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
         complete: whether bootstrap finished. An incomplete cluster has never served a client and is safe to delete.
         numbers_given: the highest member name suffix ever assigned (5 for ``n5``), so that names are not reused.
         worker_numbers_given: likewise for worker names such as ``w5``.
-        format: the on-disk format version.
+        format: see `raftd.base.formats`.
     """
 
     name: str
@@ -101,7 +101,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
     complete: bool
     numbers_given: int = 0
     worker_numbers_given: int = 0
-    format: int = FORMAT
+    format: int = BASE_FORMAT
 
     def node(self, name: str) -> NodeRecord:
         """Look up a node by name. Raises CliError (exit code 3) if it is unknown."""
@@ -120,7 +120,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
 
     @property
     def is_legacy(self) -> bool:
-        """Whether the cluster was created by 0.3.0 (see `LegacyCluster`)."""
+        """Whether the cluster requires version 0.5.0 (see `LegacyCluster`)."""
         return self.format == LEGACY_FORMAT
 
     @property

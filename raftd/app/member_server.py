@@ -121,7 +121,6 @@ class MemberServer:
         )
         node = RaftNode(loop, client)
         peer_blobs = GrpcPeerBlobs(common.client, members.remote_by_name)
-        common.blobs.cluster_format = lambda: self._machine.state.format
         catalog = AppliedDirectory(self._machine, members, node)
         return MemberContext(
             config=config,

@@ -263,10 +263,13 @@ def check_replaceable(path: Path, cluster_id: str, hint: str) -> None:
         return
     problem = "is not a backup"
     if path.is_file():  # reading a pipe would block
-        with suppress(StorageError, UnknownFormat), closing(read_backup(path)) as members:
-            if decode_manifest(path, next(members)).cluster_id == cluster_id:
-                return
-            problem = "is a backup of another cluster"
+        try:
+            with suppress(StorageError), closing(read_backup(path)) as members:
+                if decode_manifest(path, next(members)).cluster_id == cluster_id:
+                    return
+                problem = "is a backup of another cluster"
+        except UnknownFormat:
+            problem = "is a backup from an incompatible version"
     raise Rejected(f"{path} already exists and {problem}", hint=hint)
 
 

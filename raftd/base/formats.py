@@ -6,21 +6,23 @@ record the raftd version that wrote them, so that a mismatch error can name both
 
 from __future__ import annotations
 
+import re
+
 from raftd import __version__
 from raftd.errors import UnknownFormat
 
-BASE_FORMAT = 6
+BASE_FORMAT = 8
 """The oldest readable format. Every compatible node supports it, so it is used for new clusters, data directories,
 backups and join files. It does not change when ``FORMAT`` is bumped.
 """
 
-FORMAT = 7
+FORMAT = 8
 """The newest readable format. The cluster switches to it once all nodes support it."""
 
 
 def release_number(version: str) -> int:
-    """Encode a version as an integer for log entries: 10203 for both "1.2.3" and "1.2.3.dev0"."""
-    major, minor, patch = version.split(".")[:3]
+    """Encode a version as an integer for log entries: 10203 for "1.2.3", "1.2.3rc1" and "1.2.3.dev0"."""
+    major, minor, patch = re.findall(r"\d+", version)[:3]
     return 10_000 * int(major) + 100 * int(minor) + int(patch)
 
 
@@ -31,7 +33,8 @@ def release_name(release: int) -> str:
 
 RELEASE = release_number(__version__)
 
-TOO_OLD_HINT = "finish that work with the old version, and start a new cluster with this one"
+_LAST_READERS = {6: "0.5.0", 7: "0.5.0"}
+"""The last version that reads each retired format. The version that created a store may no longer open it."""
 
 
 def check_format(subject: str, format_version: int, version: str) -> None:
@@ -46,9 +49,11 @@ def check_format(subject: str, format_version: int, version: str) -> None:
         UnknownFormat: the format is too old or too new.
     """
     if format_version < BASE_FORMAT:
-        writer = f"raftd {version}" if version else "an earlier version"
+        reader = _LAST_READERS.get(format_version) or version or "0.3.0 or older"
         raise UnknownFormat(
-            f"{subject} is from {writer}, and too old for raftd {__version__}", hint=TOO_OLD_HINT
+            f"{subject} is too old for raftd {__version__}: it requires raftd {reader}",
+            hint=f"finish that work with version {reader}, and start a new cluster with this one "
+            "(docs/deployment/upgrades.md)",
         )
     if format_version > FORMAT:
         raise UnknownFormat(

@@ -26,7 +26,6 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple, Self, TypeAlias, TypeVar
 
-from raftd.base.formats import BASE_FORMAT
 from raftd.base.frame_size import AdaptiveFrameSize
 from raftd.base.stall_detection import record_progress
 from raftd.blobs.disk import BlobStat, DiskBlobs, Upload
@@ -143,8 +142,6 @@ class LocalBlobs:
     def __init__(self, disk: DiskBlobs, packs: PackStore) -> None:
         self.disk = disk
         self.packs = packs
-        self.cluster_format: Callable[[], int] = lambda: BASE_FORMAT
-        """Returns the active format. A member sets this once it has a state machine."""
         self._scrub_cursor = ""
         """The digest of the most recently scrubbed file."""
         self._scrub_debt_bytes = 0
@@ -218,11 +215,10 @@ class LocalBlobs:
     async def write(self, blobs: Sequence[Blob], *, pinned: bool = True) -> None:
         """Persist the blobs that are only in memory. Pinned ones share one fsync."""
         contents = {ref.digest: data for ref, data in blobs if data is not None}
-        # In format 6 this node may be downgraded to 0.4.0, which recovers only small blobs from a pack.
-        limit_bytes = PACKED_BLOB_BYTES if self.cluster_format() >= 7 else SMALL_BLOB_BYTES
-        for digest in [digest for digest, data in contents.items() if not pinned or len(data) > limit_bytes]:
-            await asyncio.to_thread(self.disk.put, contents.pop(digest), pinned=pinned)
-        if contents:
+        if not pinned:
+            for data in contents.values():
+                await asyncio.to_thread(self.disk.put, data, pinned=False)
+        elif contents:
             await asyncio.to_thread(self.packs.put, contents)
 
     async def pin(self, blobs: Sequence[Blob]) -> None:

@@ -120,8 +120,8 @@ def issue(result: bytes) -> PackageReport | None:
         return None
     stream = io.BytesIO(result)
     stream.seek(len(MARK) + 4)
-    report: PackageReport | None
-    records, report = pickle.load(stream)
+    prefix: tuple[dict[_Record, str], PackageReport | None] = pickle.load(stream)
+    records, report = prefix
     for record, module in records.items():
         # Python's registry is not enough: any ``catch_warnings`` in a library resets it.
         filters, snapshot = _issued.get(record, (None, []))

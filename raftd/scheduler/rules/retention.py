@@ -46,13 +46,12 @@ def enforce_retention(state: State, command_count: int, created_count: int) -> N
 
 def _evict_expired(state: State, budget: int) -> int:
     """Evict tasks past the age limit, and return the remaining budget."""
-    by_job = state.format >= 7  # format 6 ages each task individually
     while budget:
         state.expiry.refresh()  # an eviction can unpin other groups
-        key = state.expiry.queue.first if by_job else state.indexes.oldest_finished
+        key = state.expiry.queue.first
         if key is None or state.cluster_time_ms - key_order(key) <= state.settings.tasks_kept_ms:
             break
-        job = state.expiry.find_job(key_task_id(key)) if by_job else None
+        job = state.expiry.find_job(key_task_id(key))
         if job is None:
             evict_task(state, state.tasks[key_task_id(key)])
             budget -= 1

@@ -114,9 +114,9 @@ def test_a_cluster_of_the_old_version_can_only_be_listed_stopped_and_deleted(
     directory.write_process("n1", node)
     before = fingerprint_tree(directory.path)
     for words in ("up", "start", "restart", "info", "recover --force --into old.backup"):
-        assert "0.3.0" in raftctl(f"cluster {words}", ExitCode.ERROR).err
+        assert "0.5.0" in raftctl(f"cluster {words}", ExitCode.ERROR).err
     for words in ("status", "node start n2", "node add", "kill n1"):
-        assert "0.3.0" in raftctl(words, ExitCode.ERROR).err
+        assert "0.5.0" in raftctl(words, ExitCode.ERROR).err
     assert [row["old_version"] for row in raftctl("cluster list -o json").value] == [True]
     assert (fingerprint_tree(directory.path), is_alive(node)) == (before, True)
     raftctl("cluster stop")

@@ -15,9 +15,10 @@ from msgspec.structs import replace
 from raftctl.cluster import join_files, ports
 from raftctl.discovery import cluster_files, locks
 from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
-from raftctl.discovery.cluster_record import FORMAT, NodeRecord
+from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.discovery.process import ProcessIdentity
 from raftctl.errors import CliError
+from raftd.base.formats import BASE_FORMAT
 from raftd.errors import ExitCode
 from raftd.security import join_file
 from raftd.security.certificates import create_signer
@@ -130,7 +131,7 @@ def test_an_unknown_node_is_refused_with_the_known_names() -> None:
         "\x00\xff",
         "[" * 99_999,
         '{"format": 99}',
-        json.dumps({"format": FORMAT, "nodes": []}),
+        json.dumps({"format": BASE_FORMAT, "nodes": []}),
     ],
 )
 def test_the_error_for_a_damaged_record_suggests_purge(directory: ClusterDirectory, text: str) -> None:

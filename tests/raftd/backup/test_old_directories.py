@@ -9,7 +9,7 @@ import pytest
 
 from raftd.backup import recover
 from raftd.base.filesystem import RealFileSystem
-from raftd.base.formats import BASE_FORMAT, TOO_OLD_HINT
+from raftd.base.formats import BASE_FORMAT
 from raftd.errors import UnknownFormat
 from raftd.storage.directory import LOCK_FILE, DataDirectory, WorkerDirectory
 from raftd.storage.identity import Identity, write_identity
@@ -29,11 +29,10 @@ from tests.support.old_versions import fingerprint_tree
 def test_an_old_directory_is_refused(use: Callable[[Path], object], tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftd.storage.identity.BASE_FORMAT", BASE_FORMAT - 1)
-        patch.setattr("raftd.storage.identity.__version__", "0.3.0")
+        patch.setattr("raftd.storage.identity.__version__", "0.4.0")
         write_identity(RealFileSystem(), str(tmp_path), Identity(1, 1, "n1"))
     (tmp_path / LOCK_FILE).write_text("1")
     before = fingerprint_tree(tmp_path)
-    with pytest.raises(UnknownFormat, match=r"raftd 0\.3\.0") as refused:
+    with pytest.raises(UnknownFormat, match=r"raftd 0\.5\.0"):
         use(tmp_path)
-    assert refused.value.hint == TOO_OLD_HINT
     assert fingerprint_tree(tmp_path) == before

@@ -20,7 +20,6 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from raftd.base.filesystem import RealFileSystem
-from raftd.base.formats import FORMAT
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
 from raftd.blobs.local import Chunk, LocalBlobs
@@ -89,7 +88,6 @@ class FakeNetwork:
 
     def __init__(self, path: Path, names: Iterable[str], *, clock_ms: Callable[[], int] = lambda: 0) -> None:
         self._path = path
-        self.format = FORMAT
         self.full: set[str] = set()
         """Nodes whose disk is full."""
         self.unreadable: set[str] = set()
@@ -120,7 +118,6 @@ class FakeNetwork:
             sync=partial(self._sync, name),
             clock_ms=self._clock_ms,
         )
-        self.nodes[name].cluster_format = lambda: self.format
 
     def _is_full(self, name: str) -> bool:
         return name in self.full

@@ -248,25 +248,21 @@ async def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:
         assert await cluster.blobs[reader].read([ref.digest]) == {ref.digest: b"old"}
 
 
-@pytest.mark.parametrize(("cluster_format", "sync_count"), [(6, 0), (7, 3)])
-async def test_medium_blobs_are_packed_only_from_format_7(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster_format: int, sync_count: int
-) -> None:
+async def test_medium_blobs_are_packed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[RealFile] = []
     monkeypatch.setattr(RealFile, "sync", lambda file: synced.append(file))  # noqa: PLW0108  # binds `file`
     cluster, data = BlobCluster(tmp_path), bytes(PACKED_BLOB_BYTES)
-    cluster.network.format = cluster_format
     holders = await cluster.store(data)
-    assert (len(cluster.network.pushes), len(synced)) == (2, sync_count)
+    assert (len(cluster.network.pushes), len(synced)) == (2, 3)
     for name in holders:
         cluster.network.start(name)
         local = cluster.network.nodes[name]
         assert await local.load([compute_ref(data).digest]) == [(compute_ref(data), data)]
-        assert bool(local.disk.list()) == (cluster_format == 6)
+        assert not local.disk.list()
 
 
 async def test_medium_blobs_are_sent_in_frames(tmp_path: Path) -> None:
-    """A slow link must show progress, and 0.4.0 expects such a blob to be alone in its group."""
+    """A slow link must show progress."""
     cluster, data = BlobCluster(tmp_path), bytes(SMALL_BLOB_BYTES + 1)
     local = cluster.network.nodes["n1"]
     assert len([chunk async for chunk in local.send([await local.ingest(data)], "n2")]) > 1
@@ -280,13 +276,3 @@ async def test_bulk_reads_skip_remote_medium_blobs(tmp_path: Path) -> None:
     await cluster.store(data)
     assert await cluster.blobs["n1"].read([digest]) == {digest: data}
     assert not await cluster.blobs["w1"].read([digest])
-
-
-async def test_verifying_a_format_6_replica_does_not_duplicate_it(tmp_path: Path) -> None:
-    cluster, data = BlobCluster(tmp_path), bytes(PACKED_BLOB_BYTES)
-    cluster.network.format = 6
-    await cluster.store(data)
-    cluster.network.format = 7
-    local = cluster.network.nodes["n1"]
-    assert await local.pin_intact([compute_ref(data)]) == [compute_ref(data)]
-    assert local.usage() == (1, len(data))

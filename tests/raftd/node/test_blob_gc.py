@@ -180,16 +180,6 @@ async def test_a_cached_file_does_not_hide_the_loss_of_a_packed_replica(tmp_path
     assert cluster.network.holders(MEDIUM) == set(NAMES)
 
 
-async def test_a_blob_stored_in_both_formats_is_deleted_completely(tmp_path: Path) -> None:
-    cluster = GcCluster(tmp_path)
-    for cluster_format in (6, 7):
-        cluster.network.format = cluster_format
-        await cluster.put(MEDIUM)
-    cluster.end_retention()
-    await cluster.clean("n1")
-    assert cluster.network.nodes["n1"].usage() == (0, 0)
-
-
 async def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) -> None:
     cluster, blobs = GcCluster(tmp_path), [b"%d" % number for number in range(20)]
     for data in blobs:

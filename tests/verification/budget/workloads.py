@@ -166,7 +166,7 @@ class Workloads:
 
 def _delayed_submission(number: int) -> Submission:
     """Return a task that is committed but never starts during the run."""
-    return Submission("sleep", (str(number),), delay_ms=3_600_000)
+    return Submission("sleep", (str(number),), delay=3600)
 
 
 def main() -> None:

@@ -118,7 +118,6 @@ class NodeBlobs:
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
         self.local = host.machine.blob_disk.open()
-        self.local.cluster_format = lambda: host.state_machine.state.format
         directory = AppliedDirectory(host.state_machine, host.members, host.node)
         self.cluster = ClusterBlobs(
             host.name, self.local, self, directory, self._record_blob, self._drop_replicas, TIMEOUTS

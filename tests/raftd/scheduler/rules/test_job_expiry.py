@@ -3,7 +3,7 @@
 import pytest
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.state.commands import GraphTask, Purge, UseFormat
+from raftd.scheduler.state.commands import GraphTask, Purge
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
@@ -97,13 +97,12 @@ def test_an_early_retry_lives_as_long_as_the_job_it_counts_in(max_array: int, as
 
 @pytest.mark.parametrize("in_job", [False, True])
 @pytest.mark.parametrize("restart", [False, True])
-def test_a_task_reused_before_the_upgrade_lives_as_long_as_the_new_job(in_job: bool, restart: bool) -> None:
-    world = SchedulerWorld(["n1"], format=6)
+def test_reused_task_lives_as_long_as_the_new_job(in_job: bool, restart: bool) -> None:
+    world = SchedulerWorld(["n1"])
     world.run(world.submit_array(1).first_task_id if in_job else world.submit())
     resume(world, 1)
     if restart:
         world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
-    world.do(UseFormat(7))
     assert tasks_after(world, 2 * KEPT_MS) == [1, 2]
     world.run(2)
     assert_expire_together(world, [1, 2])
@@ -126,13 +125,6 @@ def test_the_count_limit_evicts_from_a_running_job_before_a_newer_finished_one()
         world.later(1)
         world.run(task_id)
     assert tasks_after(world, 0) == [3, 4, 5, 6]
-
-
-def test_format_6_counts_from_the_end_of_each_task() -> None:
-    world = SchedulerWorld(["n1"], format=6)
-    world.submit_array(2)
-    world.run(1)
-    assert tasks_after(world, KEPT_MS + 1) == [2]
 
 
 def test_a_job_that_lost_tasks_in_a_corrupt_backup_still_expires(world: SchedulerWorld) -> None:
