@@ -22,7 +22,7 @@ from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed
 
 log = logging.getLogger(__name__)
 
-STORE_LOGS = "/raftd.v1.Scheduler/StoreLogs"
+STORE_LOGS = "/raftd.v2.Scheduler/StoreLogs"
 
 POLL_INTERVAL_S = 1.0
 """How often to poll for new output, which is then sent in batches."""

@@ -35,127 +35,127 @@ class AdminStub(object):
             channel: A grpc.Channel.
         """
         self.NodeInfo = channel.unary_unary(
-                '/raftd.v1.Admin/NodeInfo',
+                '/raftd.v2.Admin/NodeInfo',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.NodeInfoRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.NodeInfoResponse.FromString,
                 _registered_method=True)
         self.Members = channel.unary_unary(
-                '/raftd.v1.Admin/Members',
+                '/raftd.v2.Admin/Members',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.MembersRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.MembersResponse.FromString,
                 _registered_method=True)
         self.WatchMembers = channel.unary_stream(
-                '/raftd.v1.Admin/WatchMembers',
+                '/raftd.v2.Admin/WatchMembers',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.WatchMembersRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.WatchMembersResponse.FromString,
                 _registered_method=True)
         self.WatchRaft = channel.unary_stream(
-                '/raftd.v1.Admin/WatchRaft',
+                '/raftd.v2.Admin/WatchRaft',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.WatchRaftRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.WatchRaftResponse.FromString,
                 _registered_method=True)
         self.ReadLog = channel.unary_unary(
-                '/raftd.v1.Admin/ReadLog',
+                '/raftd.v2.Admin/ReadLog',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.ReadLogRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.ReadLogResponse.FromString,
                 _registered_method=True)
         self.AddMember = channel.unary_unary(
-                '/raftd.v1.Admin/AddMember',
+                '/raftd.v2.Admin/AddMember',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.AddMemberRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.AddMemberResponse.FromString,
                 _registered_method=True)
         self.PromoteMember = channel.unary_unary(
-                '/raftd.v1.Admin/PromoteMember',
+                '/raftd.v2.Admin/PromoteMember',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.PromoteMemberRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.PromoteMemberResponse.FromString,
                 _registered_method=True)
         self.RemoveMember = channel.unary_unary(
-                '/raftd.v1.Admin/RemoveMember',
+                '/raftd.v2.Admin/RemoveMember',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberResponse.FromString,
                 _registered_method=True)
         self.CheckDeparture = channel.unary_unary(
-                '/raftd.v1.Admin/CheckDeparture',
+                '/raftd.v2.Admin/CheckDeparture',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureResponse.FromString,
                 _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
-                '/raftd.v1.Admin/TransferLeadership',
+                '/raftd.v2.Admin/TransferLeadership',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.TransferLeadershipRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.TransferLeadershipResponse.FromString,
                 _registered_method=True)
         self.TakeSnapshot = channel.unary_unary(
-                '/raftd.v1.Admin/TakeSnapshot',
+                '/raftd.v2.Admin/TakeSnapshot',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.TakeSnapshotRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.TakeSnapshotResponse.FromString,
                 _registered_method=True)
         self.Backup = channel.unary_stream(
-                '/raftd.v1.Admin/Backup',
+                '/raftd.v2.Admin/Backup',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.BackupRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.BackupResponse.FromString,
                 _registered_method=True)
         self.RecordBackup = channel.unary_unary(
-                '/raftd.v1.Admin/RecordBackup',
+                '/raftd.v2.Admin/RecordBackup',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.RecordBackupRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.RecordBackupResponse.FromString,
                 _registered_method=True)
         self.SetEligibility = channel.unary_unary(
-                '/raftd.v1.Admin/SetEligibility',
+                '/raftd.v2.Admin/SetEligibility',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.SetEligibilityRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.SetEligibilityResponse.FromString,
                 _registered_method=True)
         self.SetLabels = channel.unary_unary(
-                '/raftd.v1.Admin/SetLabels',
+                '/raftd.v2.Admin/SetLabels',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.SetLabelsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.SetLabelsResponse.FromString,
                 _registered_method=True)
         self.DeclareDead = channel.unary_unary(
-                '/raftd.v1.Admin/DeclareDead',
+                '/raftd.v2.Admin/DeclareDead',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.DeclareDeadRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.DeclareDeadResponse.FromString,
                 _registered_method=True)
         self.ForgetNode = channel.unary_unary(
-                '/raftd.v1.Admin/ForgetNode',
+                '/raftd.v2.Admin/ForgetNode',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.ForgetNodeRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.ForgetNodeResponse.FromString,
                 _registered_method=True)
         self.GetSettings = channel.unary_unary(
-                '/raftd.v1.Admin/GetSettings',
+                '/raftd.v2.Admin/GetSettings',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.GetSettingsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.GetSettingsResponse.FromString,
                 _registered_method=True)
         self.SetSettings = channel.unary_unary(
-                '/raftd.v1.Admin/SetSettings',
+                '/raftd.v2.Admin/SetSettings',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.SetSettingsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.SetSettingsResponse.FromString,
                 _registered_method=True)
         self.Invite = channel.unary_unary(
-                '/raftd.v1.Admin/Invite',
+                '/raftd.v2.Admin/Invite',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.InviteRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.InviteResponse.FromString,
                 _registered_method=True)
         self.Uninvite = channel.unary_unary(
-                '/raftd.v1.Admin/Uninvite',
+                '/raftd.v2.Admin/Uninvite',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.UninviteRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.UninviteResponse.FromString,
                 _registered_method=True)
         self.GetInvitations = channel.unary_unary(
-                '/raftd.v1.Admin/GetInvitations',
+                '/raftd.v2.Admin/GetInvitations',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsResponse.FromString,
                 _registered_method=True)
         self.RenewKey = channel.unary_unary(
-                '/raftd.v1.Admin/RenewKey',
+                '/raftd.v2.Admin/RenewKey',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.RenewKeyRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.RenewKeyResponse.FromString,
                 _registered_method=True)
         self.UpdateKeys = channel.unary_unary(
-                '/raftd.v1.Admin/UpdateKeys',
+                '/raftd.v2.Admin/UpdateKeys',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysResponse.FromString,
                 _registered_method=True)
         self.Join = channel.unary_unary(
-                '/raftd.v1.Admin/Join',
+                '/raftd.v2.Admin/Join',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.JoinRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.JoinResponse.FromString,
                 _registered_method=True)
@@ -468,9 +468,9 @@ def add_AdminServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'raftd.v1.Admin', rpc_method_handlers)
+            'raftd.v2.Admin', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('raftd.v1.Admin', rpc_method_handlers)
+    server.add_registered_method_handlers('raftd.v2.Admin', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -491,7 +491,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/NodeInfo',
+            '/raftd.v2.Admin/NodeInfo',
             raftd_dot_pb_dot_admin__pb2.NodeInfoRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.NodeInfoResponse.FromString,
             options,
@@ -518,7 +518,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/Members',
+            '/raftd.v2.Admin/Members',
             raftd_dot_pb_dot_admin__pb2.MembersRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.MembersResponse.FromString,
             options,
@@ -545,7 +545,7 @@ class Admin(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Admin/WatchMembers',
+            '/raftd.v2.Admin/WatchMembers',
             raftd_dot_pb_dot_admin__pb2.WatchMembersRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.WatchMembersResponse.FromString,
             options,
@@ -572,7 +572,7 @@ class Admin(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Admin/WatchRaft',
+            '/raftd.v2.Admin/WatchRaft',
             raftd_dot_pb_dot_admin__pb2.WatchRaftRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.WatchRaftResponse.FromString,
             options,
@@ -599,7 +599,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/ReadLog',
+            '/raftd.v2.Admin/ReadLog',
             raftd_dot_pb_dot_admin__pb2.ReadLogRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.ReadLogResponse.FromString,
             options,
@@ -626,7 +626,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/AddMember',
+            '/raftd.v2.Admin/AddMember',
             raftd_dot_pb_dot_admin__pb2.AddMemberRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.AddMemberResponse.FromString,
             options,
@@ -653,7 +653,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/PromoteMember',
+            '/raftd.v2.Admin/PromoteMember',
             raftd_dot_pb_dot_admin__pb2.PromoteMemberRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.PromoteMemberResponse.FromString,
             options,
@@ -680,7 +680,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/RemoveMember',
+            '/raftd.v2.Admin/RemoveMember',
             raftd_dot_pb_dot_admin__pb2.RemoveMemberRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.RemoveMemberResponse.FromString,
             options,
@@ -707,7 +707,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/CheckDeparture',
+            '/raftd.v2.Admin/CheckDeparture',
             raftd_dot_pb_dot_admin__pb2.CheckDepartureRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.CheckDepartureResponse.FromString,
             options,
@@ -734,7 +734,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/TransferLeadership',
+            '/raftd.v2.Admin/TransferLeadership',
             raftd_dot_pb_dot_admin__pb2.TransferLeadershipRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.TransferLeadershipResponse.FromString,
             options,
@@ -761,7 +761,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/TakeSnapshot',
+            '/raftd.v2.Admin/TakeSnapshot',
             raftd_dot_pb_dot_admin__pb2.TakeSnapshotRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.TakeSnapshotResponse.FromString,
             options,
@@ -788,7 +788,7 @@ class Admin(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Admin/Backup',
+            '/raftd.v2.Admin/Backup',
             raftd_dot_pb_dot_admin__pb2.BackupRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.BackupResponse.FromString,
             options,
@@ -815,7 +815,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/RecordBackup',
+            '/raftd.v2.Admin/RecordBackup',
             raftd_dot_pb_dot_admin__pb2.RecordBackupRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.RecordBackupResponse.FromString,
             options,
@@ -842,7 +842,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/SetEligibility',
+            '/raftd.v2.Admin/SetEligibility',
             raftd_dot_pb_dot_admin__pb2.SetEligibilityRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.SetEligibilityResponse.FromString,
             options,
@@ -869,7 +869,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/SetLabels',
+            '/raftd.v2.Admin/SetLabels',
             raftd_dot_pb_dot_admin__pb2.SetLabelsRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.SetLabelsResponse.FromString,
             options,
@@ -896,7 +896,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/DeclareDead',
+            '/raftd.v2.Admin/DeclareDead',
             raftd_dot_pb_dot_admin__pb2.DeclareDeadRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.DeclareDeadResponse.FromString,
             options,
@@ -923,7 +923,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/ForgetNode',
+            '/raftd.v2.Admin/ForgetNode',
             raftd_dot_pb_dot_admin__pb2.ForgetNodeRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.ForgetNodeResponse.FromString,
             options,
@@ -950,7 +950,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/GetSettings',
+            '/raftd.v2.Admin/GetSettings',
             raftd_dot_pb_dot_admin__pb2.GetSettingsRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.GetSettingsResponse.FromString,
             options,
@@ -977,7 +977,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/SetSettings',
+            '/raftd.v2.Admin/SetSettings',
             raftd_dot_pb_dot_admin__pb2.SetSettingsRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.SetSettingsResponse.FromString,
             options,
@@ -1004,7 +1004,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/Invite',
+            '/raftd.v2.Admin/Invite',
             raftd_dot_pb_dot_admin__pb2.InviteRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.InviteResponse.FromString,
             options,
@@ -1031,7 +1031,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/Uninvite',
+            '/raftd.v2.Admin/Uninvite',
             raftd_dot_pb_dot_admin__pb2.UninviteRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.UninviteResponse.FromString,
             options,
@@ -1058,7 +1058,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/GetInvitations',
+            '/raftd.v2.Admin/GetInvitations',
             raftd_dot_pb_dot_admin__pb2.GetInvitationsRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.GetInvitationsResponse.FromString,
             options,
@@ -1085,7 +1085,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/RenewKey',
+            '/raftd.v2.Admin/RenewKey',
             raftd_dot_pb_dot_admin__pb2.RenewKeyRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.RenewKeyResponse.FromString,
             options,
@@ -1112,7 +1112,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/UpdateKeys',
+            '/raftd.v2.Admin/UpdateKeys',
             raftd_dot_pb_dot_admin__pb2.UpdateKeysRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.UpdateKeysResponse.FromString,
             options,
@@ -1139,7 +1139,7 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Admin/Join',
+            '/raftd.v2.Admin/Join',
             raftd_dot_pb_dot_admin__pb2.JoinRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.JoinResponse.FromString,
             options,

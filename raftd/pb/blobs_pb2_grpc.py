@@ -37,67 +37,67 @@ class BlobsStub(object):
             channel: A grpc.Channel.
         """
         self.Put = channel.stream_stream(
-                '/raftd.v1.Blobs/Put',
+                '/raftd.v2.Blobs/Put',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.PutRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.PutResponse.FromString,
                 _registered_method=True)
         self.Get = channel.unary_stream(
-                '/raftd.v1.Blobs/Get',
+                '/raftd.v2.Blobs/Get',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.GetBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.GetBlobResponse.FromString,
                 _registered_method=True)
         self.Stat = channel.unary_unary(
-                '/raftd.v1.Blobs/Stat',
+                '/raftd.v2.Blobs/Stat',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.StatBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.StatBlobResponse.FromString,
                 _registered_method=True)
         self.List = channel.unary_unary(
-                '/raftd.v1.Blobs/List',
+                '/raftd.v2.Blobs/List',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.ListBlobsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.ListBlobsResponse.FromString,
                 _registered_method=True)
         self.Name = channel.unary_unary(
-                '/raftd.v1.Blobs/Name',
+                '/raftd.v2.Blobs/Name',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.NameBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.NameBlobResponse.FromString,
                 _registered_method=True)
         self.Remove = channel.unary_unary(
-                '/raftd.v1.Blobs/Remove',
+                '/raftd.v2.Blobs/Remove',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.RemoveBlobsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.RemoveBlobsResponse.FromString,
                 _registered_method=True)
         self.Verify = channel.unary_stream(
-                '/raftd.v1.Blobs/Verify',
+                '/raftd.v2.Blobs/Verify',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.VerifyBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.VerifyBlobResponse.FromString,
                 _registered_method=True)
         self.Record = channel.unary_unary(
-                '/raftd.v1.Blobs/Record',
+                '/raftd.v2.Blobs/Record',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobResponse.FromString,
                 _registered_method=True)
         self.PutCopies = channel.stream_stream(
-                '/raftd.v1.Blobs/PutCopies',
+                '/raftd.v2.Blobs/PutCopies',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.FromString,
                 _registered_method=True)
         self.GetCopies = channel.unary_stream(
-                '/raftd.v1.Blobs/GetCopies',
+                '/raftd.v2.Blobs/GetCopies',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
                 _registered_method=True)
         self.RenewCopies = channel.unary_unary(
-                '/raftd.v1.Blobs/RenewCopies',
+                '/raftd.v2.Blobs/RenewCopies',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesResponse.FromString,
                 _registered_method=True)
         self.Hold = channel.unary_stream(
-                '/raftd.v1.Blobs/Hold',
+                '/raftd.v2.Blobs/Hold',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.HoldRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.HoldResponse.FromString,
                 _registered_method=True)
         self.DropCopies = channel.unary_unary(
-                '/raftd.v1.Blobs/DropCopies',
+                '/raftd.v2.Blobs/DropCopies',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.FromString,
                 _registered_method=True)
@@ -272,9 +272,9 @@ def add_BlobsServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'raftd.v1.Blobs', rpc_method_handlers)
+            'raftd.v2.Blobs', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('raftd.v1.Blobs', rpc_method_handlers)
+    server.add_registered_method_handlers('raftd.v2.Blobs', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -297,7 +297,7 @@ class Blobs(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/raftd.v1.Blobs/Put',
+            '/raftd.v2.Blobs/Put',
             raftd_dot_pb_dot_blobs__pb2.PutRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.PutResponse.FromString,
             options,
@@ -324,7 +324,7 @@ class Blobs(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Blobs/Get',
+            '/raftd.v2.Blobs/Get',
             raftd_dot_pb_dot_blobs__pb2.GetBlobRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.GetBlobResponse.FromString,
             options,
@@ -351,7 +351,7 @@ class Blobs(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Blobs/Stat',
+            '/raftd.v2.Blobs/Stat',
             raftd_dot_pb_dot_blobs__pb2.StatBlobRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.StatBlobResponse.FromString,
             options,
@@ -378,7 +378,7 @@ class Blobs(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Blobs/List',
+            '/raftd.v2.Blobs/List',
             raftd_dot_pb_dot_blobs__pb2.ListBlobsRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.ListBlobsResponse.FromString,
             options,
@@ -405,7 +405,7 @@ class Blobs(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Blobs/Name',
+            '/raftd.v2.Blobs/Name',
             raftd_dot_pb_dot_blobs__pb2.NameBlobRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.NameBlobResponse.FromString,
             options,
@@ -432,7 +432,7 @@ class Blobs(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Blobs/Remove',
+            '/raftd.v2.Blobs/Remove',
             raftd_dot_pb_dot_blobs__pb2.RemoveBlobsRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.RemoveBlobsResponse.FromString,
             options,
@@ -459,7 +459,7 @@ class Blobs(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Blobs/Verify',
+            '/raftd.v2.Blobs/Verify',
             raftd_dot_pb_dot_blobs__pb2.VerifyBlobRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.VerifyBlobResponse.FromString,
             options,
@@ -486,7 +486,7 @@ class Blobs(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Blobs/Record',
+            '/raftd.v2.Blobs/Record',
             raftd_dot_pb_dot_blobs__pb2.RecordBlobRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.RecordBlobResponse.FromString,
             options,
@@ -513,7 +513,7 @@ class Blobs(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/raftd.v1.Blobs/PutCopies',
+            '/raftd.v2.Blobs/PutCopies',
             raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.FromString,
             options,
@@ -540,7 +540,7 @@ class Blobs(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Blobs/GetCopies',
+            '/raftd.v2.Blobs/GetCopies',
             raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
             options,
@@ -567,7 +567,7 @@ class Blobs(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Blobs/RenewCopies',
+            '/raftd.v2.Blobs/RenewCopies',
             raftd_dot_pb_dot_blobs__pb2.RenewCopiesRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.RenewCopiesResponse.FromString,
             options,
@@ -594,7 +594,7 @@ class Blobs(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Blobs/Hold',
+            '/raftd.v2.Blobs/Hold',
             raftd_dot_pb_dot_blobs__pb2.HoldRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.HoldResponse.FromString,
             options,
@@ -621,7 +621,7 @@ class Blobs(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Blobs/DropCopies',
+            '/raftd.v2.Blobs/DropCopies',
             raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.FromString,
             options,

@@ -35,27 +35,27 @@ class ConsensusStub(object):
             channel: A grpc.Channel.
         """
         self.Stream = channel.stream_stream(
-                '/raftd.v1.Consensus/Stream',
+                '/raftd.v2.Consensus/Stream',
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.RaftBatch.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_consensus__pb2.Receipt.FromString,
                 _registered_method=True)
         self.InstallSnapshot = channel.stream_unary(
-                '/raftd.v1.Consensus/InstallSnapshot',
+                '/raftd.v2.Consensus/InstallSnapshot',
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.SnapshotChunk.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_consensus__pb2.SnapshotReceived.FromString,
                 _registered_method=True)
         self.GetReadIndex = channel.unary_unary(
-                '/raftd.v1.Consensus/GetReadIndex',
+                '/raftd.v2.Consensus/GetReadIndex',
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.ReadIndexRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_consensus__pb2.ReadIndexResponse.FromString,
                 _registered_method=True)
         self.GetLatestStart = channel.unary_unary(
-                '/raftd.v1.Consensus/GetLatestStart',
+                '/raftd.v2.Consensus/GetLatestStart',
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.LatestStartRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_consensus__pb2.LatestStartResponse.FromString,
                 _registered_method=True)
         self.CompareStates = channel.unary_unary(
-                '/raftd.v1.Consensus/CompareStates',
+                '/raftd.v2.Consensus/CompareStates',
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.StateDigest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_consensus__pb2.StateDigest.FromString,
                 _registered_method=True)
@@ -135,9 +135,9 @@ def add_ConsensusServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'raftd.v1.Consensus', rpc_method_handlers)
+            'raftd.v2.Consensus', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('raftd.v1.Consensus', rpc_method_handlers)
+    server.add_registered_method_handlers('raftd.v2.Consensus', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -158,7 +158,7 @@ class Consensus(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/raftd.v1.Consensus/Stream',
+            '/raftd.v2.Consensus/Stream',
             raftd_dot_pb_dot_consensus__pb2.RaftBatch.SerializeToString,
             raftd_dot_pb_dot_consensus__pb2.Receipt.FromString,
             options,
@@ -185,7 +185,7 @@ class Consensus(object):
         return grpc.experimental.stream_unary(
             request_iterator,
             target,
-            '/raftd.v1.Consensus/InstallSnapshot',
+            '/raftd.v2.Consensus/InstallSnapshot',
             raftd_dot_pb_dot_consensus__pb2.SnapshotChunk.SerializeToString,
             raftd_dot_pb_dot_consensus__pb2.SnapshotReceived.FromString,
             options,
@@ -212,7 +212,7 @@ class Consensus(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Consensus/GetReadIndex',
+            '/raftd.v2.Consensus/GetReadIndex',
             raftd_dot_pb_dot_consensus__pb2.ReadIndexRequest.SerializeToString,
             raftd_dot_pb_dot_consensus__pb2.ReadIndexResponse.FromString,
             options,
@@ -239,7 +239,7 @@ class Consensus(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Consensus/GetLatestStart',
+            '/raftd.v2.Consensus/GetLatestStart',
             raftd_dot_pb_dot_consensus__pb2.LatestStartRequest.SerializeToString,
             raftd_dot_pb_dot_consensus__pb2.LatestStartResponse.FromString,
             options,
@@ -266,7 +266,7 @@ class Consensus(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Consensus/CompareStates',
+            '/raftd.v2.Consensus/CompareStates',
             raftd_dot_pb_dot_consensus__pb2.StateDigest.SerializeToString,
             raftd_dot_pb_dot_consensus__pb2.StateDigest.FromString,
             options,

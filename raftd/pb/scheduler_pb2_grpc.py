@@ -35,142 +35,142 @@ class SchedulerStub(object):
             channel: A grpc.Channel.
         """
         self.Submit = channel.unary_unary(
-                '/raftd.v1.Scheduler/Submit',
+                '/raftd.v2.Scheduler/Submit',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SubmitRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SubmitResponse.FromString,
                 _registered_method=True)
         self.Run = channel.stream_stream(
-                '/raftd.v1.Scheduler/Run',
+                '/raftd.v2.Scheduler/Run',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.RunRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.RunResponse.FromString,
                 _registered_method=True)
         self.SubmitGraph = channel.unary_unary(
-                '/raftd.v1.Scheduler/SubmitGraph',
+                '/raftd.v2.Scheduler/SubmitGraph',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SubmitGraphRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SubmitGraphResponse.FromString,
                 _registered_method=True)
         self.Retry = channel.unary_unary(
-                '/raftd.v1.Scheduler/Retry',
+                '/raftd.v2.Scheduler/Retry',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.RetryRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.RetryResponse.FromString,
                 _registered_method=True)
         self.Purge = channel.unary_unary(
-                '/raftd.v1.Scheduler/Purge',
+                '/raftd.v2.Scheduler/Purge',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.PurgeRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.PurgeResponse.FromString,
                 _registered_method=True)
         self.Cancel = channel.unary_unary(
-                '/raftd.v1.Scheduler/Cancel',
+                '/raftd.v2.Scheduler/Cancel',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.CancelRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.CancelResponse.FromString,
                 _registered_method=True)
         self.SetPriority = channel.unary_unary(
-                '/raftd.v1.Scheduler/SetPriority',
+                '/raftd.v2.Scheduler/SetPriority',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SetPriorityRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetPriorityResponse.FromString,
                 _registered_method=True)
         self.SetPaused = channel.unary_unary(
-                '/raftd.v1.Scheduler/SetPaused',
+                '/raftd.v2.Scheduler/SetPaused',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SetPausedRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetPausedResponse.FromString,
                 _registered_method=True)
         self.KeepAlive = channel.unary_unary(
-                '/raftd.v1.Scheduler/KeepAlive',
+                '/raftd.v2.Scheduler/KeepAlive',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.KeepAliveRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.KeepAliveResponse.FromString,
                 _registered_method=True)
         self.WhoAmI = channel.unary_unary(
-                '/raftd.v1.Scheduler/WhoAmI',
+                '/raftd.v2.Scheduler/WhoAmI',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIResponse.FromString,
                 _registered_method=True)
         self.Get = channel.unary_unary(
-                '/raftd.v1.Scheduler/Get',
+                '/raftd.v2.Scheduler/Get',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.GetRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.GetResponse.FromString,
                 _registered_method=True)
         self.GetJob = channel.unary_unary(
-                '/raftd.v1.Scheduler/GetJob',
+                '/raftd.v2.Scheduler/GetJob',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.GetJobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.GetJobResponse.FromString,
                 _registered_method=True)
         self.ListJobs = channel.unary_unary(
-                '/raftd.v1.Scheduler/ListJobs',
+                '/raftd.v2.Scheduler/ListJobs',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.ListJobsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListJobsResponse.FromString,
                 _registered_method=True)
         self.List = channel.unary_unary(
-                '/raftd.v1.Scheduler/List',
+                '/raftd.v2.Scheduler/List',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.ListRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListResponse.FromString,
                 _registered_method=True)
         self.ListAttempts = channel.unary_stream(
-                '/raftd.v1.Scheduler/ListAttempts',
+                '/raftd.v2.Scheduler/ListAttempts',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.ListAttemptsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListAttemptsResponse.FromString,
                 _registered_method=True)
         self.Status = channel.unary_unary(
-                '/raftd.v1.Scheduler/Status',
+                '/raftd.v2.Scheduler/Status',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.StatusRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.StatusResponse.FromString,
                 _registered_method=True)
         self.Explain = channel.unary_unary(
-                '/raftd.v1.Scheduler/Explain',
+                '/raftd.v2.Scheduler/Explain',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.ExplainRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ExplainResponse.FromString,
                 _registered_method=True)
         self.GetDemand = channel.unary_unary(
-                '/raftd.v1.Scheduler/GetDemand',
+                '/raftd.v2.Scheduler/GetDemand',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.GetDemandRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.GetDemandResponse.FromString,
                 _registered_method=True)
         self.Watch = channel.unary_stream(
-                '/raftd.v1.Scheduler/Watch',
+                '/raftd.v2.Scheduler/Watch',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.WatchRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.WatchResponse.FromString,
                 _registered_method=True)
         self.Logs = channel.unary_stream(
-                '/raftd.v1.Scheduler/Logs',
+                '/raftd.v2.Scheduler/Logs',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.LogsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.LogsResponse.FromString,
                 _registered_method=True)
         self.ConfirmOutput = channel.unary_unary(
-                '/raftd.v1.Scheduler/ConfirmOutput',
+                '/raftd.v2.Scheduler/ConfirmOutput',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputResponse.FromString,
                 _registered_method=True)
         self.Signal = channel.unary_unary(
-                '/raftd.v1.Scheduler/Signal',
+                '/raftd.v2.Scheduler/Signal',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SignalRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SignalResponse.FromString,
                 _registered_method=True)
         self.Stack = channel.unary_unary(
-                '/raftd.v1.Scheduler/Stack',
+                '/raftd.v2.Scheduler/Stack',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.StackRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.StackResponse.FromString,
                 _registered_method=True)
         self.EndInterpreters = channel.unary_unary(
-                '/raftd.v1.Scheduler/EndInterpreters',
+                '/raftd.v2.Scheduler/EndInterpreters',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersResponse.FromString,
                 _registered_method=True)
         self.StoreLogs = channel.unary_unary(
-                '/raftd.v1.Scheduler/StoreLogs',
+                '/raftd.v2.Scheduler/StoreLogs',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsResponse.FromString,
                 _registered_method=True)
         self.HandOverLogs = channel.unary_stream(
-                '/raftd.v1.Scheduler/HandOverLogs',
+                '/raftd.v2.Scheduler/HandOverLogs',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsResponse.FromString,
                 _registered_method=True)
         self.DeclareWaiting = channel.unary_stream(
-                '/raftd.v1.Scheduler/DeclareWaiting',
+                '/raftd.v2.Scheduler/DeclareWaiting',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingResponse.FromString,
                 _registered_method=True)
         self.Attach = channel.stream_stream(
-                '/raftd.v1.Scheduler/Attach',
+                '/raftd.v2.Scheduler/Attach',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.AttachUp.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.AttachDown.FromString,
                 _registered_method=True)
@@ -519,9 +519,9 @@ def add_SchedulerServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'raftd.v1.Scheduler', rpc_method_handlers)
+            'raftd.v2.Scheduler', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('raftd.v1.Scheduler', rpc_method_handlers)
+    server.add_registered_method_handlers('raftd.v2.Scheduler', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -542,7 +542,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/Submit',
+            '/raftd.v2.Scheduler/Submit',
             raftd_dot_pb_dot_scheduler__pb2.SubmitRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.SubmitResponse.FromString,
             options,
@@ -569,7 +569,7 @@ class Scheduler(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/raftd.v1.Scheduler/Run',
+            '/raftd.v2.Scheduler/Run',
             raftd_dot_pb_dot_scheduler__pb2.RunRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.RunResponse.FromString,
             options,
@@ -596,7 +596,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/SubmitGraph',
+            '/raftd.v2.Scheduler/SubmitGraph',
             raftd_dot_pb_dot_scheduler__pb2.SubmitGraphRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.SubmitGraphResponse.FromString,
             options,
@@ -623,7 +623,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/Retry',
+            '/raftd.v2.Scheduler/Retry',
             raftd_dot_pb_dot_scheduler__pb2.RetryRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.RetryResponse.FromString,
             options,
@@ -650,7 +650,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/Purge',
+            '/raftd.v2.Scheduler/Purge',
             raftd_dot_pb_dot_scheduler__pb2.PurgeRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.PurgeResponse.FromString,
             options,
@@ -677,7 +677,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/Cancel',
+            '/raftd.v2.Scheduler/Cancel',
             raftd_dot_pb_dot_scheduler__pb2.CancelRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.CancelResponse.FromString,
             options,
@@ -704,7 +704,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/SetPriority',
+            '/raftd.v2.Scheduler/SetPriority',
             raftd_dot_pb_dot_scheduler__pb2.SetPriorityRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.SetPriorityResponse.FromString,
             options,
@@ -731,7 +731,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/SetPaused',
+            '/raftd.v2.Scheduler/SetPaused',
             raftd_dot_pb_dot_scheduler__pb2.SetPausedRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.SetPausedResponse.FromString,
             options,
@@ -758,7 +758,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/KeepAlive',
+            '/raftd.v2.Scheduler/KeepAlive',
             raftd_dot_pb_dot_scheduler__pb2.KeepAliveRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.KeepAliveResponse.FromString,
             options,
@@ -785,7 +785,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/WhoAmI',
+            '/raftd.v2.Scheduler/WhoAmI',
             raftd_dot_pb_dot_scheduler__pb2.WhoAmIRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.WhoAmIResponse.FromString,
             options,
@@ -812,7 +812,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/Get',
+            '/raftd.v2.Scheduler/Get',
             raftd_dot_pb_dot_scheduler__pb2.GetRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.GetResponse.FromString,
             options,
@@ -839,7 +839,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/GetJob',
+            '/raftd.v2.Scheduler/GetJob',
             raftd_dot_pb_dot_scheduler__pb2.GetJobRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.GetJobResponse.FromString,
             options,
@@ -866,7 +866,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/ListJobs',
+            '/raftd.v2.Scheduler/ListJobs',
             raftd_dot_pb_dot_scheduler__pb2.ListJobsRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.ListJobsResponse.FromString,
             options,
@@ -893,7 +893,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/List',
+            '/raftd.v2.Scheduler/List',
             raftd_dot_pb_dot_scheduler__pb2.ListRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.ListResponse.FromString,
             options,
@@ -920,7 +920,7 @@ class Scheduler(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Scheduler/ListAttempts',
+            '/raftd.v2.Scheduler/ListAttempts',
             raftd_dot_pb_dot_scheduler__pb2.ListAttemptsRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.ListAttemptsResponse.FromString,
             options,
@@ -947,7 +947,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/Status',
+            '/raftd.v2.Scheduler/Status',
             raftd_dot_pb_dot_scheduler__pb2.StatusRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.StatusResponse.FromString,
             options,
@@ -974,7 +974,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/Explain',
+            '/raftd.v2.Scheduler/Explain',
             raftd_dot_pb_dot_scheduler__pb2.ExplainRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.ExplainResponse.FromString,
             options,
@@ -1001,7 +1001,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/GetDemand',
+            '/raftd.v2.Scheduler/GetDemand',
             raftd_dot_pb_dot_scheduler__pb2.GetDemandRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.GetDemandResponse.FromString,
             options,
@@ -1028,7 +1028,7 @@ class Scheduler(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Scheduler/Watch',
+            '/raftd.v2.Scheduler/Watch',
             raftd_dot_pb_dot_scheduler__pb2.WatchRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.WatchResponse.FromString,
             options,
@@ -1055,7 +1055,7 @@ class Scheduler(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Scheduler/Logs',
+            '/raftd.v2.Scheduler/Logs',
             raftd_dot_pb_dot_scheduler__pb2.LogsRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.LogsResponse.FromString,
             options,
@@ -1082,7 +1082,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/ConfirmOutput',
+            '/raftd.v2.Scheduler/ConfirmOutput',
             raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputResponse.FromString,
             options,
@@ -1109,7 +1109,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/Signal',
+            '/raftd.v2.Scheduler/Signal',
             raftd_dot_pb_dot_scheduler__pb2.SignalRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.SignalResponse.FromString,
             options,
@@ -1136,7 +1136,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/Stack',
+            '/raftd.v2.Scheduler/Stack',
             raftd_dot_pb_dot_scheduler__pb2.StackRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.StackResponse.FromString,
             options,
@@ -1163,7 +1163,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/EndInterpreters',
+            '/raftd.v2.Scheduler/EndInterpreters',
             raftd_dot_pb_dot_scheduler__pb2.EndInterpretersRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.EndInterpretersResponse.FromString,
             options,
@@ -1190,7 +1190,7 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v1.Scheduler/StoreLogs',
+            '/raftd.v2.Scheduler/StoreLogs',
             raftd_dot_pb_dot_scheduler__pb2.StoreLogsRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.StoreLogsResponse.FromString,
             options,
@@ -1217,7 +1217,7 @@ class Scheduler(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Scheduler/HandOverLogs',
+            '/raftd.v2.Scheduler/HandOverLogs',
             raftd_dot_pb_dot_scheduler__pb2.HandOverLogsRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.HandOverLogsResponse.FromString,
             options,
@@ -1244,7 +1244,7 @@ class Scheduler(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Scheduler/DeclareWaiting',
+            '/raftd.v2.Scheduler/DeclareWaiting',
             raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingResponse.FromString,
             options,
@@ -1271,7 +1271,7 @@ class Scheduler(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/raftd.v1.Scheduler/Attach',
+            '/raftd.v2.Scheduler/Attach',
             raftd_dot_pb_dot_scheduler__pb2.AttachUp.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.AttachDown.FromString,
             options,

@@ -114,8 +114,8 @@ def allows_anonymous(method: str) -> bool:
 
 
 def check_role(role: AccessRole, method: str) -> None:
-    """Raise ``Refused`` unless the role may call a method such as ``/raftd.v1.Scheduler/Get``."""
-    name = method.removeprefix("/raftd.v1.")
+    """Raise ``Refused`` unless the role may call a method such as ``/raftd.v2.Scheduler/Get``."""
+    name = method.removeprefix("/raftd.v2.")
     roles = PERMISSIONS.get(name, ())
     if role in roles or allows_anonymous(method):
         return

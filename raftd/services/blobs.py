@@ -64,8 +64,8 @@ from raftd.transport.peer_client import Purpose, RpcFailed
 
 log = logging.getLogger(__name__)
 
-GET = "/raftd.v1.Blobs/Get"
-DROP_COPIES = "/raftd.v1.Blobs/DropCopies"
+GET = "/raftd.v2.Blobs/Get"
+DROP_COPIES = "/raftd.v2.Blobs/DropCopies"
 
 DEFAULT_PAGE = 100
 MAX_PAGE = 1000

@@ -23,10 +23,10 @@ from raftd.security.tls import TlsConfig
 from raftd.transport.channels import RemoteNode, hex_id, open_channel
 from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed, wrap_rpc_error
 
-NODE_INFO = "/raftd.v1.Admin/NodeInfo"
-READ_INDEX = "/raftd.v1.Consensus/GetReadIndex"
-COMPARE_STATES = "/raftd.v1.Consensus/CompareStates"
-HAND_OVER_LOGS = "/raftd.v1.Scheduler/HandOverLogs"
+NODE_INFO = "/raftd.v2.Admin/NodeInfo"
+READ_INDEX = "/raftd.v2.Consensus/GetReadIndex"
+COMPARE_STATES = "/raftd.v2.Consensus/CompareStates"
+HAND_OVER_LOGS = "/raftd.v2.Scheduler/HandOverLogs"
 
 IDENTITY_TIMEOUT_S = 5.0
 
@@ -138,7 +138,7 @@ class GrpcMemberClient:
             raise failure.client_error(self._client.local.name, remote.name) from None
 
 
-LATEST_START = "/raftd.v1.Consensus/GetLatestStart"
+LATEST_START = "/raftd.v2.Consensus/GetLatestStart"
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +206,7 @@ async def watch_members(client: PeerClient, remote: RemoteNode) -> AsyncGenerato
             call.cancel()
 
 
-JOIN = "/raftd.v1.Admin/Join"
+JOIN = "/raftd.v2.Admin/Join"
 
 
 @dataclass(frozen=True, slots=True, repr=False)

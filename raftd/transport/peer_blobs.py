@@ -19,12 +19,12 @@ from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import CONNECT_TIMEOUT_S, PeerClient, Purpose, RpcFailed, wrap_rpc_error
 from raftd.wire.stream import upload
 
-PUT_COPIES = "/raftd.v1.Blobs/PutCopies"
-STAT = "/raftd.v1.Blobs/Stat"
-RECORD = "/raftd.v1.Blobs/Record"
-GET_COPIES = "/raftd.v1.Blobs/GetCopies"
-RENEW_COPIES = "/raftd.v1.Blobs/RenewCopies"
-HOLD = "/raftd.v1.Blobs/Hold"
+PUT_COPIES = "/raftd.v2.Blobs/PutCopies"
+STAT = "/raftd.v2.Blobs/Stat"
+RECORD = "/raftd.v2.Blobs/Record"
+GET_COPIES = "/raftd.v2.Blobs/GetCopies"
+RENEW_COPIES = "/raftd.v2.Blobs/RenewCopies"
+HOLD = "/raftd.v2.Blobs/Hold"
 
 Chunk: TypeAlias = Mapping[BlobRef, bytes]
 """One message's payload: several small blobs, or the next frame of a large one."""

@@ -256,7 +256,7 @@ class PeerClient:
         """Send a unary RPC and return the serialized response.
 
         Args:
-            method: the full method name, such as ``/raftd.v1.Scheduler/Submit``.
+            method: the full method name, such as ``/raftd.v2.Scheduler/Submit``.
             timeout: in seconds.
             purpose: selects the connection.
             caller: the encoded principal (``CALLER_KEY``); empty if this node acts on its own behalf.

@@ -198,16 +198,16 @@ def test_a_client_without_generated_code_uses_reflection(three: ProcessCluster) 
             return MessageToDict(answer, preserving_proto_field_name=True)
 
         wanted = {"submissions": [{"kind": "noop", "request_id": "generic"}]}
-        submitted = call("raftd.v1.Scheduler", "Submit", wanted, signed)
+        submitted = call("raftd.v2.Scheduler", "Submit", wanted, signed)
         task = submitted["replies"][0]["accepted"]["task_id"]
         three.run("task", "wait", task, "--timeout", "30s")
-        status = call("raftd.v1.Scheduler", "Status", {}, signed)
+        status = call("raftd.v2.Scheduler", "Status", {}, signed)
         assert status["leader"] in (leader, three.leader())
         assert status["quorum"]["ok"] is True
-        health = call("grpc.health.v1.Health", "Check", {"service": "raftd.v1.Scheduler"})
+        health = call("grpc.health.v1.Health", "Check", {"service": "raftd.v2.Scheduler"})
         assert health["status"] == "SERVING"
         with pytest.raises(grpc.RpcError, match="token"):
-            call("raftd.v1.Scheduler", "Status", {})
+            call("raftd.v2.Scheduler", "Status", {})
 
 
 def test_the_output_of_a_superseded_attempt_is_kept_and_marked(three: ProcessCluster) -> None:

@@ -63,7 +63,7 @@ class HostileWorker:
         """Send an RPC to the leader, raising on failure."""
         data = request.SerializeToString()
         try:
-            return self.cluster.run(self.caller.unary(self.remote, f"/raftd.v1.{method}", data, 30))
+            return self.cluster.run(self.caller.unary(self.remote, f"/raftd.v2.{method}", data, 30))
         except RpcFailed as failed:
             raise failed.error() from None
 
@@ -74,7 +74,7 @@ class HostileWorker:
 
         async def talk() -> str:
             channel = await self.caller.connect(self.remote, Purpose.FORWARD, 30)
-            call: Any = channel.stream_stream("/raftd.v1.Scheduler/Attach")(
+            call: Any = channel.stream_stream("/raftd.v2.Scheduler/Attach")(
                 metadata=self.caller.metadata(self.remote)
             )
             tracker = StatusTracker(call)
@@ -276,7 +276,7 @@ def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(attacker: Hos
         async with asyncio.timeout(30):
             request = pb.LogsRequest(task_id=task_id)
             async for _ in attacker.cluster.nodes["n2"].member.peer_client.stream(
-                attacker.remote, "/raftd.v1.Scheduler/Logs", request.SerializeToString(), Purpose.LOGS, 30
+                attacker.remote, "/raftd.v2.Scheduler/Logs", request.SerializeToString(), Purpose.LOGS, 30
             ):
                 pytest.fail("this is not output")
 

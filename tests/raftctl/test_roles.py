@@ -70,7 +70,7 @@ REQUESTS = {
 
 async def is_allowed(channel: grpc.aio.Channel, name: str, metadata: Metadata) -> bool:
     """Return whether an RPC passes authorization."""
-    call: Any = channel.stream_stream(f"/raftd.v1.{name}")(metadata=metadata, timeout=30)
+    call: Any = channel.stream_stream(f"/raftd.v2.{name}")(metadata=metadata, timeout=30)
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the call has been refused already
         if not CALLS[name].client_streaming or name == "Blobs/Put":
             await call.write(REQUESTS.get(name, b""))
@@ -101,7 +101,7 @@ def test_each_call_has_a_row() -> None:
 @pytest.mark.parametrize("role", permissions.AccessRole)
 def test_a_call_without_a_row_is_refused(role: permissions.AccessRole) -> None:
     with pytest.raises(Refused, match="no role may"):
-        permissions.check_role(role, "/raftd.v1.Admin/Forgotten")
+        permissions.check_role(role, "/raftd.v2.Admin/Forgotten")
 
 
 @pytest.mark.cluster(2)

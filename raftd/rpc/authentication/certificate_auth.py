@@ -30,9 +30,9 @@ from raftd.transport.channels import CallerIdentity, LocalNode, caller_identity,
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import BROKEN_KEY, CALLER_KEY, PEER_REFUSED_KEY
 
-CONSENSUS_SERVICE = "/raftd.v1.Consensus/"
-RAFT_STREAM = "/raftd.v1.Consensus/Stream"
-ATTACH = "/raftd.v1.Scheduler/Attach"
+CONSENSUS_SERVICE = "/raftd.v2.Consensus/"
+RAFT_STREAM = "/raftd.v2.Consensus/Stream"
+ATTACH = "/raftd.v2.Scheduler/Attach"
 
 _PEER_REFUSED = (PEER_REFUSED_KEY, "1")
 """Marks a rejection of the peer itself. If the peer was forwarding a request, the client can try another node."""

@@ -25,7 +25,7 @@ from raftd.transport.channels import RemoteNode
 
 log = logging.getLogger(__name__)
 
-UPDATE_KEYS = "/raftd.v1.Admin/UpdateKeys"
+UPDATE_KEYS = "/raftd.v2.Admin/UpdateKeys"
 UPDATE_TIMEOUT_S = 5.0
 MAX_CONCURRENT_UPDATES = 32
 """Limits the fan-out. Opening a thousand connections concurrently would delay the leader's heartbeats."""

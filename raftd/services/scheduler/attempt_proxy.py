@@ -22,7 +22,7 @@ from raftd.wire.proto_mapper import parse_id
 
 M = TypeVar("M", bound=Message)
 
-SERVICE = "/raftd.v1.Scheduler/"
+SERVICE = "/raftd.v2.Scheduler/"
 
 _TIMEOUT_S = 0.5
 """Per-node timeout for ``EndInterpreters``. If it were much longer, the client would fail over to another member."""

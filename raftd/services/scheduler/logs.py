@@ -261,7 +261,7 @@ class LogsHandler(MemberService):
         """
         stream = self._member.peer_client.stream(
             node.remote,
-            "/raftd.v1.Scheduler/Logs",
+            "/raftd.v2.Scheduler/Logs",
             query.SerializeToString(),
             Purpose.COMPLETE_OUTPUT if query.consume else Purpose.LOGS,
             context.time_remaining(),

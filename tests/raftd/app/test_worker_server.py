@@ -77,7 +77,7 @@ async def call_worker(member: MemberServer, config: NodeConfig, method: str, req
     store_id = read_identity(RealFileSystem(), str(config.data_dir)).store_id
     remote = RemoteNode(config.data_dir.name, store_id, config.listen)
     return await member.member.peer_client.unary(
-        remote, f"/raftd.v1.{method}", request.SerializeToString(), 20
+        remote, f"/raftd.v2.{method}", request.SerializeToString(), 20
     )
 
 

@@ -31,7 +31,7 @@ async def rejection_code(
     channel: grpc.aio.Channel, service: str, method: str, token: str, more: Metadata = ()
 ) -> str:
     """Send an empty request and return the access error code, or "" if the RPC was admitted."""
-    call: Any = channel.stream_stream(f"/raftd.v1.{service}/{method}")(
+    call: Any = channel.stream_stream(f"/raftd.v2.{service}/{method}")(
         metadata=(("authorization", f"Bearer {token}"), *more)
     )
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the RPC was already rejected

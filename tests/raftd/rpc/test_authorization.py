@@ -42,7 +42,7 @@ async def test_a_request_that_is_held_back_until_after_uninvite_is_refused(tmp_p
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         async with channel_to(leader.address, await invite(leader, role="operator")) as channel:
-            call: Any = channel.stream_unary("/raftd.v1.Admin/TakeSnapshot")()
+            call: Any = channel.stream_unary("/raftd.v2.Admin/TakeSnapshot")()
             await SchedulerStub(channel).List(pb.ListRequest())  # so the call above has begun
             await uninvite(leader)
             await call.write(b"")

@@ -185,9 +185,9 @@ async def test_a_call_to_a_dead_node_reports_that_nothing_was_sent(tmp_path: Pat
     async with serving(gone):
         remote = gone.remote
     with pytest.raises(errors.PeerUnreachable, match="n2"):
-        await host.caller.unary(remote, "/raftd.v1.Admin/NodeInfo", b"", 10)
+        await host.caller.unary(remote, "/raftd.v2.Admin/NodeInfo", b"", 10)
     with pytest.raises(errors.PeerUnreachable, match="n2"):
-        async for _ in host.caller.stream(remote, "/raftd.v1.Scheduler/Watch", b"", Purpose.LOGS, 10):
+        async for _ in host.caller.stream(remote, "/raftd.v2.Scheduler/Watch", b"", Purpose.LOGS, 10):
             pass
     await host.caller.close()
 
@@ -195,7 +195,7 @@ async def test_a_call_to_a_dead_node_reports_that_nothing_was_sent(tmp_path: Pat
 async def test_cuts_in_both_directions_affect_calls(tmp_path: Path) -> None:
     host, other = make_host(tmp_path), make_host(tmp_path, 2)
     async with serving(host, other):
-        method = "/raftd.v1.Admin/NodeInfo"
+        method = "/raftd.v2.Admin/NodeInfo"
         await host.caller.unary(other.remote, method, b"", 10)
         for cut in (("n1", "n2"), ("n2", "n1")):
             host.faults.change([cut], [], heal=True)
@@ -209,7 +209,7 @@ async def test_a_cut_ends_a_stream_from_another_node(tmp_path: Path) -> None:
     host, other = make_host(tmp_path), make_host(tmp_path, 2)
     async with serving(host, other):
         other.scheduler.hold.clear()
-        responses = host.caller.stream(other.remote, "/raftd.v1.Scheduler/Watch", b"", Purpose.LOGS, 10)
+        responses = host.caller.stream(other.remote, "/raftd.v2.Scheduler/Watch", b"", Purpose.LOGS, 10)
         await anext(responses)
         other.faults.change([("n2", "n1")], [], heal=True)
         other.scheduler.hold.set()

@@ -25,7 +25,7 @@ from tests.raftd.services.servers import channel_to, make_host, node_channel, rp
 from tests.support.certificates import TOKEN
 from tests.support.waiting import eventually
 
-SERVICES = ("raftd.v1.Scheduler", "raftd.v1.Admin", "raftd.v1.Blobs", "raftd.v1.Consensus")
+SERVICES = ("raftd.v2.Scheduler", "raftd.v2.Admin", "raftd.v2.Blobs", "raftd.v2.Consensus")
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 
 
@@ -72,7 +72,7 @@ async def test_health_follows_the_leader(tmp_path: Path) -> None:
         for leader in (0, 7, 0, 1):
             host.node.follow(leader)
             expected = SERVING if leader else NOT_SERVING
-            for service in ("", "raftd.v1.Scheduler"):
+            for service in ("", "raftd.v2.Scheduler"):
                 await becomes(service, expected)
             for service in SERVICES[1:]:
                 assert await is_now(service, SERVING)
@@ -87,7 +87,7 @@ async def test_reflection_lists_every_service(tmp_path: Path) -> None:
         answer = await call.read()
         listed = {service.name for service in answer.list_services_response.service}
         assert {*SERVICES, "grpc.health.v1.Health"} <= listed
-        await call.write(reflection_pb2.ServerReflectionRequest(file_containing_symbol="raftd.v1.Scheduler"))
+        await call.write(reflection_pb2.ServerReflectionRequest(file_containing_symbol="raftd.v2.Scheduler"))
         assert (await call.read()).file_descriptor_response.file_descriptor_proto
         await call.done_writing()
 
@@ -107,7 +107,7 @@ async def test_calls_without_the_token_are_refused(tmp_path: Path, given: str | 
 async def test_a_call_without_a_token_is_refused_before_its_request_arrives(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
-        call: Any = channel.stream_unary("/raftd.v1.Scheduler/Submit")()  # sends only the method
+        call: Any = channel.stream_unary("/raftd.v2.Scheduler/Submit")()  # sends only the method
         assert (await rpc_failure(asyncio.wait_for(call, 20)))[0] is grpc.StatusCode.UNAUTHENTICATED
 
 
@@ -170,7 +170,7 @@ async def test_calls_with_the_token_are_accepted_and_health_checks_need_none(tmp
     async with serving(host), channel_to(host.address, token="") as channel:
         metadata = (("authorization", f"Bearer {TOKEN}"),)
         await AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata)
-        await health_stub(channel).Check(health_pb2.HealthCheckRequest(service="raftd.v1.Admin"))
+        await health_stub(channel).Check(health_pb2.HealthCheckRequest(service="raftd.v2.Admin"))
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ LATER_FIELD = b"\xc0\x3e\x01"  # field 1000 with the value 1
 
 
 def start(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Metadata) -> Any:
-    ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/raftd.v1.Scheduler/{method}")
+    ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/raftd.v2.Scheduler/{method}")
     return ask(request, metadata=metadata, timeout=20)
 
 
@@ -46,6 +46,18 @@ async def test_errors_of_unknown_requests_name_both_versions(tmp_path: Path) -> 
         )
         code, _ = await rpc_failure(start(channel, "Submit", b"", LATER))
         assert code is grpc.StatusCode.UNAVAILABLE, "without a leader, that is the answer to a valid request"
+
+
+async def test_rpc_from_0_5_0_is_rejected_without_being_decoded(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address) as channel:
+        submit: Any = channel.unary_unary("/raftd.v1.Scheduler/Submit")
+        call = submit(b"not protobuf", metadata=((VERSION_KEY, "0.5.0"),), timeout=20)
+        _, trailers = await rpc_failure(call)
+        message = await call.details()
+    assert trailers["raftd-error"] == UnknownFormat.code
+    assert "0.5.0" in message
+    assert __version__ in message
 
 
 def test_a_new_option_in_a_part_of_a_request_is_found() -> None:

@@ -139,7 +139,7 @@ def empty_servicer(name: str, servicer: type) -> Any:
 
         return stream if method.server_streaming else reply
 
-    service = descriptor_pool.Default().FindServiceByName(f"raftd.v1.{name}")
+    service = descriptor_pool.Default().FindServiceByName(f"raftd.v2.{name}")
     return type(f"Empty{name}", (servicer,), {method.name: handler(method) for method in service.methods})
 
 

@@ -55,7 +55,7 @@ def all_methods() -> list[tuple[str, str]]:
     return [
         (one, method)
         for one in services
-        for method in pool.FindServiceByName(f"raftd.v1.{one}").methods_by_name
+        for method in pool.FindServiceByName(f"raftd.v2.{one}").methods_by_name
     ]
 
 

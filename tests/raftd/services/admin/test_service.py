@@ -289,7 +289,7 @@ async def test_every_change_needs_the_leader_and_is_not_forwarded_twice(tmp_path
         remote = served.cluster.wire.servers[follower.member.store_id]
         for method in CHANGES:
             with pytest.raises(RpcFailed) as failed:
-                await leader.caller.unary(remote, f"/raftd.v1.Admin/{method}", b"", 10)
+                await leader.caller.unary(remote, f"/raftd.v2.Admin/{method}", b"", 10)
             assert failed.value.error().code == "not_leader", method
 
 
