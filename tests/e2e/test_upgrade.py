@@ -1,7 +1,11 @@
-"""Upgrades from release 0.4.0 to this checkout. Only ``scripts/nightly`` runs this file, because it takes minutes."""
+"""Upgrades from this checkout to a made-up next version, and the break with the real 0.5.0.
+
+Only ``scripts/nightly`` runs this file, because it takes minutes.
+"""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -16,11 +20,13 @@ from pathlib import Path
 import pytest
 
 from raftd import __version__
-from raftd.base.formats import BASE_FORMAT, FORMAT
+from raftd.base.formats import FORMAT
+from raftd.codec.released_formats import SCHEMA_DIR
 from raftd.slot.syscalls import descendants, process_table, send_signal
 from tests.e2e import upgrade_client
+from tests.raftd.codec.formats import describe
 from tests.support import ROOT
-from tests.support.old_versions import export_source
+from tests.support.old_versions import export_source, fingerprint_tree
 from tests.support.process_cluster import (
     COMMAND_TIMEOUT_S,
     STABLE_LEADER_CONFIG,
@@ -35,10 +41,11 @@ pytestmark = [
     pytest.mark.requires("git", files=[".git"]),
 ]
 
-OLD_VERSION, OLD_COMMIT = "0.4.0", "758639bb"
+NEXT_VERSION, NEXT_FORMAT = "1.99.0", FORMAT + 1
+LEGACY_VERSION, LEGACY_COMMIT = "0.5.0", "e7409643"
 PACKAGES = ("raftd", "raftctl")
-WORKLOAD = ("programs", "calls", "batches", "lazy_imports")
-"""The steps of ``upgrade_client`` that any client can run on any node. A new client's ``nested`` needs new nodes."""
+WORKLOAD = ("programs", "calls", "batches", "lazy_imports", "nested")
+"""The steps of ``upgrade_client`` that any client can run on any node."""
 
 FAKE_UV = """#!/bin/sh
 [ "$1" != venv ] || exec "$(dirname "$0")/python" -m venv --without-pip "$3"
@@ -129,17 +136,32 @@ def finish(process: subprocess.Popen[str], code: int = 0) -> str:
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source code of 0.4.0."""
-    try:
-        return export_source(
-            OLD_COMMIT, tmp_path_factory.mktemp("release") / "source", *PACKAGES, "pyproject.toml"
-        )
-    except subprocess.CalledProcessError as error:
-        pytest.fail(
-            f"cannot read release {OLD_VERSION} (commit {OLD_COMMIT}) from git: {error.stderr.decode()}"
-            "use a full clone, or run: git fetch --unshallow"
-        )
+def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of this checkout in which the current format has been released, and another one has been opened."""
+    source = tmp_path_factory.mktemp("next")
+    shutil.copy(ROOT / "pyproject.toml", source)
+    for name in PACKAGES:
+        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "raftd/__init__.py", "raftctl/__init__.py"):
+        replace_text(source / name, f'"{__version__}"', f'"{NEXT_VERSION}"')
+    replace_text(source / "raftd/base/formats.py", f"\nFORMAT = {FORMAT}", f"\nFORMAT = {NEXT_FORMAT}")
+    schema_dir = source / SCHEMA_DIR.relative_to(ROOT)
+    schema_dir.mkdir(exist_ok=True)
+    (schema_dir / f"{FORMAT}.json").write_text(json.dumps(describe()))
+    return source
+
+
+@pytest.fixture(scope="module")
+def legacy_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The source code of 0.5.0. Requires a full clone."""
+    source = tmp_path_factory.mktemp("legacy") / "source"
+    return export_source(LEGACY_COMMIT, source, *PACKAGES, "pyproject.toml")
+
+
+def replace_text(path: Path, old: str, new: str) -> None:
+    text = path.read_text()
+    assert old in text, path
+    path.write_text(text.replace(old, new))
 
 
 @contextmanager
@@ -165,8 +187,8 @@ def check_versions(cluster: ProcessCluster, *, upgraded: set[str]) -> None:
     """Check each node's version, and that the cluster uses the new format exactly if all nodes are upgraded."""
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "120s")
     cluster.run("submit", "--wait", "noop")  # gives the leader a chance to switch too early
-    nodes = {name: __version__ if name in upgraded else OLD_VERSION for name in cluster.nodes()}
-    expected = BASE_FORMAT if OLD_VERSION in nodes.values() else FORMAT
+    nodes = {name: NEXT_VERSION if name in upgraded else __version__ for name in cluster.nodes()}
+    expected = FORMAT if __version__ in nodes.values() else NEXT_FORMAT
     assert cluster.json("version", "--timeout", "60s")["nodes"] == nodes
     wait_until(lambda: cluster.json("version")["format"] == expected, 60, f"format {expected}")
 
@@ -204,14 +226,14 @@ def read_argv(pid: int) -> list[str]:
 def test_rolling_upgrade(
     cluster: ClusterFactory,
     tmp_path: Path,
-    release: Path,
+    next_version: Path,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     farm = cluster(0)
-    old, new = Installation(farm, tmp_path / "old", release), Installation(farm, tmp_path / "new", ROOT)
+    old, new = Installation(farm, tmp_path / "old", ROOT), Installation(farm, tmp_path / "new", next_version)
     old.start_cluster(members=3)
     check_versions(farm, upgraded=set())
-    old.run_steps("enqueue", *WORKLOAD, "nested")
+    old.run_steps("enqueue", *WORKLOAD)
     new.run_steps(*WORKLOAD)
 
     with under_load(farm, old), under_load(farm, new):
@@ -221,7 +243,7 @@ def test_rolling_upgrade(
         for leader, node in (("n3", "n1"), ("n2", "w1")):  # old leader and new executor, then the reverse
             farm.run("raft", "transfer-leader", leader)
             with only_on(farm, node):
-                old.run_steps(*WORKLOAD, "nested")
+                old.run_steps(*WORKLOAD)
                 new.run_steps(*WORKLOAD)
 
         old.raftctl("node", "restart", "n1")  # a rollback is possible until the last node is upgraded
@@ -234,18 +256,18 @@ def test_rolling_upgrade(
 
     farm.run("node", "label", "w1", "gate=open")
     for client in (old, new):
-        client.run_steps("collect", *WORKLOAD, "nested")
+        client.run_steps("collect", *WORKLOAD)
     check_no_task_failed(farm)
     old.raftctl("node", "restart", "n1", code=1)
-    assert f"has format {FORMAT}" in capfd.readouterr().err
+    assert f"has format {NEXT_FORMAT}" in capfd.readouterr().err
 
 
-def test_install_over_running_nodes(cluster: ClusterFactory, tmp_path: Path, release: Path) -> None:
+def test_install_over_running_nodes(cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
     farm = cluster(0)
     # Slots fork an interpreter for clients in their own environment, and spawn one for the others.
     shared, old = (
-        Installation(farm, tmp_path / "shared", release),
-        Installation(farm, tmp_path / "old", release),
+        Installation(farm, tmp_path / "shared", ROOT),
+        Installation(farm, tmp_path / "old", ROOT),
     )
     shared.start_cluster(members=1)
     with only_on(farm, "w1"):
@@ -256,9 +278,9 @@ def test_install_over_running_nodes(cluster: ClusterFactory, tmp_path: Path, rel
     def run_workload(node: str) -> None:
         with only_on(farm, node):
             shared.run_steps(*WORKLOAD)
-            old.run_steps(*WORKLOAD, "nested")
+            old.run_steps(*WORKLOAD)
 
-    shared.install(ROOT)
+    shared.install(next_version)
     run_workload("w1")
     run_workload("n1")
     respawn(farm, "n1", "raftd.slot.main")
@@ -274,9 +296,9 @@ def test_install_over_running_nodes(cluster: ClusterFactory, tmp_path: Path, rel
     check_no_task_failed(farm)
 
 
-def test_restore_old_backup(cluster: ClusterFactory, tmp_path: Path, release: Path) -> None:
+def test_restore_old_backup(cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
     farm = cluster(0)
-    old, new = Installation(farm, tmp_path / "old", release), Installation(farm, tmp_path / "new", ROOT)
+    old, new = Installation(farm, tmp_path / "old", ROOT), Installation(farm, tmp_path / "new", next_version)
     old.start_cluster(members=1)
     output = old.raftctl("run", "--name=finished", "seq", "100")
     old.run_steps("enqueue")
@@ -290,3 +312,64 @@ def test_restore_old_backup(cluster: ClusterFactory, tmp_path: Path, release: Pa
     farm.run("node", "label", "w1", "gate=open")
     new.run_steps("collect")
     check_no_task_failed(farm)
+
+
+def test_legacy_cluster_is_rejected_and_left_untouched(
+    cluster: ClusterFactory, tmp_path: Path, legacy_version: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    farm = cluster(0)
+    old, new = (
+        Installation(farm, tmp_path / "old", legacy_version),
+        Installation(farm, tmp_path / "new", ROOT),
+    )
+    old.start_cluster(members=1)
+    output = old.raftctl("run", "--name=finished", "seq", "100")
+    [listed] = json.loads(new.raftctl("cluster", "list", "-o", "json"))
+    assert (listed["state"], listed["old_version"]) == ("running", True)
+    directory = Path(listed["directory"])
+    old.raftctl("backup", f"{directory}/old.backup")
+    new.raftctl("cluster", "stop")
+    new.raftctl("cluster", "prepare", "next", "127.0.0.1:7411")
+    [new_join_file] = set(farm.home.rglob("n1.join")) - {directory / "n1.join"}
+
+    before = fingerprint_tree(directory)
+    for command in (
+        ("raftctl", "cluster", "up"),
+        ("raftctl", "cluster", "start"),
+        ("raftctl", "cluster", "up", "restored", f"--from={directory}/old.backup"),
+        ("raftctl", f"--join-file={directory}/n1.join", "status"),
+        ("raftd", "run", f"--join-file={directory}/n1.join"),
+        ("raftd", "run", f"--join-file={new_join_file}", f"--data-dir={directory}/n1/data"),
+        ("raftd", "recover", f"{directory}/n1/data", "--into=recovered.backup"),
+    ):
+        with new.python("-m", *command) as process:
+            assert process.wait(COMMAND_TIMEOUT_S) != 0, command
+        assert LEGACY_VERSION in capfd.readouterr().err, command
+    assert fingerprint_tree(directory) == before
+
+    old.raftctl("cluster", "start")
+    assert old.raftctl("result", "finished") == output
+    new.raftctl("cluster", "down")
+    assert not directory.exists()
+
+
+@pytest.mark.parametrize("is_node_legacy", [True, False])
+def test_legacy_and_current_versions_reject_each_others_rpcs(
+    cluster: ClusterFactory,
+    tmp_path: Path,
+    legacy_version: Path,
+    capfd: pytest.CaptureFixture[str],
+    is_node_legacy: bool,
+) -> None:
+    """A client inside a task needs no join file, so nothing stops it before it reaches the node."""
+    farm = cluster(0)
+    node_source, client_source = (legacy_version, ROOT) if is_node_legacy else (ROOT, legacy_version)
+    node = Installation(farm, tmp_path / "node", node_source)
+    Installation(farm, tmp_path / "client", client_source)
+    node.start_cluster(members=1)
+    node.raftctl("run", f"{tmp_path}/client/bin/python", "-m", "raftctl", "submit", "noop", code=1)
+    error = capfd.readouterr().err
+    assert LEGACY_VERSION in error
+    assert __version__ in error
+    assert node.raftctl("task", "list", "-q").split() == ["t1"]
+    node.raftctl("cluster", "down")
