@@ -81,7 +81,7 @@ class LegacyCluster(CliError):
 
     def __init__(self, record: ClusterRecord) -> None:
         super().__init__(
-            f"cluster {record.name!r} is too old for raftctl {__version__}: it requires version 0.5.0",
+            f"cluster {record.name!r} is too old for version {__version__}: it requires 0.5.0",
             "finish its work with 0.5.0, and start a second cluster: raftctl cluster up NAME. "
             f"To delete it and its tasks: raftctl cluster down {record.name}",
         )
@@ -274,7 +274,7 @@ class ClusterDirectory:
             if document["format"] not in (LEGACY_FORMAT, BASE_FORMAT):
                 raise CorruptState(
                     f"{self._record_file} has format {document['format']!r:.20}, "
-                    f"but raftctl {__version__} reads format {BASE_FORMAT}",
+                    f"but version {__version__} reads format {BASE_FORMAT}",
                     "use the version that created the cluster. "
                     f"To delete it and its tasks: raftctl cluster down {self.name} --purge",
                 )

@@ -57,9 +57,9 @@ def test_a_changed_byte_is_found_anywhere(tmp_path: Path) -> None:
 @pytest.mark.parametrize("number", [BASE_FORMAT - 1, FORMAT + 1])
 def test_a_backup_of_another_format_names_both_versions(number: int, tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
-    about = {"format": number, "version": "0.9.0", "something": "new"}
+    about = {"format": number, "version": "0.5.0", "something": "new"}
     path.write_bytes(build_archive(encode_member("about.json", json.dumps(about).encode())))
-    with pytest.raises(UnknownFormat, match=rf"raftd 0\.9\.0.* raftd {__version__}"):
+    with pytest.raises(UnknownFormat, match=rf"(?=.*raftd 0\.5\.0).*raftd {__version__}"):
         check_backup(path)
 
 
