@@ -23,6 +23,7 @@ import msgspec
 
 from raftctl.errors import UsageError
 from raftd.base.bounded_read import decode, read_small
+from raftd.base.durability import make_directories
 from raftd.base.replacing import replacing
 
 SETTING_NAMES = ("cluster", "output", "timeout")
@@ -106,6 +107,6 @@ def write_setting(name: str, value: str) -> None:
             (index for index, line in enumerate(new_lines) if line.lstrip().startswith("[")), len(new_lines)
         )
         new_lines.insert(first_table, f"{name} = {json.dumps(value, ensure_ascii=False)}")
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_directories(path.parent)
     with replacing(path) as file:
         file.write("".join(f"{line}\n" for line in new_lines).encode())

@@ -18,6 +18,7 @@ from raftctl.discovery.process import identify
 from raftctl.discovery.target import state_home
 from raftctl.errors import CliError
 from raftd.base.bounded_read import read_small
+from raftd.base.durability import make_directories
 from raftd.base.replacing import replacing
 
 _LEADER_FILE = "_leader"
@@ -35,9 +36,9 @@ def save_submission(cluster: str, task_id: str, request_id: str) -> None:
         if file is None:
             return
         if not file.exists():
-            file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_directories(file.parent, 0o700)
             _remove_stale(file.parent)
-        with replacing(file) as stream:
+        with replacing(file, durable=False) as stream:  # a reboot ends the session
             stream.write(f"{task_id} {request_id}".encode())
 
 
@@ -54,8 +55,8 @@ def load_submission(cluster: str) -> tuple[str, str]:
 def save_leader(address: str) -> None:
     """Cache the leader's address, or clear it with an empty string. It is only a hint, so clusters share one file."""
     with contextlib.suppress(OSError, CliError):  # best effort
-        state_home().mkdir(mode=0o700, parents=True, exist_ok=True)
-        with replacing(state_home() / _LEADER_FILE) as stream:
+        make_directories(state_home(), 0o700)
+        with replacing(state_home() / _LEADER_FILE, durable=False) as stream:  # only a hint
             stream.write(address.encode())
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from raftctl.discovery.target import state_home
 from raftctl.errors import CliError, is_disk_full
+from raftd.base.durability import make_directories
 from raftd.base.filesystem import LockHeld, LocksUnsupported, lock_file
 from raftd.errors import ExitCode
 
@@ -35,7 +36,7 @@ def lock_cluster(cluster_name: str, timeout_s: float, subject: str = "") -> Iter
     """
     path = state_home() / ".locks" / cluster_name
     try:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directories(path.parent, 0o700)  # this may create the parent of all cluster directories
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         if is_disk_full(error):

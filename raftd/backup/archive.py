@@ -282,7 +282,7 @@ def create_backup(path: Path) -> Iterator[BinaryIO]:
     """
     if path.exists() and not path.is_file():  # the final rename would fail, or replace /dev/null
         raise OSError(errno.EISDIR if path.is_dir() else errno.EINVAL, "not a regular file", str(path))
-    with replacing(path, mode=0o600, durable=True) as file:
+    with replacing(path, mode=0o600) as file:
         yield file
 
 

@@ -17,6 +17,7 @@ import time
 from contextlib import closing, suppress
 from typing import NamedTuple, Protocol
 
+from raftd.base.durability import sync_fd
 from raftd.base.fd_limits import wait_for_descriptor
 
 _FS_IOC_GETVERSION = 0x8008_7601 if sys.maxsize > 1 << 32 else 0x8004_7601
@@ -157,14 +158,6 @@ class RealReadableFile:
 
     def close(self) -> None:
         os.close(self._fd)
-
-
-def sync_fd(fd: int) -> None:
-    """Flush a file's data to stable storage. macOS needs F_FULLFSYNC, because its fsync stops at the drive's cache."""
-    if sys.platform == "darwin":
-        fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
-    else:
-        os.fdatasync(fd)
 
 
 class RealLock:

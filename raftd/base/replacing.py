@@ -1,4 +1,4 @@
-"""Atomic file replacement: write a temporary file in the same directory, then rename it.
+"""Atomic, durable file replacement: write a temporary file in the same directory, then rename it.
 
 Log and identity files use ``raftd.storage.identity.replace_file`` instead. It goes through ``raftd.base.filesystem``,
 which tolerates descriptor exhaustion and lets tests inject crashes.
@@ -14,12 +14,14 @@ from contextlib import contextmanager, suppress
 from io import BufferedRandom
 from pathlib import Path
 
+from raftd.base.durability import sync_directory, sync_file
+
 _TEMP_PATTERN = r"(?s)\..*\.raft-[0-9a-f]{8}\.part"
 
 
 @contextmanager
 def replacing(
-    path: Path, *, mode: int = 0o666, modified_ns: int | None = None, durable: bool = False
+    path: Path, *, mode: int = 0o666, modified_ns: int | None = None, durable: bool = True
 ) -> Iterator[BufferedRandom]:
     """Yield a temporary file that replaces ``path`` when the block exits, or is deleted on error.
 
@@ -27,7 +29,8 @@ def replacing(
         mode: the permissions, subject to the umask. Group and others never gain permissions relative to the old file.
             Setuid and setgid are dropped.
         modified_ns: the modification time; defaults to now.
-        durable: whether to fsync the file and its directory.
+        durable: whether to sync the file and its directory. If not, a power failure can leave the file empty, so
+            explain in a comment why that is safe.
 
     Raises:
         OSError: with ``path`` as its filename, so that a failed write identifies the full disk.
@@ -41,18 +44,13 @@ def replacing(
             # NFS only reports a full disk on close, so close before renaming. Use a duplicate to keep the lock.
             with open(temp_path, "r+b", opener=lambda *_: os.dup(descriptor)) as file:
                 yield file
-                if durable:
-                    file.flush()
-                    os.fsync(file.fileno())
             if modified_ns is not None:
                 os.utime(descriptor, ns=(modified_ns, modified_ns))
+            if durable:
+                sync_file(descriptor, path)
             temp_path.replace(path)
         if durable:
-            directory = os.open(path.parent, os.O_RDONLY)
-            try:
-                os.fsync(directory)
-            finally:
-                os.close(directory)
+            sync_directory(path.parent)
     except BaseException as error:
         with suppress(OSError):  # it may not exist; do not mask the original error
             temp_path.unlink()

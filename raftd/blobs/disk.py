@@ -21,11 +21,9 @@ Pinning a cached file leaves a hard link at its old path until the next startup,
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import os
 import shutil
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -37,6 +35,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from raftd.base.digests import Hash
+from raftd.base.durability import sync_directory, sync_fd
 from raftd.base.fd_limits import is_exhausted
 from raftd.base.stall_detection import record_progress
 from raftd.blobs.download import Download
@@ -84,23 +83,6 @@ class _FileInfo:
 
 def _monotonic_ms() -> int:
     return time.monotonic_ns() // 1_000_000
-
-
-def sync_fd(fd: int) -> None:
-    """Flush a file to stable storage. macOS needs F_FULLFSYNC, because its fsync stops at the drive's cache."""
-    if sys.platform == "darwin":
-        fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
-    else:
-        os.fsync(fd)
-
-
-def sync_directory(path: Path) -> None:
-    """Make a directory's entries durable."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 DISK_FULL_HINT = (

@@ -279,7 +279,7 @@ def write(path: Path, content: JoinFile, *, replace: bool = False) -> None:
     if not replace:
         path.touch(0o600, exist_ok=False)  # exclusive create, in case of a concurrent writer
     try:
-        with replacing(path, mode=0o600, durable=True) as file:
+        with replacing(path, mode=0o600) as file:
             file.write(data)
     except BaseException:
         if not replace:

@@ -537,7 +537,7 @@ _REPORT_FILE = "ended"
 
 def write_report(run_dir: Path, report: EndReport) -> None:
     """Write the report to a file, for the slot to read after this process exits."""
-    with replacing(run_dir / _REPORT_FILE) as file:
+    with replacing(run_dir / _REPORT_FILE, durable=False) as file:  # never read after a reboot
         file.write(encode(report))
 
 

@@ -409,7 +409,8 @@ class _Extractor:
         elif member.isreg() and (source := tar.extractfile(member)):
             if (path := self._resolve(member.name)) and not self._keeps_existing(tar, member, path):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                with source, replacing(path, mode=mode, modified_ns=_mtime_ns(member)) as file:
+                # Task directories do not outlive a reboot, and a download syncs all its files together.
+                with source, replacing(path, mode=mode, modified_ns=_mtime_ns(member), durable=False) as file:
                     shutil.copyfileobj(source, file, _COPY_BYTES)
             self._selected[member.name] = path is not None
         else:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from raftd.base.digests import digest_of_file
+from raftd.base.durability import sync_in_place
 from raftd.errors import InvalidArguments, InvalidRequest, RaftdError
 from raftd.tasks.render import bundle
 from raftd.tasks.render.frame import FrameSpec, TileRequest, parse_frame_args
@@ -50,6 +51,8 @@ def main(argv: Sequence[str]) -> int:
         with out.open("wb") as sink:
             for tile in render_frame(frame, bundle_file):
                 sink.write(tile)
+            sink.flush()
+            sync_in_place(sink.fileno(), out)
     except (RaftdError, OSError) as error:
         print("\n".join((f"reference: {error}", *getattr(error, "__notes__", ()))), file=sys.stderr)
         return 2 if isinstance(error, InvalidRequest) else 1

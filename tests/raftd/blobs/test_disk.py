@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from raftd.base.durability import sync_fd
 from raftd.blobs import disk
 from raftd.blobs.disk import (
     DISK_FULL_HINT,
@@ -20,7 +21,6 @@ from raftd.blobs.disk import (
     BlobStat,
     DiskBlobs,
     Upload,
-    sync_fd,
 )
 from raftd.blobs.ref import FRAME_BYTES, BadDigest, BlobCorrupt, ContentMismatch, compute_ref
 from raftd.errors import (
