@@ -10,7 +10,9 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
+from raftd.base.durability import make_directories, sync_in_place
 from raftd.slot.launch import Launch
 from raftd.tasks.context import TaskFailed
 
@@ -47,7 +49,9 @@ class LogFiles:
 
 @contextmanager
 def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
-    """Create or truncate an attempt's log files, creating directories as needed. Copy any remaining output on exit.
+    """Create or truncate an attempt's log files, creating directories as needed.
+
+    On exit, copy any remaining output and sync the files, because ``--resume`` trusts those of a successful task.
 
     Args:
         directory: the program's working directory, or None if it is temporary.
@@ -55,7 +59,7 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
     Raises:
         TaskFailed: a file is not writable, or would be deleted with the temporary directory.
     """
-    descriptors = {}
+    descriptors, paths = {}, {}
     with ExitStack() as files:
         for fd, name in ((1, launch.request.stdout), (2, launch.request.stderr)):
             if not name:
@@ -64,18 +68,24 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
                 raise TaskFailed(
                     f"{name!r} would be deleted with the task directory; set a persistent one with --cwd"
                 )
-            descriptors[fd] = _open_log(os.path.join(directory or "", launch.recode(name)), launch.umask)
+            paths[fd] = os.path.join(directory or "", launch.recode(name))
+            descriptors[fd] = _open_log(paths[fd], launch.umask)
             files.callback(os.close, descriptors[fd])
         logs = LogFiles(descriptors)
         yield logs
         while logs.copy():
             continue
+        for fd, path in paths.items():
+            try:
+                sync_in_place(descriptors[fd], Path(path))
+            except OSError as error:
+                raise TaskFailed(f"cannot sync output to {path!r}: {error.strerror}") from None
 
 
 def _open_log(path: str, umask: int | None) -> int:
     previous_umask = None if umask is None else os.umask(umask)
     try:
-        os.makedirs(os.path.dirname(path), exist_ok=True)
+        make_directories(Path(os.path.dirname(path)))
         # O_APPEND allows stdout and stderr to share a file.
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o666)
     except OSError as error:

@@ -129,7 +129,7 @@ class ProgramRunner:
                 print(f"raftd: {report.killed}", file=sys.stderr)
 
         cache = self._link.run_dir.parent.parent / "environments"
-        variables = stack.enter_context(projects.environment(cache, directory, uv, build))
+        variables = stack.enter_context(projects.environment(cache, directory, uv, build, launch.env))
         path = os.pathsep.join((f"{variables['VIRTUAL_ENV']}/bin", search_path(launch.env)))
         return variables | {"PATH": path}
 

@@ -5,7 +5,7 @@ inside the project) are therefore not installed: each task imports them from its
 
 Environments live in ``<data>/environments``, keyed by a digest of the project's dependency manifests:
 
-- ``DIGEST``: the virtualenv. The file ``complete`` marks a finished build, and ``local`` lists the local packages.
+- ``DIGEST``: the virtualenv. The file ``complete`` marks a synced build, and ``local`` lists the local packages.
 - ``DIGEST.lock``: a shared lock, held while a task uses the environment.
 - ``DIGEST.build``: an exclusive lock, held during the build.
 
@@ -23,12 +23,14 @@ import shlex
 import shutil
 import sys
 import tomllib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from raftd.base.durability import remove_file, sync_file_systems
+from raftd.slot import uv_cache
 from raftd.slot.work_dirs import remove_tree
 from raftd.tasks.context import TaskFailed
 
@@ -82,7 +84,9 @@ def find_uv(path: str) -> str | None:
 
 
 @contextmanager
-def environment(cache: Path, project: Path, uv: str, run: Runner) -> Iterator[dict[str, str]]:
+def environment(
+    cache: Path, project: Path, uv: str, run: Runner, env: Mapping[bytes, bytes] = os.environb
+) -> Iterator[dict[str, str]]:
     """Yield the variables that activate a project's virtualenv.
 
     On a cache miss, one task builds the environment while the others that need it wait.
@@ -92,6 +96,7 @@ def environment(cache: Path, project: Path, uv: str, run: Runner) -> Iterator[di
         project: the project directory.
         uv: the uv executable.
         run: runs uv. If it raises, the next task rebuilds the environment.
+        env: the environment variables that uv inherits.
     """
     digest = _cache_key(project)
     directory, marker = cache / digest, cache / digest / "complete"
@@ -101,7 +106,7 @@ def environment(cache: Path, project: Path, uv: str, run: Runner) -> Iterator[di
             try:
                 if not marker.exists():
                     remove_tree(directory)
-                    _build(directory, project, uv, run)
+                    _build_durably(directory, project, uv, run, uv_cache.locate(env))
                 marker.touch()
             finally:
                 if not marker.exists():
@@ -151,6 +156,19 @@ def _select_python(project: Path) -> dict[str, str]:
     if minimum and int(minimum[1]) <= sys.version_info.minor and not (project / ".python-version").exists():
         env["UV_PYTHON"] = interpreter  # on PATH, uv prefers python3 to python3.12
     return env
+
+
+def _build_durably(directory: Path, project: Path, uv: str, run: Runner, uv_cache_dir: Path) -> None:
+    """Build and sync an environment. Bypass uv's cache if it is corrupt: it belongs to the user, so we keep it."""
+    if (corrupt_file := uv_cache.find_empty_metadata(uv_cache_dir)) is None:
+        _build(directory, project, uv, run)
+        corrupt_file = uv_cache.find_truncated_file(directory)
+    if corrupt_file is not None:
+        problem = f"bypassing uv's cache, because {corrupt_file} is truncated"
+        print(f"raftd: {problem}; to repair it, run on this node: uv cache clean", file=sys.stderr)
+        remove_tree(directory)
+        _build(directory, project, uv, lambda argv, variables: run(argv, variables | {"UV_NO_CACHE": "1"}))
+    sync_file_systems([directory, uv_cache_dir])
 
 
 def _build(directory: Path, project: Path, uv: str, run: Runner) -> None:
@@ -247,7 +265,7 @@ def _prune(cache: Path) -> None:
     for lock in cache.glob("*.lock"):
         if (marker := cache / lock.stem / "complete") not in recent:
             with suppress(BlockingIOError), _lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB):
-                marker.unlink(missing_ok=True)  # first, so that no task uses a partial environment
+                remove_file(marker)  # first, so that no task uses a partial environment
                 remove_tree(marker.parent)
                 lock.with_suffix(".build").unlink(missing_ok=True)
                 lock.unlink()
