@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from contextlib import suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile, gettempdir
-from typing import Annotated
+from typing import Annotated, BinaryIO
 
 import typer
 
@@ -18,6 +19,7 @@ from raftctl.cli.input_files import iter_chunks
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.store import open_blob
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.errors import ExitCode
@@ -72,15 +74,19 @@ async def get(
       raftctl blob get data --to -
     """
     if to == Path("-"):
-        with NamedTemporaryFile(prefix="raftctl-") as spool:
-            await client.blob_get_file(blob, spool.name)
-            _print_file(Path(spool.name))
+        async with open_blob(client, blob) as spool:
+            _print_file(spool)
         return
     target = to or Path(blob.rpartition("/")[2])
     if target.is_dir():
         target /= blob.rpartition("/")[2]
     if target != to and target.exists():  # overwrite only an explicitly named file
         raise CliError(f"{target} already exists", f"--to {target} to overwrite it", ExitCode.REJECTED)
+    if target.is_char_device() or target.is_fifo():  # a rename would replace /dev/null itself
+        async with open_blob(client, blob) as spool:
+            with interrupts.interruptible(), attach_filename(target), target.open("wb") as stream:
+                shutil.copyfileobj(spool, stream)
+        return
     ref = await client.blob_get_file(blob, target)
     output.notify(options, f"{sanitize(str(target))}: {ref.size_bytes} bytes")
 
@@ -198,11 +204,10 @@ async def verify(
         raise typer.Exit(ExitCode.DEGRADED)
 
 
-def _print_file(path: Path) -> None:
-    with path.open("rb") as file:
-        for chunk in iter_chunks(file):
-            with interrupts.interruptible():  # a slow reader can block the write
-                output.write_output(chunk)
+def _print_file(file: BinaryIO) -> None:
+    for chunk in iter_chunks(file):
+        with interrupts.interruptible():  # a slow reader can block the write
+            output.write_output(chunk)
 
 
 def _print_ref(options: GlobalOptions, ref: BlobRef) -> None:

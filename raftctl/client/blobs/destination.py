@@ -33,6 +33,8 @@ class Destination:
         missing: the patterns that have not matched any name.
         preserve_edits: whether to keep local files that differ from the task's.
         kept: the local files preserved that way.
+        defer_sync: whether the caller syncs `written_dirs`, so that many downloads can share one sync.
+        written_dirs: the directories that the download wrote to.
     """
 
     def __init__(
@@ -50,6 +52,8 @@ class Destination:
         self.missing = list(outputs or ())
         self.preserve_edits = False
         self.kept: list[Path] = []
+        self.defer_sync = False
+        self.written_dirs: set[Path] = set()
 
     @classmethod
     def from_record(cls, into: str, task: Task) -> Destination:
@@ -114,6 +118,8 @@ class Destination:
         elif path.is_file():
             with path.open("rb") as file:
                 local_digest = digest_of_file(file)
+            if local_digest == digest_of(b""):  # left by a power failure during an earlier download
+                return False
         else:
             return False
         if local_digest != digest:

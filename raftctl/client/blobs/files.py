@@ -18,6 +18,7 @@ from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Selector, Task
 from raftctl.errors import attach_filename
+from raftd.base.durability import sync_file_systems
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, name_for_index, without_index
 from raftd.scheduler.state.model import MAX_FILES
@@ -123,6 +124,8 @@ class FileTransfers(BlobStore, ABC):
     ) -> list[Path]:
         """Download a task's output files and return their paths. Existing files are overwritten.
 
+        The files are synced to disk before this method returns.
+
         Args:
             task: a successful task, as a `Selector`.
             directory: the target directory, created if necessary. Each file appears atomically. Do not build this path
@@ -145,7 +148,10 @@ class FileTransfers(BlobStore, ABC):
         )
 
         def prepare(name: str) -> Path | None:
-            if (path := destination.resolve_path(name)) and not name.endswith("/"):
+            if (path := destination.resolve_path(name)) is None:
+                return None
+            destination.written_dirs.add(path if name.endswith("/") else path.parent)
+            if not name.endswith("/"):
                 if check is not None:
                     check(name)
                 self._clean_directory(path.parent)
@@ -157,6 +163,8 @@ class FileTransfers(BlobStore, ABC):
         for name in sorted(targets, key=lambda name: not name.endswith("/")):
             with task_error_context(task.task_id):
                 await self._download(task, name, targets[name], prepare, keep)
+        if not destination.defer_sync:
+            await asyncio.to_thread(sync_file_systems, destination.written_dirs)
         return list(targets.values())
 
     async def _download(
@@ -173,7 +181,8 @@ class FileTransfers(BlobStore, ABC):
         await self.blob_stat(ref.digest)  # for its error, which explains why a blob is missing
         await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
         if not name.endswith("/"):
-            with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns) as file:
+            # All files are synced together, after the last one.
+            with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns, durable=False) as file:
                 await self._receive(ref, file)
             return
         with TemporaryFile() as archive:  # anonymous, so it cannot leak if this process is killed

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import io
 import re
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
+from tempfile import TemporaryFile, gettempdir
 from typing import BinaryIO
 
 from raftctl.base.arguments import Duration, to_s, validate_methods
@@ -15,7 +17,9 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.routing.sender import Sender
+from raftctl.errors import attach_filename
 from raftd.base.digests import digest_of, digest_of_file
+from raftd.base.durability import sync_directory, sync_file
 from raftd.base.replacing import remove_abandoned, replacing
 from raftd.pb import blobs_pb2 as pb
 from raftd.tasks.files import reject_special_file
@@ -61,7 +65,7 @@ class BlobStore:
 
         Args:
             blob: a digest or name.
-            path: the target file, overwritten if it exists.
+            path: the target file, overwritten if it exists. It is synced to disk before this method returns.
             executable: whether to make the file executable.
 
         Raises:
@@ -70,9 +74,14 @@ class BlobStore:
             OSError: the file cannot be written.
         """
         ref = (await self.blob_stat(blob)).blob
-        self._clean_directory(Path(path).parent)
-        with replacing(Path(path), mode=0o777 if executable else 0o666) as file:
+        path = Path(path)
+        self._clean_directory(path.parent)
+        # Sync on a thread instead: with a large file, `replacing` would block the event loop.
+        with replacing(path, mode=0o777 if executable else 0o666, durable=False) as file:
             await self._receive(ref, file)
+            file.flush()
+            await asyncio.to_thread(sync_file, file.fileno(), path)
+        await asyncio.to_thread(sync_directory, path.parent)
         return ref
 
     async def _receive(self, ref: BlobRef, file: BinaryIO) -> None:
@@ -229,3 +238,14 @@ def _decode_stat(message: pb.StatBlobResponse) -> BlobStat:
     blob = BlobRef(message.blob.digest, message.blob.size_bytes)
     holders, names, task_ids = tuple(message.holders), tuple(message.names), tuple(message.task_ids)
     return BlobStat(blob, holders, message.local, names, message.user_count, task_ids)
+
+
+@asynccontextmanager
+async def open_blob(store: BlobStore, blob: str) -> AsyncIterator[BinaryIO]:
+    """Yield a verified blob as a temporary file, which is never synced. For use within raftctl."""
+    ref = (await store.blob_stat(blob)).blob
+    with TemporaryFile() as spool:
+        with attach_filename(Path(gettempdir())):
+            await store._receive(ref, spool)  # noqa: SLF001  # a public method would become part of the SDK
+            spool.seek(0)
+        yield spool

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Annotated, BinaryIO
@@ -22,6 +24,7 @@ from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.standalone import build_replay_html
 from raftctl.errors import UsageError, attach_filename
+from raftd.base.durability import sync_in_place
 
 app = CommandGroup()
 
@@ -72,9 +75,13 @@ def _report_saved(options: GlobalOptions, path: Path, size_bytes: int) -> None:
     output.emit(options, value, [str(path)], lambda: f"saved {sanitize(str(path))} ({size_bytes} bytes)")
 
 
-def _create_private(path: Path) -> BinaryIO:
-    """Create an owner-only file. Fails if it exists, to protect earlier recordings."""
-    return open(path, "xb", opener=partial(os.open, mode=0o600))
+@contextmanager
+def _create_private(path: Path) -> Iterator[BinaryIO]:
+    """Create an owner-only file, and sync it on exit. Fails if it exists, to protect earlier recordings."""
+    with open(path, "xb", opener=partial(os.open, mode=0o600)) as stream:
+        yield stream
+        stream.flush()
+        sync_in_place(stream.fileno(), path)
 
 
 @app.command()

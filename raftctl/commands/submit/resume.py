@@ -330,7 +330,7 @@ async def resume(
         finished = group.create_task(_follow(printer, accepted, submitted))
         for task in plan.succeeded:
             await downloader.fetch(task)
-    downloader.finish()
+    await downloader.finish()
     printer.check_complete()
     exit_if_failed(finished.result())
 

@@ -54,7 +54,7 @@ class AttachedProgram:
         status = await self._run(submission)
         if self._finished_task is not None:  # signal handlers are restored, so Ctrl-C aborts a long download
             await downloader.fetch(self._finished_task)
-            downloader.finish()
+            await downloader.finish()
         return status
 
     async def _run(self, submission: Submission) -> int:

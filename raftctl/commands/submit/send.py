@@ -79,7 +79,7 @@ async def submit_and_wait(
     if isinstance(workload, list):
         await emit_tasks(options, client, finished)
     if printer is not None and printer.downloader is not None:
-        printer.downloader.finish()
+        await printer.downloader.finish()
     exit_if_failed(finished)
 
 

@@ -22,6 +22,7 @@ from raftctl.commands.render import image
 from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import CliError, UsageError, attach_filename
+from raftd.base.durability import sync_in_place
 from raftd.tasks.render.frame import TileRect
 
 _IMAGE_SUFFIX = (
@@ -97,8 +98,10 @@ def _write_result(task: Task, content: bytes, file: Path) -> None:
         tile = image.read_tile(content)
         image.write_image(image.Image(tile.rect.width, tile.rect.height, tile.pixels), file)
     else:
-        with attach_filename(file):
-            file.write_bytes(content)
+        with attach_filename(file), file.open("wb") as stream:  # in place: it may be a device or a symlink
+            stream.write(content)
+            stream.flush()
+            sync_in_place(stream.fileno(), file)
 
 
 def _print_result(task: Task, content: bytes) -> None:
@@ -136,6 +139,7 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
         for task in succeeded:  # validate before writing anything
             downloader.validate(task)
         files = {task.task_id: [str(path) for path in await downloader.save(task)] for task in succeeded}
+        await downloader.sync()
         documents = [{"task_id": task_id, "files": paths} for task_id, paths in files.items()]
         all_paths = [path for paths in files.values() for path in paths]
         output.emit(options, output.unwrap_single(documents), all_paths, downloader.format_summary)

@@ -18,6 +18,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.models import Submission, Task, TaskState
 from raftctl.errors import CliError, format_os_error
+from raftd.base.durability import sync_file_systems
 from raftd.errors import RaftdError
 
 
@@ -46,6 +47,7 @@ class Downloader:
         self.succeeded_ids: set[str] = set()
         self._edited_paths: set[Path] = set()
         self._writers: dict[Path, str] = {}
+        self._written_dirs: set[Path] = set()
         self._saved_tasks: list[Task] = []
         self._skip_notes: list[str] = []
         self._failures: list[CliError] = []
@@ -76,11 +78,13 @@ class Downloader:
                 self._claim_path(task, destination.directory, name)
 
     async def save(self, task: Task) -> list[Path]:
-        """Download a successful task's files and return their paths."""
+        """Download a successful task's files and return their paths. They are not durable until `sync`."""
         destination = self._resolve_destination(task)
         claim = partial(self._claim_path, task, destination.directory)
         destination.preserve_edits = task.task_id in self.succeeded_ids
+        destination.defer_sync = True
         paths = await self._client.download_files(task, destination, check=claim)
+        self._written_dirs |= destination.written_dirs
         self._edited_paths.update(destination.kept)
         for path in destination.kept:
             text = f"kept {sanitize(str(path))}, which differs from the result of {task.task_id}"
@@ -122,8 +126,21 @@ class Downloader:
         if task.job_id and len(self._failures) == 1:  # warn now: the job may run for hours
             output.notify(self._options, f"note: {self._failures[0].message}; the other tasks continue")
 
-    def finish(self) -> None:
-        """Print a download summary. Raises CliError if any `fetch` failed."""
+    async def sync(self) -> None:
+        """Make all downloaded files durable. Raises CliError if that fails."""
+        if not self._written_dirs:
+            return
+        try:
+            await asyncio.to_thread(sync_file_systems, self._written_dirs)
+        except OSError as error:
+            raise CliError(
+                f"the downloaded files may be incomplete: cannot sync {format_os_error(error)}",
+                "check the disk, then download them again: raftctl result ID --into DIR",
+            ) from error
+
+    async def finish(self) -> None:
+        """Sync the files and print a summary. Raises CliError if that or any `fetch` failed."""
+        await self.sync()
         if self._saved_tasks:
             output.notify(self._options, self.format_summary())
         if task_id := self._deleted_files_task_id:

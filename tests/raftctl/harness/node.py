@@ -65,6 +65,7 @@ def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)
         # Tests do not wait for the disk.
         patch.setattr("os.fsync", lambda _: None)
+        patch.setattr("raftd.base.durability._syncfs", lambda _: None)
         patch.setattr("os.fdatasync", lambda _: None, raising=False)
         # A leaderless node responds just before the RPC deadline, and on a busy machine would miss it.
         patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)

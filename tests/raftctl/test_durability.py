@@ -1,0 +1,88 @@
+"""Downloaded files are durable before a command or an SDK method reports success."""
+
+import errno
+import io
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftctl import Client
+from raftctl.client.blobs.destination import Destination
+from raftd.base.digests import digest_of
+from raftd.errors import ExitCode
+from raftd.tasks.files import list_files, pack
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
+from tests.raftd.slot.projects import write_files
+from tests.support.syncs import SyncRecorder
+
+DIGEST = digest_of(b"data")
+EXPECTED_SYNCS = {
+    "result t1,t2 --into new/{}": ["syncfs"],
+    "result t1 -o result.txt": ["fsync", "fsync"],
+    f"blob get {DIGEST} --to blob": ["fsync", "fsync"],
+}
+
+
+@pytest.fixture
+def syncs(
+    cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[SyncRecorder]:
+    """Finish two tasks with output files, and record the syncs in an empty working directory."""
+    write_files(tmp_path / "tree", {"a": "a", "deep/b": "b"})
+    pack(list_files(tmp_path / "tree"), tmp_path / "archive")
+    cluster.submit(2)
+    for task_id in ("t1", "t2"):
+        files = {"file": b"data", "tree/": (tmp_path / "archive").read_bytes()}
+        cluster.end(task_id, inline=b"data", files=files)
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    with monkeypatch.context() as patch:  # undo this before the cluster undoes its own patch
+        yield SyncRecorder(tmp_path / "work", patch)
+
+
+@pytest.mark.parametrize("command", EXPECTED_SYNCS)
+def test_command_syncs_its_files(shell: Shell, syncs: SyncRecorder, command: str) -> None:
+    assert shell(*command.split()).code == ExitCode.OK
+    assert (syncs.unsynced(), syncs.names) == ([], EXPECTED_SYNCS[command])
+
+
+@pytest.mark.parametrize("command", EXPECTED_SYNCS)
+def test_failed_sync_fails_the_command(shell: Shell, syncs: SyncRecorder, command: str) -> None:
+    syncs.errno = errno.EIO
+    result = shell(*command.split())
+    assert (result.code, result.out) == (ExitCode.ERROR, "")
+    assert os.strerror(errno.EIO) in result.err
+
+
+def test_job_array_syncs_once(
+    shell: Shell, cluster: ThreadedCluster, syncs: SyncRecorder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+    command = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "a", "--into", "{}", "echo {} >a")
+    for task_id in ("t3", "t4"):
+        cluster.end(task_id, files={"a": b"a"})
+    assert command.result().code == ExitCode.OK
+    assert (syncs.unsynced(), syncs.names) == ([], ["syncfs"])
+
+
+def test_sdk_download_syncs_once(cluster: ThreadedCluster, syncs: SyncRecorder) -> None:
+    with Client(cluster.endpoints) as client:
+        client.download_files("t1", "new/directory")
+    assert (syncs.unsynced(), syncs.names) == ([], ["syncfs"])
+
+
+@pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --to"])
+def test_download_writes_into_a_fifo(shell: Shell, syncs: SyncRecorder, command: str) -> None:
+    os.mkfifo("out.fifo")
+    syncs.errno = errno.EIO
+    with open(os.open("out.fifo", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        assert shell(*command.split(), "out.fifo").code == ExitCode.OK
+        assert reader.read() == b"data"
+
+
+def test_empty_download_is_not_mistaken_for_an_edit(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    assert not Destination("t1", tmp_path).keep_if_edited(tmp_path / "file", DIGEST)
