@@ -36,6 +36,7 @@ from raftd import __version__
 from raftd.base.addresses import DEFAULT_PORT
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import NODE_STOP_S, check_name, is_loopback
+from raftd.base.durability import make_directories, sync_directory
 from raftd.errors import ConfigError, Remedy
 from raftd.security import join_file
 
@@ -49,7 +50,7 @@ _HOST_RE = re.compile(r"(?P<target>(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*))(?::(?P<p
 
 # Prepended to every script; $node is the node's relative directory. Nodes are identified by command line because a
 # dropped connection could leave a pid file unwritten, and pids are reused after a reboot. The [r] keeps the pattern
-# from matching the grep of a concurrent command.
+# from matching the grep of a concurrent command. `sync PATH` is an fsync on Linux, and a full sync elsewhere.
 _PRELUDE = r"""
 dir="${XDG_STATE_HOME:-$HOME/.local/state}/raftd/$node"
 look() {
@@ -61,6 +62,9 @@ left() { grep -lsxzF "RAFTCTL_STARTED=$node" /proc/[0-9]*/environ | cut -d / -f 
 alive() { for pid; do ps -o state= -p "$pid"; done | grep -qv Z; }
 wait_gone() { tenths=$1; shift; while alive "$@"; do [ $((tenths -= 1)) -gt 0 ] || return 1; sleep 0.1; done; }
 kill_now() { kill -KILL "$@" 2>/dev/null; wait_gone 100 "$@" || { echo "SIGKILL has not ended $*"; exit 1; }; }
+sync_dir() { sync "$1" 2>/dev/null || sync; }
+make_dir() { [ -d "$1" ] || { make_dir "$(dirname "$1")" && mkdir -p "$1" && sync_dir "$1/.."; }; }
+put() { (umask 077 && printf %s "$2" >"$1.new" && sync "$1.new" && mv "$1.new" "$1" && sync_dir .) || exit; }
 """
 # Files are NUL-separated. NULs are stripped from their contents, since a power failure can leave some in a log.
 _STATUS_SCRIPT = rf"""
@@ -154,7 +158,7 @@ class SshBackend:
         directory.log(name).write_text(log)
         directory.error_file(name).write_text(error)
         if identity and not directory.has_store(name):
-            directory.data(name).mkdir(exist_ok=True)
+            make_directories(directory.data(name))
             replace_file(directory.identity_file(name), identity)
         self._sync_join_file(name, join_text)
 
@@ -168,6 +172,7 @@ class SshBackend:
             with suppress(ConfigError):  # never overwrite the copy with a missing or corrupt file
                 join_file.read(staging_path)
                 staging_path.replace(path)
+                sync_directory(path.parent)
 
     async def launch(
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
@@ -198,7 +203,7 @@ class SshBackend:
             problem = f"{name} cannot be started: its data directory on {node.ssh} is missing or empty"
             hint = f"mount its disk; if it is lost: raftctl node replace {name} {name}"
             raise StartFailed(name, problem, (), hint, Remedy.REPLACE)
-        directory.node(name).mkdir(mode=0o700, exist_ok=True)
+        make_directories(directory.node(name), 0o700)
         # Record the host before spawning: from then on, only the host knows whether the node is running.
         write_json(directory.host_file(name), HostFile(node.ssh, f"{record.name}-{record.cluster_id}/{name}"))
         args = [f"--name={name}", *spawn.build_common_args(options), *["--moved"] * moved]
@@ -213,9 +218,8 @@ class SshBackend:
         await self._run(
             name,
             f"""
-            put() {{ (umask 077 && printf %s "$2" >"$1.new" && mv "$1.new" "$1") || exit; }}
             look; [ -z "$pids" ] || exit 0
-            (umask 077 && mkdir -p "$dir") && cd "$dir" || exit
+            (umask 077 && make_dir "$dir") && cd "$dir" || exit
             {script}
             rm -f {ERROR}
             detach=$(command -v setsid)
@@ -260,7 +264,8 @@ class SshBackend:
         # A task may have made its directory read-only.
         await self._apply_script(
             names,
-            'chmod -R u+rwX "$dir" 2>/dev/null; rm -rf "$dir" || exit; rmdir "${dir%/*}" 2>/dev/null; true',
+            'chmod -R u+rwX "$dir" 2>/dev/null; rm -rf "$dir" || exit; '
+            '[ ! -d "${dir%/*}" ] || sync_dir "${dir%/*}"; rmdir "${dir%/*}" 2>/dev/null; true',
         )
 
     async def print_log(self, name: str, lines: int, write: Callable[[str], None], *, follow: bool) -> None:

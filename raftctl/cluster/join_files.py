@@ -21,6 +21,7 @@ from raftctl.client.models import now_ms
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.errors import CliError, attach_filename
+from raftd.base.durability import remove_file
 from raftd.security import join_file
 from raftd.security.join_file import JoinFile
 
@@ -89,7 +90,7 @@ async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, cli
     valid_names = {entry.name for entry in await client.admin.invitations() if entry.state == "valid"}
     if path.exists() and join_file.read(path).name in valid_names:
         return
-    path.unlink(missing_ok=True)  # an interruption must not leave the stale token under a valid name
+    remove_file(path)  # an interruption must not leave the stale token under a valid name
     # An invitation whose file was lost may still have workers, so pick a new name instead of revoking it.
     names = chain([INVITATION], (f"{INVITATION}-{number}" for number in count(2)))
     name = next(name for name in names if name not in valid_names)
@@ -103,7 +104,7 @@ def delete_invitation(directory: ClusterDirectory, name: str) -> None:
     """Delete the workers' join file if it holds this revoked invitation. The next start recreates it."""
     path = directory.invitation_file
     if path.exists() and join_file.read(path).name == name:
-        path.unlink(missing_ok=True)
+        remove_file(path)
 
 
 def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> None:

@@ -7,7 +7,6 @@ retried after Ctrl-C, a timeout or a crash. A per-cluster lock serializes change
 import asyncio
 import itertools
 import re
-import shutil
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
@@ -29,12 +28,14 @@ from raftctl.cluster.start_errors import RETRY_HINT, HostsFailed, NodesFailed, N
 from raftctl.cluster.startup import Stage, StartResult, Startup
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, LegacyCluster
+from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, LegacyCluster, replace_file
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.discovery.locks import LockTimeout, lock_cluster
 from raftctl.discovery.process import ProcessState
 from raftctl.discovery.target import NAME_PATTERN, Target
 from raftctl.errors import CliError, UsageError, hint_for_message
+from raftd.base.bounded_read import read_small
+from raftd.base.durability import make_directories, remove_file
 from raftd.errors import ExitCode, RaftdError
 
 TIMEOUT_S = 60.0
@@ -119,9 +120,9 @@ class Launcher:
         """Write a new cluster's files and return its record."""
         directory, options, backup = self.directory, overrides.resolve(), overrides.backup
         size, worker_count = overrides.size or DEFAULT_SIZE, overrides.workers or 0
-        directory.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directories(directory.path, 0o700)
         if overrides.config is not None:
-            shutil.copyfile(overrides.config, directory.config_file)
+            replace_file(directory.config_file, read_small(overrides.config).decode())
         if backup is not None:
             directory.backup_link.symlink_to(backup.path.absolute())
             backup = Backup(directory.backup_link, backup.checksum)
@@ -482,7 +483,7 @@ class Launcher:
                 self._warn_mount_points(directory.remove(name))
             directory.write(record.without_node(name))
             if not (node := record.node(name)).worker:
-                directory.join_file(node).unlink(missing_ok=True)
+                remove_file(directory.join_file(node))
             partitions.update_cuts(directory)
             if resource_split.has_share(directory, name):
                 self.notify(

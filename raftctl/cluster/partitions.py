@@ -11,6 +11,7 @@ from itertools import permutations, product
 from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.discovery.locks import lock_cluster
 from raftctl.errors import UsageError
+from raftd.base.durability import remove_file
 
 LOCK_TIMEOUT_S = 10.0
 
@@ -57,7 +58,7 @@ def update_cuts(
         if cuts:
             replace_file(directory.partitions_file, json.dumps(cuts) + "\n")
         else:
-            directory.partitions_file.unlink(missing_ok=True)  # works even on a full disk
+            remove_file(directory.partitions_file)  # works even on a full disk
 
 
 def find_exact_groups(cuts: Iterable[Cut], names: Sequence[str]) -> list[list[str]] | None:

@@ -19,6 +19,7 @@ from raftctl.cluster.ports import metrics_address
 from raftctl.discovery import slow_elections
 from raftctl.discovery.cluster_files import DATA, ERROR, LOG, MARKER_VARIABLE, STDERR, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
+from raftd.base.durability import make_directories
 
 if TYPE_CHECKING:
     from plumbum.commands.base import BaseCommand
@@ -49,7 +50,7 @@ def spawn(
         f"--log-file={directory / LOG}",
         f"--error-file={directory / ERROR}",
     ]
-    directory.mkdir(mode=0o700, exist_ok=True)
+    make_directories(directory, 0o700)
     (directory / ERROR).unlink(missing_ok=True)
     with open(directory / STDERR, "wb") as output:
         return subprocess.Popen(

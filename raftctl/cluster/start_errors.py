@@ -10,7 +10,7 @@ from pathlib import Path
 
 from raftctl.cluster.readiness import NOT_STARTED, UNREACHABLE, format_reasons
 from raftctl.discovery.cluster_files import ClusterDirectory
-from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.cluster_record import ClusterRecord, has_quorum
 from raftctl.discovery.endpoints import NO_FILES, failed_entry_hint, lost_majority_hint
 from raftctl.errors import CliError, format_os_error, is_disk_full
 from raftd.base import last_error
@@ -80,17 +80,24 @@ class NotReady(NodesFailed):
 
 
 class Degraded(NodesFailed):
-    """Only part of the cluster started. Exit code 7, or 4 if it has no quorum."""
+    """Only part of the cluster started. Exit code 7, or 4 if it has no quorum.
 
-    def __init__(self, record: ClusterRecord, failures: Sequence[StartFailed]) -> None:
+    Args:
+        voters: the current voters. Defaults to the recorded members.
+    """
+
+    def __init__(
+        self, record: ClusterRecord, failures: Sequence[StartFailed], voters: Collection[str] = ()
+    ) -> None:
         super().__init__(failures)
         lost = [failure.node for failure in failures]
-        if record.has_quorum_without(lost):
+        voters = voters or [node.name for node in record.members]
+        if has_quorum(voters, lost):
             self.message = f"{record.name} is degraded: {self.message}"
             self.exit_code = ExitCode.DEGRADED
             return
-        count = sum(node.name not in lost for node in record.members)
-        self.message = f"no quorum: {count} of {len(record.members)} members running; {self.message}"
+        count = sum(name not in lost for name in voters)
+        self.message = f"no quorum: {count} of {len(voters)} members running; {self.message}"
         self.exit_code = ExitCode.UNAVAILABLE
         # `node replace` needs a quorum (unlike --moved), so suggest recovery instead.
         remedies = {error.remedy for error in failures}

@@ -6,6 +6,7 @@ command and with nodes that are still exiting.
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -17,7 +18,7 @@ from raftctl.cluster import join_files, readiness, start_errors
 from raftctl.cluster.backend import Backend, LaunchStatus
 from raftctl.cluster.start_errors import NodesFailed, NotReady, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
-from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
+from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord, has_quorum
 
 PARTITION_GRACE_S = 2.0
 """How long to wait for nodes behind an injected partition, which may never become ready."""
@@ -32,6 +33,8 @@ class StartResult:
         failures: the errors of nodes that failed to start.
         leader: the leader's name, or None if there is none or it was not awaited.
         partitioned: the nodes that an injected partition keeps from being ready, with the reason for each.
+        voters: the nodes that count towards the quorum.
+        removed: the nodes that did not start because the cluster has removed them. They are not failures.
         created: whether the cluster is new.
     """
 
@@ -39,6 +42,8 @@ class StartResult:
     failures: list[StartFailed] = field(default_factory=list)
     leader: str | None = None
     partitioned: dict[str, str] = field(default_factory=dict)
+    voters: list[str] = field(default_factory=list)
+    removed: list[str] = field(default_factory=list)
     created: bool = False
 
 
@@ -76,6 +81,8 @@ class Startup:
         self._started: set[str] = set()
         self._failures: dict[str, StartFailed] = {}
         self._result = StartResult()
+        self._voters = [node.name for node in record.members or record.possible_members]
+        self._removed: list[str] = []
         self._target_index = 0  # the log index that nodes must apply; 0 until known
 
     async def run(
@@ -100,10 +107,40 @@ class Startup:
                 await self._wait_for(client, members, Stage.SERVING)
                 await join_files.invite_workers(directory, record, client)
             await self._wait_for(client, members + workers, stage)
+            if stage is not Stage.SERVING and any(node.name in failures for node in members):
+                had_quorum = has_quorum(self._voters, failures)
+                await self._fetch_membership(client, members)
+                if not had_quorum and has_quorum(self._voters, failures):
+                    await self._wait_for(client, members + workers, stage)
         started = {*resumed, *self._started} - failures.keys()
         self._result.started = [name for name in record.names if name in started]
-        self._result.failures = [failures[name] for name in record.names if name in failures]
+        failed = failures.keys() - self._removed
+        self._result.failures = [failures[name] for name in record.names if name in failed]
+        self._result.voters, self._result.removed = self._voters, self._removed
         return self._result
+
+    async def _fetch_membership(self, client: AsyncClient, members: Sequence[NodeRecord]) -> None:
+        """Ask the surviving members which nodes vote, and which of the failed ones were removed.
+
+        The cluster record cannot tell: it is stale after an interrupted membership change, and includes learners.
+        """
+
+        async def poll() -> str:
+            await self._launch(members)
+            survivors = [node for node in members if node.name not in self._failures]
+            if not survivors:
+                return ""
+            infos = (await readiness.probe_nodes(client, survivors)).values()
+            replayed_count = sum(info.last_applied >= info.commit_index for info in infos)
+            if self._result.leader is None and replayed_count < len(survivors):
+                return "waiting for the members to replay their logs"
+            membership = await client.admin.members()
+            self._voters = [voter.name for voter in membership.voters] or self._voters
+            self._removed = [node.name for node in members if node.store_id in membership.removed_stores]
+            return ""
+
+        with suppress(WaitTimedOut):  # the failures are then reported according to the record
+            await self._poller.until(poll)
 
     async def _wait_for(self, client: AsyncClient, nodes: Sequence[NodeRecord], stage: Stage) -> None:
         record, reasons = self._record, dict[str, str]()
@@ -116,7 +153,7 @@ class Startup:
             self._result = StartResult()  # discard the previous iteration's leader and partitions
             if waiting or stage is Stage.LAUNCHED:
                 reasons = dict.fromkeys(waiting, readiness.NOT_STARTED)
-            elif stage is Stage.SERVING or not record.has_quorum_without(self._failures):
+            elif stage is Stage.SERVING or not has_quorum(self._voters, self._failures):
                 reasons = dict.fromkeys(
                     await readiness.find_unreachable(client, active), readiness.UNREACHABLE
                 )
@@ -131,8 +168,8 @@ class Startup:
         try:
             await self._poller.until(poll)
         except WaitTimedOut:
-            has_quorum = stage is Stage.READY and record.has_quorum_without({*self._failures, *reasons})
-            if not (has_quorum and record.complete):
+            is_available = stage is Stage.READY and has_quorum(self._voters, {*self._failures, *reasons})
+            if not (is_available and record.complete):
                 raise NotReady(self._directory, reasons, list(self._failures.values())) from None
             for name, reason in reasons.items():
                 self._failures[name] = start_errors.timeout_error(self._directory, name, reason)

@@ -6,7 +6,7 @@
   (`raftd.base.last_error`). For an SSH node (`raftctl.cluster.hosts`), it holds ``host.json`` and copies of the node's
   identity and log tails.
 
-Files are replaced atomically. This module never starts, signals or connects to a node.
+Files are replaced atomically and durably. This module never starts, signals or connects to a node.
 """
 
 import contextlib
@@ -55,6 +55,7 @@ from raftctl.errors import CliError
 from raftd import __version__
 from raftd.base import last_error
 from raftd.base.bounded_read import decode, read_small
+from raftd.base.durability import make_directories, remove_file, sync_directory
 from raftd.base.formats import BASE_FORMAT
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode, Remedy
@@ -310,7 +311,7 @@ class ClusterDirectory:
 
     def create(self, record: ClusterRecord) -> None:
         """Create a new cluster's directories and record. Any existing directories must be empty."""
-        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directories(self.path, 0o700)
         for node in record.nodes:
             self.node(node.name).mkdir(mode=0o700, exist_ok=True)
         self.write(record)
@@ -330,10 +331,13 @@ class ClusterDirectory:
                 if not stack.enter_context(try_lock(lock, fcntl.LOCK_EX)):
                     raise self._wrong_host_error([name], WRONG_HOST_HINT)
             if not node:
-                self._record_file.unlink(missing_ok=True)
+                remove_file(self._record_file)
             # NFS cannot remove a directory that contains an open file, so delete the lock files after closing them.
             remove_tree(self.path / node, locks.values())
-        return remove_tree(self.path / node)
+        mount_points = remove_tree(self.path / node)
+        for directory in (*mount_points, (self.path / node).parent):
+            sync_directory(directory)
+        return mount_points
 
     def _raise_corrupt(self, problem: str) -> NoReturn:
         raise CorruptState(f"{self._record_file} {problem}", f"raftctl cluster down {self.name} --purge")
@@ -592,5 +596,5 @@ def write_json(path: Path, value: Record) -> None:
 
 def replace_file(path: Path, text: str) -> None:
     """Atomically and durably replace a file, with owner-only permissions."""
-    with replacing(path, mode=0o600, durable=True) as file:
+    with replacing(path, mode=0o600) as file:
         file.write(text.encode())

@@ -155,8 +155,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
 
     def has_quorum_without(self, lost: Collection[str]) -> bool:
         """Return whether a majority of the members remains without the `lost` nodes."""
-        survivors = sum(node.name not in lost for node in self.members)
-        return survivors > len(self.members) // 2
+        return has_quorum([node.name for node in self.members], lost)
 
     def with_node(self, node: NodeRecord) -> "ClusterRecord":
         """Return a copy that includes `node`, replacing any node with the same name."""
@@ -170,3 +169,8 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
     def without_node(self, name: str) -> "ClusterRecord":
         """Return a copy without the named node."""
         return replace(self, nodes=tuple(node for node in self.nodes if node.name != name))
+
+
+def has_quorum(voters: Collection[str], lost: Collection[str]) -> bool:
+    """Return whether a majority of the voters remains without the `lost` nodes."""
+    return sum(name not in lost for name in voters) > len(voters) // 2

@@ -353,7 +353,7 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
         lines += [f"metrics of {node.name}: http://{metrics_address(node)}/metrics" for node in record.nodes]
     emit(options, payload, record.names, lambda: "\n".join(lines))
     if result.failures:
-        raise Degraded(record, result.failures)
+        raise Degraded(record, result.failures, result.voters)
 
 
 def _iter_warnings(record: ClusterRecord, result: StartResult) -> Iterator[str]:
@@ -361,10 +361,16 @@ def _iter_warnings(record: ClusterRecord, result: StartResult) -> Iterator[str]:
     if result.created and size % 2 == 0:
         yield f"{size} nodes survive the loss of {(size - 1) // 2}, like a cluster of {size - 1}; use an odd number"
     for node in record.nodes:
-        if not node.joined:
+        if node.name in result.removed:
+            if all(other.replaces != node.name for other in record.nodes):
+                yield f"{node.name} was removed from the cluster; to finish: raftctl node remove {node.name}"
+        elif not node.joined:
             command = f"raftctl node add {'--worker ' if node.worker else ''}{node.name}"
             if node.replaces in record.names:
                 command = f"raftctl node replace {node.replaces} {node.name}"
+            if node.replaces in result.removed:  # too late to undo
+                yield f"{node.name} has replaced {node.replaces}; to finish: {command}"
+                continue
             yield (
                 f"{node.name} has not joined yet; to continue: {command}; to undo: raftctl node remove {node.name}"
             )

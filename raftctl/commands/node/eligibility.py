@@ -17,8 +17,9 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster.membership import resolve_node, resolve_nodes
 from raftctl.commands.node.names import Node, Nodes, check_leader_alias
-from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.errors import CliError, UsageError
+from raftd.base.durability import remove_file
 from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL, parse_gpus
 
 DRAIN_POLL_S = 0.25
@@ -185,14 +186,14 @@ async def drain_for_restart(
     was_ready = any(row.name == name and row.eligibility in ready_states for row in rows)
     try:
         if was_ready:
-            marker.touch()
+            replace_file(marker, "")
             await client.admin.set_eligibility(name, "draining")
         await _wait_until_drained(options, client, [name], math.inf)
         yield
     finally:
         if was_ready:
             await client.admin.set_eligibility(name, "ready")
-        marker.unlink(missing_ok=True)
+        remove_file(marker)
 
 
 async def _wait_until_drained(

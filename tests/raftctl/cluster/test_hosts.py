@@ -170,3 +170,11 @@ def test_a_host_that_ends_the_node_with_its_session_is_noticed(hosts: Path, raft
     (hosts / "setsid").chmod(0o700)
     ran = raftctl(f"cluster up --hosts b:{free_port()} --raftd ./idle", ExitCode.ERROR)
     assert "its host may kill processes on ssh logout" in ran.err
+
+
+def test_remote_files_are_synced_before_the_node_starts(hosts: Path, raftctl: Raftctl) -> None:
+    (hosts / "sync").write_text('#!/bin/sh\necho "${1##*/}" >>"$HOSTS/starts"')
+    (hosts / "sync").chmod(0o700)
+    raftctl("cluster up --hosts failing --raftd ./idle", ExitCode.ERROR)
+    new_directories = [".."] * 5  # .local/state/raftd/CLUSTER/NODE
+    assert (hosts / "starts").read_text().split() == [*new_directories, "node.join.new", ".", "failing"]
