@@ -10,21 +10,21 @@ __version__ = "1.0.0.dev0"
 
 __all__ = [
     "Accepted", "Affected", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome", "Backoff",
-    "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "Caller", "Change", "ChangePending", "CliError", "Client",
-    "ClientClosed", "ClusterLost", "ClusterView", "Condition", "ConfigError", "Cut", "DeadlinePassed", "Demand",
-    "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions", "Explanation", "FencingToken",
-    "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask", "InvalidArguments", "InvalidChange", "InvalidRequest",
-    "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal", "Leadership", "LocalCluster", "LogChunk", "LogRow",
-    "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken", "Needs", "NoLeader", "NoQuorum", "NodeInfo",
-    "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict", "NotFound", "NotInBackup", "NotLeader",
-    "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused", "PayloadTooLarge", "PeerProgress",
-    "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate", "RaftdError", "ReadInfo", "Refused",
-    "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable", "ReusedTask", "Schedule", "Selector",
-    "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError", "Submission", "Task", "TaskCancelled",
-    "TaskFailed", "TaskNotFound", "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting",
-    "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage",
-    "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI",
-    "WrongIdentity", "__version__",
+    "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "Caller", "Change", "ChangePending",
+    "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition", "ConfigError", "Cut",
+    "DeadlinePassed", "Demand", "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions", "Explanation",
+    "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask", "InvalidArguments", "InvalidChange",
+    "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal", "Leadership", "LocalCluster",
+    "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken", "Needs", "NoLeader",
+    "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict", "NotFound",
+    "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused",
+    "PayloadTooLarge", "PeerProgress", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate",
+    "RaftdError", "ReadInfo", "Refused", "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable",
+    "ReusedTask", "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError",
+    "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult", "TaskState",
+    "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat",
+    "UnknownKind", "UnknownName", "Usage", "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass",
+    "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
 ]  # fmt: skip
 
 # The lookup order for public names. Modules that do not load gRPC come first.
@@ -40,13 +40,13 @@ if TYPE_CHECKING:
     from raftctl.client.calls.caller import Caller
     from raftctl.client.calls.futures import Future
     from raftctl.client.errors import (
-        BlobDamaged, BlobNotFound, ChangePending, ClientClosed, ClusterLost, ConfigError, DeadlinePassed, DiskFull,
-        InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost, NameTaken, NoLeader,
-        NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader, NotRunning, OutcomeUnknown,
-        Overloaded, PathRefused, PayloadTooLarge, QueueFull, RaftdError, Refused, Rejected, RequestExpired,
-        RequestIdConflict, ResultUnreadable, ShuttingDown, StorageError, TaskCancelled, TaskFailed, TaskNotFound,
-        TooManyUncommitted, TooManyWaiting, TransferFailed, Unauthenticated, Unavailable, UnknownFormat, UnknownKind,
-        UnknownName, VersionTooOld, WaitTimedOut, WaitsForMembers, WrongIdentity,
+        BlobDamaged, BlobNotFound, BlobUnreadable, ChangePending, ClientClosed, ClusterLost, ConfigError,
+        DeadlinePassed, DiskFull, InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost,
+        NameTaken, NoLeader, NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader, NotRunning,
+        OutcomeUnknown, Overloaded, PathRefused, PayloadTooLarge, QueueFull, RaftdError, Refused, Rejected,
+        RequestExpired, RequestIdConflict, ResultUnreadable, ShuttingDown, StorageError, TaskCancelled, TaskFailed,
+        TaskNotFound, TooManyUncommitted, TooManyWaiting, TransferFailed, Unauthenticated, Unavailable, UnknownFormat,
+        UnknownKind, UnknownName, VersionTooOld, WaitTimedOut, WaitsForMembers, WrongIdentity,
     )  # fmt: skip
     from raftctl.client.executor import ExecutorOptions, RaftExecutor
     from raftctl.client.models import (

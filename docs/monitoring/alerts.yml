@@ -67,6 +67,14 @@ groups:
         annotations:
           summary: "{{ $value }} blobs in {{ $labels.job }} are under-replicated"
 
+      - alert: RaftdBlobsUnreadable
+        expr: max by (job) (raftd_lacking_blobs{state="unreadable"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} blobs in {{ $labels.job }} are unreadable"
+
       - alert: RaftdBlobsLost
         expr: max by (job) (raftd_lacking_blobs{state="lost"}) > 0
         for: 1m

@@ -17,6 +17,8 @@ from typing import Any
 
 from raftctl.client import pickling
 from raftctl.client.parts import PART_BYTES
+from raftd.tasks.context import current_context
+from raftd.tasks.failure import reading_input
 from raftd.tasks.pickle_parts import part_of
 
 MAX_BLOBS = 32
@@ -58,15 +60,14 @@ class MapInput:
 @lru_cache(maxsize=3)  # for the function, the table and the arguments
 def _read_small_blob(digest: str) -> bytes | None:
     """Return a blob's contents, or None if it is large. Cached, because a node request would slow down short calls."""
-    from raftd.tasks.context import current_context
 
     path = current_context().input(digest)
-    return path.read_bytes() if path.stat().st_size <= 2 * PART_BYTES else None
+    with reading_input():
+        return path.read_bytes() if path.stat().st_size <= 2 * PART_BYTES else None
 
 
 def run_row(digests: Mapping[int, str], table: int) -> Any:
     """Run the call at this task's array index. `digests` maps offsets to blobs; `table` is the span table's offset."""
-    from raftd.tasks.context import current_context
     from raftd.tasks.main_program import load
 
     context = current_context()
@@ -77,7 +78,7 @@ def run_row(digests: Mapping[int, str], table: int) -> Any:
         start = max(base for base in digests if base <= offset)
         if (content := _read_small_blob(digests[start])) is not None:
             return content[offset - start : offset - start + length]
-        with blob_path(digests[start]).open("rb") as file:
+        with reading_input(), blob_path(digests[start]).open("rb") as file:
             file.seek(offset - start)
             return file.read(length)
 

@@ -350,6 +350,7 @@ class Attempt(Record, kw_only=True):
         silent: whether it is known to have finished without output.
         cancelling: whether it is stopping because the task was cancelled.
         files_deleted: whether a program without `outputs` left new files in its temporary directory.
+        input_unreadable: whether it did not start because an input blob was unreadable.
     """
 
     number: int
@@ -371,6 +372,7 @@ class Attempt(Record, kw_only=True):
     silent: bool = False
     cancelling: bool = False
     files_deleted: bool = False
+    input_unreadable: bool = False
 
 
 class TaskResult(Record):
@@ -718,6 +720,7 @@ class Status(Record):
         needs_gpus: likewise for GPUs.
         blobs_with_too_few_copies: the number of blobs stored on less than a majority of voters, excluding lost ones.
         lost_blobs: the number of blobs with no replica.
+        unreadable_blobs: the number of blobs with only unreadable replicas. Tasks that need them wait.
     """
 
     cluster_id: str
@@ -746,6 +749,7 @@ class Status(Record):
     paused: int = 0
     blobs_with_too_few_copies: int = 0
     lost_blobs: int = 0
+    unreadable_blobs: int = 0
 
 
 class Change(Record):
@@ -810,7 +814,8 @@ class BlobStat(Record):
         local: whether the responding node stores a replica.
         names: the names that refer to it.
         user_count: the number of tasks and names referencing it. Unreferenced blobs are eventually garbage-collected.
-        task_ids: up to 10 referencing tasks. Only set for lost blobs in ``blobs(lacking=True)``.
+        task_ids: up to 10 referencing tasks. Only set for lost and unreadable blobs in ``blobs(lacking=True)``.
+        unreadable: the holders that cannot read their replica.
     """
 
     blob: BlobRef
@@ -819,6 +824,7 @@ class BlobStat(Record):
     names: tuple[str, ...] = ()
     user_count: int = 0
     task_ids: tuple[str, ...] = ()
+    unreadable: tuple[str, ...] = ()
 
 
 class Purged(Record):
@@ -849,6 +855,7 @@ class Explanation(Record):
     Attributes:
         waits: the conditions it is waiting for, in order.
         ahead_count: the number of tasks queued ahead of it that compete for the same nodes.
+        unreadable_on: if it is waiting for an unreadable input, the nodes that cannot read it.
     """
 
     task: Task
@@ -857,6 +864,7 @@ class Explanation(Record):
     ahead_count: int
     nodes: tuple[NodeVerdict, ...]
     read: ReadInfo
+    unreadable_on: tuple[str, ...] = ()
 
 
 class WaitingClass(Record):

@@ -18,6 +18,8 @@ from typing import Any, NamedTuple, TypeAlias
 
 from raftctl.client import pickling
 from raftd.scheduler.state.file_names import INLINE_BYTES
+from raftd.tasks.context import current_context
+from raftd.tasks.failure import reading_input
 from raftd.tasks.pickle_parts import Part, part_of
 
 PART_BYTES = 4 * 1024 * 1024
@@ -142,12 +144,11 @@ def _load(steps: Sequence[Step]) -> Any:
 
     if len(steps) == 1 and isinstance(steps[0], bytes):
         return load(steps[0])
-    return load(io.BufferedReader(_ChainedReader(map(_open_step, steps))))
+    with io.BufferedReader(_ChainedReader(map(_open_step, steps))) as file:
+        return load(file)
 
 
 def _open_step(step: Step) -> io.BytesIO | io.RawIOBase:
-    from raftd.tasks.context import current_context
-
     if isinstance(step, bytes):
         return io.BytesIO(step)
     context = current_context()
@@ -162,9 +163,14 @@ class _ChainedReader(io.RawIOBase):
         self._files = files
         self._file: io.BytesIO | io.RawIOBase = io.BytesIO()
 
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
     def readable(self) -> bool:
         return True
 
+    @reading_input()
     def readinto(self, buffer: Any) -> int:
         while not (count := self._file.readinto(buffer)):
             self._file.close()

@@ -197,7 +197,7 @@ async def verify(
         if nodes
     ]
     summary = f"{pluralize(len(results), 'blob')} verified, {len(lines)} with corrupt replicas"
-    summary += f"; {len(failed)} lost or not verified" * bool(failed)
+    summary += f"; {len(failed)} not verified" * bool(failed)
     names = [blob for blob in results if corrupt[blob]] + failed
     output.emit(options, {**results, **dict.fromkeys(failed)}, names, lambda: "\n".join([*lines, summary]))
     if names:

@@ -38,7 +38,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import format_rough_duration
-from raftctl.client.models import NodeRow
+from raftctl.client.models import BlobStat, NodeRow
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView, find_truncated_nodes
 from raftctl.cluster import ports
@@ -145,6 +145,7 @@ class Runbook(StrEnum):
     UNHEALTHY = "unhealthy"
     DISK_LOST = "disk-lost"
     FEW_COPIES = "few-copies"
+    BLOB_UNREADABLE = "blob-unreadable"
     BLOB_LOST = "blob-lost"
     MAJORITY_LOST = "two-disks-lost"
     FAILED_ENTRY = "failed-entry"
@@ -455,27 +456,36 @@ def _check_clocks(view: ClusterView) -> Iterator[Finding]:
 
 
 async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
-    """Report under-replicated and lost blobs. Only operators may list them individually."""
+    """Report under-replicated, unreadable and lost blobs. Only operators may list them individually."""
     findings = []
     if count := view.status.blobs_with_too_few_copies:
         hint = "start or replace down members, free disk space, then raftctl blob list --under-replicated"
         findings.append(Finding(ERROR, pluralize(count, "under-replicated blob"), hint, Runbook.FEW_COPIES))
-    if not (count := view.status.lost_blobs):
-        return findings
-    hint = "upload it again with raftctl blob put FILE, or rerun the task that produced it"
-    findings.append(Finding(ERROR, f"{pluralize(count, 'blob')} lost", hint, Runbook.BLOB_LOST))
-    try:
-        lost = [] if view.stale else [stat for stat in await client.blobs(lacking=True) if not stat.holders]
-    except RaftdError as error:
-        return [*findings, Finding(WARNING, f"cannot list lost blobs: {error.message}", error.hint)]
-    for stat in lost[:MAX_LISTED_BLOBS]:
-        references = sanitize(", ".join((*map(repr, stat.names), *stat.task_ids)))
-        purge = f"raftctl task purge {' '.join(stat.task_ids)}, then " if stat.task_ids else ""
-        remove = f"raftctl blob remove {sanitize(shlex.join(stat.names)) or stat.blob.digest}"
-        message = f"blob {stat.blob.digest[:12]} ({format_size(stat.blob.size_bytes)}) is lost"
+    if count := view.status.unreadable_blobs:
+        hint = "fix the nodes' disks or mounts; the waiting tasks then start automatically"
         findings.append(
-            Finding(
-                ERROR, message + (references and f"; used by {references}"), f"discard it: {purge}{remove}"
-            )
+            Finding(ERROR, f"{pluralize(count, 'blob')} unreadable", hint, Runbook.BLOB_UNREADABLE)
         )
-    return findings
+    if count := view.status.lost_blobs:
+        hint = "upload it again with raftctl blob put FILE, or rerun the task that produced it"
+        findings.append(Finding(ERROR, f"{pluralize(count, 'blob')} lost", hint, Runbook.BLOB_LOST))
+    if view.stale or not (view.status.unreadable_blobs or view.status.lost_blobs):
+        return findings
+    try:
+        unavailable = [stat for stat in await client.blobs(lacking=True) if stat.holders == stat.unreadable]
+    except RaftdError as error:
+        return [*findings, Finding(WARNING, f"cannot list these blobs: {error.message}", error.hint)]
+    unavailable.sort(key=lambda stat: bool(stat.holders))  # lost blobs first
+    return [*findings, *map(_describe_unavailable_blob, unavailable[:MAX_LISTED_BLOBS])]
+
+
+def _describe_unavailable_blob(stat: BlobStat) -> Finding:
+    blob = f"blob {stat.blob.digest[:12]} ({format_size(stat.blob.size_bytes)})"
+    references = sanitize(", ".join((*map(repr, stat.names), *stat.task_ids)))
+    used_by = references and f"; used by {references}"
+    if stat.unreadable:
+        message = f"{blob} is unreadable on {', '.join(stat.unreadable)}{used_by}"
+        return Finding(ERROR, message, f"raftctl node logs {stat.unreadable[0]}")
+    purge = f"raftctl task purge {' '.join(stat.task_ids)}, then " if stat.task_ids else ""
+    remove = f"raftctl blob remove {sanitize(shlex.join(stat.names)) or stat.blob.digest}"
+    return Finding(ERROR, f"{blob} is lost{used_by}", f"discard it: {purge}{remove}")

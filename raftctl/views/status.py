@@ -238,6 +238,8 @@ def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) ->
             return "paused"
         if task.waiting_for:
             return "" if task.waiting_for[0].id == task.job_id else f"after {task.waiting_for[0].id}"
+        if explanation.unreadable_on:
+            return "input unreadable"
         if (remaining_ms := (task.not_before_ms or 0) - now) > 0:
             return f"{'retry in' if task.attempts else 'delayed for'} {format_rough_duration(remaining_ms / 1000)}"
         if explanation.nodes and not any(node.fits for node in explanation.nodes):

@@ -425,7 +425,7 @@ def render_blobs(stats: Sequence[BlobStat]) -> Table:
             stat.blob.digest[:12],
             format_size(stat.blob.size_bytes),
             str(stat.user_count),
-            " ".join(stat.holders) or "lost",
+            " ".join(name + " (unreadable)" * (name in stat.unreadable) for name in stat.holders) or "lost",
             sanitize(" ".join(stat.names)) or "-",
         )
     return table

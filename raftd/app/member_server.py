@@ -12,7 +12,7 @@ from raftd.app.components import FatalHandler, NodeComponents
 from raftd.app.credentials import reload_join_file, renewal_loop
 from raftd.backup.create import BackupCreator
 from raftd.base.config import NodeConfig, parse_member
-from raftd.blobs.cluster import ClusterBlobs
+from raftd.blobs.cluster import ClusterBlobs, ReplicaReport
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.leader.decommission import Decommissioner
 from raftd.leader.leadership import Leadership
@@ -130,7 +130,12 @@ class MemberServer:
             members=members,
             client=client,
             blobs=ClusterBlobs(
-                common.local.name, common.blobs, peer_blobs, catalog, self._register_blob, self._drop_replicas
+                common.local.name,
+                common.blobs,
+                peer_blobs,
+                catalog,
+                self._register_blob,
+                self._report_replicas,
             ),
             clock=clock,
             cluster_clock=cluster_clock,
@@ -270,8 +275,8 @@ class MemberServer:
     async def _register_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         await self._blob_service.record_holders(ref, holders, task_id)
 
-    async def _drop_replicas(self, digests: Sequence[str]) -> None:
-        await self._blob_service.drop_replicas(digests)
+    async def _report_replicas(self, report: ReplicaReport) -> None:
+        await self._blob_service.report_replicas(report)
 
     def _on_peer_exited(self, store_id: NodeId) -> None:
         self._raft_events.on_peer_exited(store_id)

@@ -22,7 +22,7 @@ from raftd.backup import archive
 from raftd.backup.archive import About
 from raftd.blobs.local import BlobReader, split_groups
 from raftd.codec.snapshot import encode_snapshot
-from raftd.errors import BlobNotFound
+from raftd.errors import BlobNotFound, BlobUnreadable
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules.restore import redact_environments
 from raftd.scheduler.state.indexes import result_blobs
@@ -72,7 +72,8 @@ class BackupCreator:
                 need them. Inline results are always included.
 
         Raises:
-            BlobNotFound: some blobs are unavailable, although the cluster has not deleted them.
+            BlobNotFound: some blobs are lost.
+            BlobUnreadable: some blobs have holders, but none of them sent a replica.
             DiskFull: this node has no space to cache remote blobs.
             RaftdError: no leader responded in time.
         """
@@ -114,9 +115,9 @@ class BackupCreator:
         absent = list(filter(None, map(self._state().blob, missing)))
         if absent and not allow_missing:
             lost_count = sum(not record.holders for record in absent)
-            raise BlobNotFound(
+            raise (BlobNotFound if lost_count else BlobUnreadable)(
                 f"{len(absent)} inputs or results are unavailable, such as blob {absent[0].ref.digest[:12]}"
-                + (f" ({lost_count} lost)" if lost_count else ""),
+                + (f" ({lost_count} lost)" if lost_count else " (unreadable, or on unreachable nodes)"),
                 hint="add --allow-missing to skip them; to recover them: raftctl doctor",
             )
         yield archive.encode_member(archive.MISSING, "".join(f"{digest}\n" for digest in missing).encode())

@@ -55,10 +55,19 @@ from raftd.blobs.local import (
     split_groups,
 )
 from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
-from raftd.blobs.ref import BlobUnreadable, ContentMismatch, NotEnoughReplicas
-from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, StorageError, Unavailable
+from raftd.blobs.ref import UNREADABLE_HINT, ContentMismatch, NotEnoughReplicas, ReplicaUnreadable
+from raftd.errors import (
+    BlobNotFound,
+    BlobUnreadable,
+    DiskFull,
+    PeerUnreachable,
+    RaftdError,
+    StorageError,
+    Unavailable,
+)
 from raftd.scheduler.reads.blob_replication import quorum_size
 from raftd.scheduler.rules.blob_records import LOST_BLOB_HINT
+from raftd.scheduler.state.commands import DropCopies, SetUnreadable
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 
 log = logging.getLogger(__name__)
@@ -118,8 +127,10 @@ RecordHolders: TypeAlias = Callable[[BlobRef, Sequence[str], int], Awaitable[Non
 After a ``RaftdError`` the outcome is unknown, but it is safe to retry.
 """
 
-DropReplicas: TypeAlias = Callable[[Sequence[str]], Awaitable[None]]
-"""Removes this member from the holders of the given digests, through the log. Raises ``RaftdError``."""
+ReplicaReport: TypeAlias = DropCopies | SetUnreadable
+
+ReportReplicas: TypeAlias = Callable[[ReplicaReport], Awaitable[None]]
+"""Logs a change to this member's own replicas. Raises ``RaftdError``."""
 
 
 @dataclass(slots=True)
@@ -152,7 +163,7 @@ class ClusterBlobs:
 
     Args:
         node: this node's name.
-        drop: deregisters lost replicas. None for workers, which are ephemeral and therefore never holders.
+        report: logs lost and unreadable replicas. None for workers, which are ephemeral and therefore never holders.
     """
 
     def __init__(
@@ -162,7 +173,7 @@ class ClusterBlobs:
         peers: PeerBlobs,
         directory: BlobDirectory,
         record_holders: RecordHolders,
-        drop: DropReplicas | None,
+        report: ReportReplicas | None,
         timeouts: TransferTimeouts = DEFAULT_TIMEOUTS,
     ) -> None:
         self.local = local
@@ -170,7 +181,7 @@ class ClusterBlobs:
         self._node = node
         self._peers = peers
         self._record_holders = record_holders
-        self._drop = drop
+        self._report = report
         self._timeouts = timeouts
         self._uploads: dict[_Upload, int] = {}
         """Maps each upload in progress to its task id."""
@@ -219,7 +230,7 @@ class ClusterBlobs:
             await self._record_holders(blob.ref, await self.replicate([blob], upload.sent_bytes), task_id)
         finally:
             del self._uploads[upload]
-            if self._drop is None:
+            if self._report is None:
                 await self.local.unpin(blob)
         return blob.ref
 
@@ -362,7 +373,8 @@ class ClusterBlobs:
     async def hold(self, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Verify this member's replicas of a group, fetch the missing ones, and pin them all.
 
-        If the member cannot recover a replica that it is recorded as holding, it removes itself from the holders.
+        If the member cannot recover a missing or corrupt replica, it removes itself from the holders. After a read
+        error it remains a holder, but marks its replica as unreadable.
 
         Returns:
             An error message for each digest that failed.
@@ -376,14 +388,37 @@ class ClusterBlobs:
             errors = await self._fetch_and_pin(list(missing.values()))
         except RaftdError as error:
             errors = dict.fromkeys(missing, error)
-        errors |= {ref: BlobUnreadable(ref.digest) for ref in errors if self.local.is_unreadable(ref.digest)}
-        recorded = (rec.ref.digest for rec in group if rec.ref in errors and self._node in rec.holders)
-        if (lost := [digest for digest in recorded if self.local.stat(digest) is None]) and self._drop:
-            first_error = next(iter(errors.values()))
-            log.warning("lost %d blob replicas and failed to refetch them: %s", len(lost), first_error)
-            with suppress(RaftdError):  # no leader; the next GC pass retries
-                await self._drop(lost)
+        with suppress(RaftdError):  # no leader; the next GC pass retries
+            await self._report_bad_replicas([record for record in group if record.ref in errors])
         return {ref.digest: error.message for ref, error in errors.items()}
+
+    async def _report_bad_replicas(self, group: Sequence[BlobRecord]) -> None:
+        lost, unreadable = [], []
+        for record in group:
+            if not self._has_replica(record):
+                if self._node in record.holders:
+                    lost.append(record.ref.digest)
+            elif self.local.stat(record.ref.digest) is None and self._node not in record.unreadable:
+                unreadable.append(record.ref.digest)
+        if lost and self._report:
+            log.warning(
+                "lost %d blob replicas and failed to refetch them, such as %s", len(lost), lost[0][:12]
+            )
+            await self._report(DropCopies(self._node, tuple(lost)))
+        if unreadable and self._report:
+            await self._report(SetUnreadable(self._node, tuple(unreadable), True))
+
+    def _has_replica(self, record: BlobRecord) -> bool:
+        """Return whether this node has a blob, readable or not. A holder's may be in a pack that failed to load."""
+        digest, may_be_packed = record.ref.digest, self._node in record.holders and is_packable(record.ref)
+        return (may_be_packed and self.local.is_unreadable(digest)) or self.local.contains(digest)
+
+    async def reinstate(self, group: Sequence[BlobRecord]) -> None:
+        """Reverify replicas that are marked as unreadable, and unmark the intact ones. Raises ``RaftdError``."""
+        intact = await self.local.pin_intact([record.ref for record in group])
+        if intact and self._report:
+            await self._report(SetUnreadable(self._node, tuple(ref.digest for ref in intact), False))
+            log.info("%d blob replicas are readable again", len(intact))
 
     async def _fetch_and_pin(self, group: Sequence[BlobRecord]) -> dict[BlobRef, RaftdError]:
         if group and not is_packable(ref := group[0].ref):
@@ -392,9 +427,9 @@ class ClusterBlobs:
             return {}
         blobs, errors = await self._pull(group)
         await self.local.write(blobs)
-        # Read them back, as ``pin`` does for files, so that a node whose reads fail does not remain a holder.
+        # Read them back, as ``pin`` does for files, so that a replica on a failing disk does not count.
         readable = {ref for ref, _ in await self.local.load(ref.digest for ref, _ in blobs)}
-        return errors | {ref: BlobUnreadable(ref.digest) for ref, _ in blobs if ref not in readable}
+        return errors | {ref: ReplicaUnreadable(ref.digest) for ref, _ in blobs if ref not in readable}
 
     async def hold_on(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Run ``hold`` on any member. Raises ``RaftdError`` if it is unreachable or stalls."""
@@ -439,10 +474,11 @@ class ClusterBlobs:
 
         Raises:
             DiskFull: this node has no space to cache a large blob.
+            BlobUnreadable: this node cannot read a large blob that it has just cached.
         """
         # The caller's records may have stale holders.
         group = [self.directory.record(record.ref.digest) or record for record in group]
-        with suppress(BlobNotFound):  # the local file was bad and is now treated as missing
+        with suppress(BlobNotFound, BlobUnreadable):  # the local file was bad, so fetch it again
             return [await self.local.open(blob) for blob in (await self._load(group))[0]]
         return [await self.local.open(blob) for blob in (await self._pull(group))[0]]
 
@@ -481,18 +517,23 @@ class ClusterBlobs:
                 missing[record.ref][node] = failure
             for blob in blobs:
                 missing.pop(blob.ref, None)
+        for record in group:
+            if record.ref in missing and self._has_replica(record):
+                missing[record.ref][self._node] = ReplicaUnreadable(record.ref.digest)
         return blobs, {ref: _fetch_error(ref, failures) for ref, failures in missing.items()}
 
     async def _pull_from(self, node: str, group: Sequence[BlobRecord], timeout_s: float) -> list[Blob]:
-        """Fetch a group from one node. Raises ``PeerUnreachable`` if it stalls, or ``BlobNotFound``."""
+        """Fetch a group from one node. Raises ``PeerUnreachable``, ``BlobNotFound``, ``BlobUnreadable``."""
 
         async def pull_chunks() -> AsyncGenerator[Chunk, None]:
             try:
                 async with aclosing(self._peers.pull(node, [rec.ref.digest for rec in group])) as chunks:
                     async for chunk in chunks:
                         yield chunk
+            except (BlobUnreadable, StorageError) as error:
+                raise BlobUnreadable(error.message) from error
             except RaftdError as error:
-                # Convert remote errors, such as a disk failure, so that the caller fails over to another holder.
+                # Convert remote errors, so that the caller fails over to another holder.
                 raise (PeerUnreachable if error.retryable else BlobNotFound)(error.message) from error
 
         async def receive() -> list[Blob]:
@@ -521,18 +562,19 @@ class ClusterBlobs:
 
     async def _ensure_verified(self, digest: str, verify: Callable[[str], Awaitable[T]]) -> T:
         await self.ensure_local(digest)
+        with suppress(BlobNotFound, BlobUnreadable):  # the local copy was bad, so fetch it again
+            return await verify(digest)
+        await self.ensure_local(digest)
         try:
             return await verify(digest)
-        except BlobNotFound:
-            # The local copy was bad and is now treated as missing, so fetch it again.
-            await self.ensure_local(digest)
-            return await verify(digest)
+        except (BlobNotFound, BlobUnreadable) as error:  # the blob exists, so this node's disk is at fault
+            raise _unreadable_error(digest, [self._node]) from error
 
     async def ensure_local(self, digest: str) -> None:
         """Fetch a blob unless it is already local. Concurrent calls for the same blob share one transfer.
 
         Raises ``BlobNotFound`` if no node has the blob, and ``PeerUnreachable`` if a possible holder is unreachable.
-        Also raises ``BadDigest``, ``DiskFull``, ``StorageError``.
+        Also raises ``BlobUnreadable``, ``BadDigest``, ``DiskFull``, ``StorageError``.
         """
         await self.local.retry_unreadable([digest])
         if self.local.stat(digest) is None:
@@ -584,7 +626,15 @@ class ClusterBlobs:
         await self.local.write(blobs, pinned=self._node in record.holders)
 
 
+def _unreadable_error(digest: str, nodes: Iterable[str]) -> BlobUnreadable:
+    return BlobUnreadable(
+        f"blob {digest[:12]} is unreadable on {', '.join(sorted(nodes))}", hint=UNREADABLE_HINT
+    )
+
+
 def _fetch_error(ref: BlobRef, failures: dict[str, RaftdError]) -> RaftdError:
+    if unreadable := [node for node, error in failures.items() if isinstance(error, BlobUnreadable)]:
+        return _unreadable_error(ref.digest, unreadable)
     reasons = (
         "; ".join(f"{node}: {error}" for node, error in failures.items()) or "no other node has a replica"
     )

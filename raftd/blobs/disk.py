@@ -41,8 +41,8 @@ from raftd.base.stall_detection import record_progress
 from raftd.blobs.download import Download
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
-    BlobUnreadable,
     ContentMismatch,
+    ReplicaUnreadable,
     check_content,
     check_digest,
     check_size,
@@ -336,7 +336,7 @@ class DiskBlobs:
     def open(self, digest: str) -> Download:
         """Verify a whole blob and open it for reading.
 
-        Raises ``BlobNotFound`` if it is missing, corrupt or unreadable. Also raises ``BadDigest``, ``StorageError``.
+        Raises ``BlobNotFound`` if it is missing or corrupt, ``ReplicaUnreadable``, ``BadDigest``, ``StorageError``.
         """
         download, path = self._open(digest)
         self._touch(digest, path)
@@ -362,7 +362,7 @@ class DiskBlobs:
                 if is_exhausted(error):
                     raise storage_error(f"reading blob {digest[:12]}", error) from error
                 self._record_read(digest, error)
-                raise BlobUnreadable(digest) from error
+                raise ReplicaUnreadable(digest) from error
         download = Download(file, digest, self._quarantine_replica, self._record_read)
         self._record_read(digest, None)
         return download, path
@@ -398,6 +398,10 @@ class DiskBlobs:
         if not info or info.is_unreadable:
             return None
         return BlobStat(BlobRef(digest, info.size_bytes), info.pinned)
+
+    def contains(self, digest: str) -> bool:
+        """Return whether a blob has a file, readable or not. Does not block."""
+        return digest in self._files
 
     def is_unreadable(self, digest: str) -> bool:
         """Return whether the last read of a blob's file failed. Does not block."""

@@ -11,8 +11,7 @@ from typing import BinaryIO, Self
 
 from raftd.base.digests import Hash
 from raftd.base.stall_detection import record_progress
-from raftd.blobs.ref import FRAME_BYTES, BlobCorrupt, BlobUnreadable
-from raftd.errors import BlobNotFound
+from raftd.blobs.ref import FRAME_BYTES, BlobCorrupt, ReplicaUnreadable
 
 
 class Download:
@@ -28,7 +27,7 @@ class Download:
 
     Raises:
         BlobCorrupt: the file does not match the digest.
-        BlobUnreadable: the file cannot be read.
+        ReplicaUnreadable: the file cannot be read.
     """
 
     def __init__(
@@ -65,7 +64,7 @@ class Download:
             self._file.seek(0)
         except OSError as error:
             self._on_unreadable(self._digest, error)
-            raise BlobUnreadable(self._digest) from error
+            raise ReplicaUnreadable(self._digest) from error
         if hasher.digest() != self._digest:
             raise self._report_corrupt()
 
@@ -82,7 +81,7 @@ class Download:
                 frame = self._file.read(min(size_bytes, self._remaining_bytes))
             except OSError as error:
                 self._on_unreadable(self._digest, error)
-                raise BlobUnreadable(self._digest) from error
+                raise ReplicaUnreadable(self._digest) from error
             self._hash.update(frame)
             self._remaining_bytes -= len(frame)
             # Withhold the last frame until the digest has been verified again.
@@ -114,6 +113,6 @@ def open_offline(path: Path, digest: str) -> Download | None:
     for subdir in ("pinned", "cache"):
         try:
             return Download(FileIO(path / subdir / digest, "rb"), digest)
-        except (OSError, BlobNotFound):
+        except (OSError, BlobCorrupt, ReplicaUnreadable):
             continue
     return None

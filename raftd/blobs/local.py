@@ -36,6 +36,7 @@ from raftd.blobs.ref import (
     PACKED_BLOB_BYTES,
     SMALL_BLOB_BYTES,
     ContentMismatch,
+    ReplicaUnreadable,
     check_content,
     check_digest,
     compute_ref,
@@ -238,7 +239,7 @@ class LocalBlobs:
         try:
             with self.protect(refs):
                 await self.pin([blob for blob in blobs if blob.data is None or blob.ref not in pinned])
-        except BlobNotFound:  # only a large blob raises this, and it is alone in its group
+        except (BlobNotFound, ReplicaUnreadable):  # a large blob, which is alone in its group
             return []
         return [blob.ref for blob in blobs]
 
@@ -282,16 +283,24 @@ class LocalBlobs:
         blobs = await asyncio.to_thread(self._load_contents, packable) if packable else []
         return blobs + [Blob(ref, None) for ref in refs if not is_packable(ref)]
 
+    async def load_for_peer(self, digests: Sequence[str]) -> list[Blob]:
+        """Like ``load``, but raise ``ReplicaUnreadable`` if a read error leaves nothing to send."""
+        if not (blobs := await self.load(digests)):
+            for digest in digests:
+                if self.is_unreadable(digest) or self.contains(digest):
+                    raise ReplicaUnreadable(digest)
+        return blobs
+
     def _load_contents(self, refs: Sequence[BlobRef]) -> list[Blob]:
         contents = self.packs.read(ref.digest for ref in refs)
         for ref in refs:
             if ref.digest not in contents:
-                with suppress(BlobNotFound):
+                with suppress(BlobNotFound, ReplicaUnreadable):
                     contents[ref.digest] = b"".join(self.disk.read(ref.digest))
         return [Blob(ref, contents[ref.digest]) for ref in refs if ref.digest in contents]
 
     async def open(self, blob: Blob) -> BlobReader:
-        """Open a blob, verifying its file first. Raises ``BlobNotFound`` if it is missing or corrupt."""
+        """Open a blob, verifying its file first. Raises ``BlobNotFound``, ``ReplicaUnreadable``."""
         if blob.data is not None:
             return BlobReader(blob.ref, blob.data)
         return BlobReader(blob.ref, download=await asyncio.to_thread(self.disk.open, blob.ref.digest))
@@ -316,7 +325,7 @@ class LocalBlobs:
                         sizer.record(len(frame), now_s())
 
     async def path(self, digest: str) -> Path:
-        """Verify a blob and return its path, extracting it from a pack if necessary. Raises ``BlobNotFound``."""
+        """Verify a blob and return its path, extracting it from a pack if necessary. Raises like ``open``."""
         return await asyncio.to_thread(self._path, digest)
 
     def _path(self, digest: str) -> Path:
@@ -328,6 +337,10 @@ class LocalBlobs:
         """Return a blob's metadata, or None if it is missing or unreadable."""
         size_bytes = self.packs.size_bytes(check_digest(digest))
         return self.disk.stat(digest) if size_bytes is None else BlobStat(BlobRef(digest, size_bytes), True)
+
+    def contains(self, digest: str) -> bool:
+        """Return whether a blob is known to be on this node, readable or not."""
+        return self.packs.entry(check_digest(digest)) is not None or self.disk.contains(digest)
 
     def usage(self) -> tuple[int, int]:
         """Return the local blob count and the total size in bytes."""
@@ -342,8 +355,8 @@ class LocalBlobs:
 
     async def retry_unreadable(self, digests: Iterable[str]) -> None:
         """Reverify any of these blobs that were unreadable, and make the intact ones available again."""
-        for digest in filter(self.is_unreadable, digests):
-            await self.is_intact(digest)
+        if unreadable := list(filter(self.is_unreadable, digests)):
+            await asyncio.to_thread(lambda: list(map(self._is_intact, unreadable)))
 
     async def is_intact(self, digest: str) -> bool:
         """Verify a blob without marking it as used. A corrupt or unreadable blob is then treated as missing."""
@@ -353,7 +366,7 @@ class LocalBlobs:
         try:
             if not self.packs.read([digest]):
                 self.disk.verify(digest)
-        except BlobNotFound:
+        except (BlobNotFound, ReplicaUnreadable):
             return False
         return True
 

@@ -9,7 +9,14 @@ import re
 from collections.abc import Iterator
 
 from raftd.base.digests import digest_of
-from raftd.errors import BlobNotFound, InvalidArguments, InvalidRequest, PayloadTooLarge, Unavailable
+from raftd.errors import (
+    BlobNotFound,
+    BlobUnreadable,
+    InvalidArguments,
+    InvalidRequest,
+    PayloadTooLarge,
+    Unavailable,
+)
 from raftd.scheduler.state.model import BlobRef
 
 FRAME_BYTES = 256 * 1024
@@ -20,8 +27,7 @@ PACKED_BLOB_BYTES = 1024 * 1024
 """Blobs up to this size are passed around in memory and stored in ``packs``; larger ones get their own file."""
 DEFAULT_MAX_BLOB_BYTES = 4 * 1024**3
 MAX_NAME_BYTES = 255
-UNREADABLE = "is unreadable on this node"
-"""Part of the wire format: the leader looks for this text in the failures of a ``Hold`` RPC."""
+UNREADABLE_HINT = "check the disks of the nodes that store it; their logs have the read errors"
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
@@ -53,14 +59,11 @@ class BlobCorrupt(BlobNotFound):
         super().__init__(f"the local replica of blob {digest[:12]} is corrupt and was quarantined")
 
 
-class BlobUnreadable(BlobNotFound):
-    """Reading the local replica failed. It stays on disk, but is treated as missing until a read succeeds."""
+class ReplicaUnreadable(BlobUnreadable):
+    """Reading the local replica failed. It stays on disk, and the next read tries it again."""
 
     def __init__(self, digest: str) -> None:
-        super().__init__(
-            f"blob {digest[:12]} {UNREADABLE}",
-            hint="check the node's disk; the node's log has the read error",
-        )
+        super().__init__(f"the local replica of blob {digest[:12]} is unreadable", hint=UNREADABLE_HINT)
 
 
 class NotEnoughReplicas(Unavailable):

@@ -26,6 +26,7 @@ else from the project.
     │   ├── DeadlinePassed
     │   ├── ShuttingDown
     │   ├── DiskFull
+    │   ├── BlobUnreadable            replicas exist, but reading them fails
     │   ├── TransferFailed            a leadership transfer timed out
     │   └── PeerUnreachable
     ├── Rejected                      not possible in the current state                      exit 6
@@ -281,6 +282,12 @@ class DiskFull(Unavailable):
     """This node's disk is full. It accepts requests again as soon as space is freed."""
 
     code = "disk_full"
+
+
+class BlobUnreadable(Unavailable):
+    """The blob is not lost, but reading its replicas fails. It is available again as soon as one read succeeds."""
+
+    code = "blob_unreadable"
 
 
 class TransferFailed(Unavailable):

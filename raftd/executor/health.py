@@ -124,7 +124,7 @@ class HealthMonitor:
             in_setup = True
         else:
             return ended
-        is_free = in_setup and ended.attempt <= MAX_FREE_ATTEMPTS
+        is_free = in_setup and ended.attempt - attempt.assignment.input_waits <= MAX_FREE_ATTEMPTS
         outcome = AttemptOutcome.NOT_STARTED if is_free else AttemptOutcome.CRASHED
         cause = f"is unhealthy ({self._fault})" if self._fault else DISK_ERROR
         return replace(ended, outcome=outcome, reason=f"{self._name} {cause}: {ended.reason}", result=None)

@@ -20,7 +20,7 @@ from typing import Protocol, TypeVar
 
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import is_exhausted
-from raftd.errors import DiskFull, RaftdError, StorageError, Unavailable
+from raftd.errors import BlobUnreadable, DiskFull, RaftdError, StorageError, Unavailable
 from raftd.executor.config import BlobStore
 from raftd.executor.slot_states import AttemptState
 from raftd.executor.stack_dumps import DumpFile
@@ -377,8 +377,9 @@ class BlobTransfers:
             try:
                 response = await func()
             except RaftdError as error:
-                if attempt is not None and isinstance(error, DiskFull | StorageError):
-                    attempt.disk_error = True
+                if attempt is not None:
+                    attempt.disk_error |= isinstance(error, DiskFull | StorageError)
+                    attempt.input_unreadable |= isinstance(error, BlobUnreadable)
                 response = BlobResponse("", error=error.message, retryable=error.retryable)
             except OSError as error:
                 response = BlobResponse("", error=str(error))
@@ -411,6 +412,8 @@ async def _retry(func: Callable[[], Awaitable[T]], action: str, timeout_s: float
     while True:
         try:
             return await func()
+        except BlobUnreadable:
+            raise  # the task waits in the queue instead, where it uses neither a slot nor its run timeout
         except RaftdError as error:
             delay_s = backoff.next_delay()
             deadline = min(deadline, loop.time() + timeout_s)  # a slow transfer must not use up the timeout

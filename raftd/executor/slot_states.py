@@ -98,6 +98,7 @@ class AttemptState(Struct, eq=False):
     killed_after_grace: bool = False
     discarded: bool = False
     disk_error: bool = False
+    input_unreadable: bool = False
     fraction: float = -1.0
     message: str = ""
     report: Report | None = None
@@ -117,6 +118,8 @@ class AttemptState(Struct, eq=False):
         measured = NOT_MEASURED if report is None else report.measured
         if self.killed_after_grace and outcome is self.stop_outcome:
             measured = replace(measured, killed_after_grace=True)
+        if self.input_unreadable and outcome is AttemptOutcome.NOT_STARTED:
+            measured = replace(measured, input_unreadable=True)
         if report is None:
             started_ms, ended_ms = self.started_at_ms, now_ms if self.started_at_ms else 0
         else:

@@ -69,7 +69,7 @@ class RepairPass:
 
     def _valid_holders(self, record: BlobRecord) -> set[str]:
         unverified = self._unverified.get(record.ref.digest, ())
-        return set(record.holders).intersection(self._nodes).difference(unverified)
+        return set(record.replicas.readable).intersection(self._nodes).difference(unverified)
 
     async def run(self, records: Iterable[BlobRecord]) -> None:
         """Replicate blobs and commit their new holders. Raises ``RaftdError`` if a commit fails."""
@@ -108,7 +108,9 @@ class RepairPass:
         self.failures.update({digest: f"{name}: {reason}" for digest, reason in failures.items()})
         stored = [blob for blob in group if blob.ref.digest not in failures]
         if commands := [
-            RecordBlob(blob.ref, (name,), is_copy=True) for blob in stored if name not in blob.holders
+            RecordBlob(blob.ref, (name,), is_copy=True)
+            for blob in stored
+            if name not in blob.replicas.readable
         ]:
             await self._member.node.propose(
                 commands, timeout=REQUEST_TIMEOUT_S, size_bytes=RECORD_BYTES * len(commands), can_wait=True
@@ -123,7 +125,7 @@ class RepairPass:
 
 
 class BlobRepairer:
-    """The leader's background task that replaces corrupt replicas and those on removed or long-dead voters.
+    """The leader's background task that replaces bad replicas and those on removed or long-dead voters.
 
     It also replicates unfinished tasks' small inputs to all voters, since thousands of tasks may share one runtime
     environment. Those tasks can then run even if only one disk survives (``raftd recover``).

@@ -23,7 +23,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from raftd.base.backoff import until_next_multiple_s
-from raftd.blobs.ref import UNREADABLE
 from raftd.errors import InvalidChange, NotLeader, RaftdError
 from raftd.leader.blob_repair import CHECK_INTERVAL_S, RepairPass
 from raftd.node.blob_directory import REQUEST_TIMEOUT_S, scan_blobs
@@ -231,10 +230,10 @@ class _Check:
     async def _recover_unrecorded(self) -> bool:
         """Probe the member for blobs with no reachable holder, and return whether it has any.
 
-        A read error drops a member from the holders even though it may have the last intact replica.
+        A cached copy may be the last one. The probe makes the member its holder, even if it is unreadable.
 
         Raises:
-            InvalidChange: such a replica is still unreadable.
+            InvalidChange: the member stopped responding.
         """
         state, name, unreachable = self._member.state, self._name, self._repair.unreachable
         if name in unreachable or not self._is_member():
@@ -247,8 +246,6 @@ class _Check:
         digests = [record.ref.digest for record in records]
         if name in repair.unreachable:
             raise self._unsafe_removal_error(digests, repair)
-        if unreadable := [digest for digest in digests if UNREADABLE in repair.reason(digest)]:
-            raise self._unsafe_removal_error(unreadable, repair)
         return any(name in record.holders for record in filter(None, map(state.blob, digests)))
 
     def _is_affected(self, record: BlobRecord) -> bool:
@@ -269,10 +266,10 @@ class _Check:
                 f"{name} is unreachable, and no other voter has a verified replica of {blobs}",
                 hint=f"start {name} and retry; to accept losing these blobs: {force}",
             )
-        if UNREADABLE in repair.reason(digests[0]):
+        if (record := self._member.state.blob(digests[0])) and record.unreadable:
             return InvalidChange(
-                f"{name} cannot hand off {blobs}: {repair.reason(digests[0])}",
-                hint=f"check that node's disk and retry; to accept losing these blobs: {force}",
+                f"{name} cannot hand off {blobs}: replicas are unreadable on {', '.join(record.unreadable)}",
+                hint=f"check the disks there and retry; to accept losing these blobs: {force}",
             )
         return InvalidChange(
             f"without {name}, {blobs} would be under-replicated: {repair.reason(digests[0])}",

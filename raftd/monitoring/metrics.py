@@ -177,7 +177,11 @@ class MemberMetrics:
             by_health = Counter(node.health_status for node in state.nodes.values())
             nodes = {health: by_health[health] for health in ("up", "lost", "unreachable", "stopped")}
             replication = blob_health(state, self.member.cluster_clock.now_ms())
-            blobs = {"too_few_copies": replication.degraded_count, "lost": replication.lost_count}
+            blobs = {
+                "too_few_copies": replication.degraded_count,
+                "unreadable": replication.unreadable_count,
+                "lost": replication.lost_count,
+            }
         yield gauges("raftd_tasks", "Unfinished tasks in the cluster, by state.", "state", tasks)
         yield gauges(
             "raftd_queued_tasks",

@@ -36,6 +36,9 @@ INTERVAL_S = 30.0
 FILE_SWEEPS = 6
 """How many times per interval blob files are swept. An operator may be waiting for the space."""
 
+READ_RETRIES = 6
+"""How many times per interval to retry unreadable replicas."""
+
 CORRUPTION_CHECKS = 30
 """How many times per interval to check whether a read has detected corruption."""
 
@@ -99,6 +102,7 @@ class BlobGarbageCollector:
             repeat(self.collect, 1),
             repeat(self.delete_files, FILE_SWEEPS),
             repeat(self.restore_missing, CORRUPTION_CHECKS),
+            repeat(self.retry_unreadable, READ_RETRIES),
         )
 
     async def collect(self) -> None:
@@ -163,24 +167,34 @@ class BlobGarbageCollector:
             return True
         if (record := state.blob(digest)) is None:
             return False
-        # A read error drops a node from the holders, but its replica may still be needed as a repair source.
+        # Even a cached copy may be needed as a repair source.
         now_ms = self._member.cluster_clock.now_ms()
-        return record.holders in under_replicated(state, live_voters(state, now_ms))
+        return record.replicas in under_replicated(state, live_voters(state, now_ms))
 
     async def restore_missing(self) -> None:
-        """Refetch this node's missing replicas. On failure, drop it from their holders."""
+        """Refetch this node's missing and newly unreadable replicas. On failure, report them to the leader."""
         if self._last_bad_count == self._local.bad_replica_count:
             return
         self._last_bad_count = self._local.bad_replica_count
 
         def is_missing(record: BlobRecord) -> bool:
+            if self._member.local.name in record.unreadable and self._local.is_unreadable(record.ref.digest):
+                return False  # refetching did not help, so leave it to ``retry_unreadable`` and to repair
             stat = self._local.stat(record.ref.digest)  # an unpinned copy could be evicted
             return self._member.local.name in record.holders and not (stat and stat.pinned)
 
         async for missing in scan_blobs(self._member.state, is_missing):
-            log.warning("refetching %d corrupt or missing replicas", len(missing))
+            log.warning("refetching %d corrupt, unreadable or missing replicas", len(missing))
             for group in split_groups(missing):
                 await self._member.blobs.hold(group)
+
+    async def retry_unreadable(self) -> None:
+        """Make this node's unreadable replicas count again if they have become readable. Raises like ``collect``."""
+        state, name = self._member.state, self._member.local.name
+        if any(name in replicas.unreadable for replicas in state.indexes.blobs_by_holders):
+            async for records in scan_blobs(state, lambda record: name in record.unreadable):
+                for group in split_groups(records):
+                    await self._member.blobs.reinstate(group)
 
 
 class WorkerGarbageCollector:

@@ -101,6 +101,11 @@ class BlobsStub(object):
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.FromString,
                 _registered_method=True)
+        self.SetUnreadable = channel.unary_unary(
+                '/raftd.v2.Blobs/SetUnreadable',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.SetUnreadableRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.SetUnreadableResponse.FromString,
+                _registered_method=True)
 
 
 class BlobsServicer(object):
@@ -175,7 +180,7 @@ class BlobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetCopies(self, request, context):
-        """Nodes only. Streams the requested blobs that this node has.
+        """Nodes only. Streams the requested blobs that this node has. Fails if a read error leaves nothing to send.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -197,6 +202,13 @@ class BlobsServicer(object):
 
     def DropCopies(self, request, context):
         """Member to leader only. Removes the caller from the holders of blobs that it has lost.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetUnreadable(self, request, context):
+        """Member to leader only. Records whether the caller's replicas are unreadable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -269,6 +281,11 @@ def add_BlobsServicer_to_server(servicer, server):
                     servicer.DropCopies,
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.SerializeToString,
+            ),
+            'SetUnreadable': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetUnreadable,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.SetUnreadableRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.SetUnreadableResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -624,6 +641,33 @@ class Blobs(object):
             '/raftd.v2.Blobs/DropCopies',
             raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetUnreadable(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v2.Blobs/SetUnreadable',
+            raftd_dot_pb_dot_blobs__pb2.SetUnreadableRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.SetUnreadableResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -45,13 +45,15 @@ class BlobsStub:
     PutCopies: _aio.StreamStreamMultiCallable[_blobs_pb2.Copies, _blobs_pb2.PutCopiesResponse]
     """Nodes only. Stores a group of blobs on this node without recording them. Completes once all are durable."""
     GetCopies: _aio.UnaryStreamMultiCallable[_blobs_pb2.GetCopiesRequest, _blobs_pb2.Copies]
-    """Nodes only. Streams the requested blobs that this node has."""
+    """Nodes only. Streams the requested blobs that this node has. Fails if a read error leaves nothing to send."""
     RenewCopies: _aio.UnaryUnaryMultiCallable[_blobs_pb2.RenewCopiesRequest, _blobs_pb2.RenewCopiesResponse]
     """Nodes only. Extends the GC grace period of replicas that may not be recorded yet. Fails if one is missing."""
     Hold: _aio.UnaryStreamMultiCallable[_blobs_pb2.HoldRequest, _blobs_pb2.HoldResponse]
     """Members only. Verifies this node's replicas of a group, fetches the missing ones, and pins them all."""
     DropCopies: _aio.UnaryUnaryMultiCallable[_blobs_pb2.DropCopiesRequest, _blobs_pb2.DropCopiesResponse]
     """Member to leader only. Removes the caller from the holders of blobs that it has lost."""
+    SetUnreadable: _aio.UnaryUnaryMultiCallable[_blobs_pb2.SetUnreadableRequest, _blobs_pb2.SetUnreadableResponse]
+    """Member to leader only. Records whether the caller's replicas are unreadable."""
 
 class BlobsServicer(metaclass=_abc_1.ABCMeta):
     """Transfers have no overall deadline. While a streaming RPC makes progress but has nothing to send, the node sends an
@@ -142,7 +144,7 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         request: _blobs_pb2.GetCopiesRequest,
         context: _aio.ServicerContext[_blobs_pb2.GetCopiesRequest, _abc.AsyncIterator[_blobs_pb2.Copies]],
     ) -> _abc.AsyncIterator[_blobs_pb2.Copies]:
-        """Nodes only. Streams the requested blobs that this node has."""
+        """Nodes only. Streams the requested blobs that this node has. Fails if a read error leaves nothing to send."""
 
     @_abc_1.abstractmethod
     def RenewCopies(
@@ -167,5 +169,13 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_blobs_pb2.DropCopiesRequest, _abc.Awaitable[_blobs_pb2.DropCopiesResponse]],
     ) -> _abc.Awaitable[_blobs_pb2.DropCopiesResponse]:
         """Member to leader only. Removes the caller from the holders of blobs that it has lost."""
+
+    @_abc_1.abstractmethod
+    def SetUnreadable(
+        self,
+        request: _blobs_pb2.SetUnreadableRequest,
+        context: _aio.ServicerContext[_blobs_pb2.SetUnreadableRequest, _abc.Awaitable[_blobs_pb2.SetUnreadableResponse]],
+    ) -> _abc.Awaitable[_blobs_pb2.SetUnreadableResponse]:
+        """Member to leader only. Records whether the caller's replicas are unreadable."""
 
 def add_BlobsServicer_to_server(servicer: BlobsServicer, server: _aio.Server) -> None: ...

@@ -1520,6 +1520,7 @@ class Attempt(_message.Message):
     SILENT_FIELD_NUMBER: _builtins.int
     CANCELLING_FIELD_NUMBER: _builtins.int
     FILES_DELETED_FIELD_NUMBER: _builtins.int
+    INPUT_UNREADABLE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     node: _builtins.str
     slot: _builtins.int
@@ -1544,6 +1545,8 @@ class Attempt(_message.Message):
     """stopping because its task was cancelled"""
     files_deleted: _builtins.bool
     """it declared no outputs, but left new files in its temporary directory"""
+    input_unreadable: _builtins.bool
+    """it did not start because an input blob was unreadable"""
     @_builtins.property
     def fencing_token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -1580,10 +1583,11 @@ class Attempt(_message.Message):
         silent: _builtins.bool = ...,
         cancelling: _builtins.bool = ...,
         files_deleted: _builtins.bool = ...,
+        input_unreadable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "input_unreadable", b"input_unreadable", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -2388,6 +2392,7 @@ class ExplainResponse(_message.Message):
     AHEAD_COUNT_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    UNREADABLE_ON_FIELD_NUMBER: _builtins.int
     summary: _builtins.str
     """one line"""
     ahead_count: _builtins.int
@@ -2402,6 +2407,10 @@ class ExplainResponse(_message.Message):
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeVerdict]: ...
     @_builtins.property
     def read(self) -> Global___ReadInfo: ...
+    @_builtins.property
+    def unreadable_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """if it waits for an unreadable input: the nodes that cannot read it"""
+
     def __init__(
         self,
         *,
@@ -2411,10 +2420,11 @@ class ExplainResponse(_message.Message):
         ahead_count: _builtins.int = ...,
         nodes: _abc.Iterable[Global___NodeVerdict] | None = ...,
         read: Global___ReadInfo | None = ...,
+        unreadable_on: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read", b"read", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead_count", b"ahead_count", "nodes", b"nodes", "read", b"read", "summary", b"summary", "task", b"task", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead_count", b"ahead_count", "nodes", b"nodes", "read", b"read", "summary", b"summary", "task", b"task", "unreadable_on", b"unreadable_on", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3085,6 +3095,7 @@ class StatusResponse(_message.Message):
     PAUSED_FIELD_NUMBER: _builtins.int
     BLOBS_WITH_TOO_FEW_COPIES_FIELD_NUMBER: _builtins.int
     LOST_BLOBS_FIELD_NUMBER: _builtins.int
+    UNREADABLE_BLOBS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -3105,9 +3116,11 @@ class StatusResponse(_message.Message):
     paused: _builtins.int
     """how many of the pending tasks are paused"""
     blobs_with_too_few_copies: _builtins.int
-    """under-replicated: on fewer than a majority of voters, but not lost"""
+    """under-replicated: on fewer than a majority of voters, but readable"""
     lost_blobs: _builtins.int
     """no replica left"""
+    unreadable_blobs: _builtins.int
+    """only unreadable replicas left"""
     @_builtins.property
     def quorum(self) -> Global___Quorum: ...
     @_builtins.property
@@ -3163,10 +3176,11 @@ class StatusResponse(_message.Message):
         paused: _builtins.int = ...,
         blobs_with_too_few_copies: _builtins.int = ...,
         lost_blobs: _builtins.int = ...,
+        unreadable_blobs: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quorum", b"quorum", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blobs_with_too_few_copies", b"blobs_with_too_few_copies", "cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "lost_blobs", b"lost_blobs", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "paused", b"paused", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blobs_with_too_few_copies", b"blobs_with_too_few_copies", "cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "lost_blobs", b"lost_blobs", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "paused", b"paused", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term", "unreadable_blobs", b"unreadable_blobs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3979,11 +3993,13 @@ class Measured(_message.Message):
     KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
     FILES_DELETED_FIELD_NUMBER: _builtins.int
     MISSING_MODULE_FIELD_NUMBER: _builtins.int
+    INPUT_UNREADABLE_FIELD_NUMBER: _builtins.int
     exit_status: _builtins.int
     silent: _builtins.bool
     killed_after_grace: _builtins.bool
     files_deleted: _builtins.bool
     missing_module: _builtins.str
+    input_unreadable: _builtins.bool
     @_builtins.property
     def usage(self) -> Global___Usage: ...
     def __init__(
@@ -3995,10 +4011,11 @@ class Measured(_message.Message):
         killed_after_grace: _builtins.bool = ...,
         files_deleted: _builtins.bool = ...,
         missing_module: _builtins.str = ...,
+        input_unreadable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "files_deleted", b"files_deleted", "killed_after_grace", b"killed_after_grace", "missing_module", b"missing_module", "silent", b"silent", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "files_deleted", b"files_deleted", "input_unreadable", b"input_unreadable", "killed_after_grace", b"killed_after_grace", "missing_module", b"missing_module", "silent", b"silent", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -4223,6 +4240,7 @@ class Assignment(_message.Message):
     NODE_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     CRASHES_FIELD_NUMBER: _builtins.int
     SHARES_GPU_FIELD_NUMBER: _builtins.int
+    INPUT_WAITS_FIELD_NUMBER: _builtins.int
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
@@ -4252,6 +4270,8 @@ class Assignment(_message.Message):
     """as in Task"""
     shares_gpu: _builtins.bool
     """it has only a fraction of its GPU"""
+    input_waits: _builtins.int
+    """earlier attempts whose input was unreadable"""
     stdout: _builtins.str
     stderr: _builtins.str
     @_builtins.property
@@ -4303,12 +4323,13 @@ class Assignment(_message.Message):
         node_memory_bytes: _builtins.int = ...,
         crashes: _builtins.int = ...,
         shares_gpu: _builtins.bool = ...,
+        input_waits: _builtins.int = ...,
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "crashes", b"crashes", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "node_memory_bytes", b"node_memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "shares_gpu", b"shares_gpu", "slot", b"slot", "stderr", b"stderr", "stdout", b"stdout", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "crashes", b"crashes", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "input_waits", b"input_waits", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "node_memory_bytes", b"node_memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "shares_gpu", b"shares_gpu", "slot", b"slot", "stderr", b"stderr", "stdout", b"stdout", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

@@ -98,6 +98,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Scheduler/HandOverLogs": _MEMBERS,
     "Blobs/Hold": _MEMBERS,
     "Blobs/DropCopies": _MEMBERS,
+    "Blobs/SetUnreadable": _MEMBERS,
     # Replicate the log.
     "Consensus/Stream": _MEMBERS,
     "Consensus/InstallSnapshot": _MEMBERS,

@@ -19,11 +19,13 @@ from google.protobuf.message import Message
 
 from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES
 from raftd.base.stall_detection import with_keepalives
+from raftd.blobs.cluster import ReplicaReport
 from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Chunk, is_packable, is_small, split_groups
-from raftd.blobs.ref import check_blob_name, check_digest
+from raftd.blobs.ref import UNREADABLE_HINT, check_blob_name, check_digest
 from raftd.codec.api import task_name
 from raftd.errors import (
     BlobNotFound,
+    BlobUnreadable,
     InvalidRequest,
     NotInBackup,
     PayloadTooLarge,
@@ -52,6 +54,7 @@ from raftd.scheduler.state.commands import (
     NameBlob,
     RecordBlob,
     RemoveBlobName,
+    SetUnreadable,
 )
 from raftd.scheduler.state.indexes import blob_key, referenced_blobs
 from raftd.scheduler.state.model import BlobRecord, BlobRef
@@ -66,6 +69,7 @@ log = logging.getLogger(__name__)
 
 GET = "/raftd.v2.Blobs/Get"
 DROP_COPIES = "/raftd.v2.Blobs/DropCopies"
+SET_UNREADABLE = "/raftd.v2.Blobs/SetUnreadable"
 
 DEFAULT_PAGE = 100
 MAX_PAGE = 1000
@@ -217,7 +221,7 @@ class BlobsService(MemberService, BlobsServicer):
         refs = [stat.ref for stat in map(local.stat, request.digests) if stat]
         if sum(ref.size_bytes for ref in refs if is_packable(ref)) > 2 * GROUP_BYTES:
             raise InvalidRequest("blob group exceeds the size limit")
-        blobs = await local.load(request.digests)
+        blobs = await local.load_for_peer(request.digests)
         async with aclosing(local.send(blobs, current_principal().node)) as chunks:
             async for chunk in chunks:
                 yield encode_chunk(chunk)
@@ -327,6 +331,7 @@ class BlobsService(MemberService, BlobsServicer):
         return pb.StatBlobResponse(
             blob=encode_ref(record.ref),
             holders=record.holders,
+            unreadable=record.unreadable,
             local=self._is_local(record.ref.digest),
             names=() if current_principal().role is AccessRole.WORKER else row.names,
             user_count=row.ref_count,
@@ -349,8 +354,9 @@ class BlobsService(MemberService, BlobsServicer):
             holders=blob_replication.under_replicated(state, voters) if request.lacking else None,
         )
         blobs = [self._encode_row(row) for row in page.blobs]
-        if request.lacking and (lost := [blob for blob in blobs if blob.user_count and not blob.holders]):
-            await self._add_tasks(lost)
+        unavailable = [blob for blob in blobs if blob.user_count and blob.holders == blob.unreadable]
+        if request.lacking and unavailable:
+            await self._add_tasks(unavailable)
         return pb.ListBlobsResponse(blobs=blobs, next_page_token=page.next_after)
 
     async def _add_tasks(self, blobs: Sequence[pb.StatBlobResponse]) -> None:
@@ -419,6 +425,8 @@ class BlobsService(MemberService, BlobsServicer):
             raise BlobNotFound(f"{name} has no replica of blob {digest[:12]}")
         if not (was_intact := await blobs.local.is_intact(digest)):
             if failures := await blobs.hold([record]):
+                if blobs.local.is_unreadable(digest):
+                    raise BlobUnreadable(f"the replica on {name} is unreadable", hint=UNREADABLE_HINT)
                 raise BlobNotFound(f"the replica on {name} is corrupt, and {failures[digest]}")
             log.warning("repaired the corrupt or missing local replica of blob %s", digest[:12])
         yield pb.VerifyBlobResponse(was_intact=was_intact)
@@ -430,7 +438,8 @@ class BlobsService(MemberService, BlobsServicer):
         _check_group(request.blobs)
         failures: dict[str, str] = {}
         for group in split_groups(
-            BlobRecord(decode_ref(row.blob), tuple(row.holders)) for row in request.blobs
+            BlobRecord(decode_ref(row.blob), tuple(row.holders), unreadable=tuple(row.unreadable))
+            for row in request.blobs
         ):
             failures |= await self._member.blobs.hold(group)
         yield pb.HoldResponse(failures=failures)
@@ -443,15 +452,33 @@ class BlobsService(MemberService, BlobsServicer):
         await self._execute(DropCopies(name, tuple(map(check_digest, request.digests))), context)
         return pb.DropCopiesResponse()
 
-    async def drop_replicas(self, digests: Sequence[str]) -> None:
-        """See ``raftd.blobs.cluster.DropReplicas``."""
+    @rpc_handler
+    async def SetUnreadable(
+        self, request: pb.SetUnreadableRequest, context: Context
+    ) -> pb.SetUnreadableResponse:
+        """Record whether the calling member's replicas are unreadable; see blobs.proto."""
+        _check_group(request.digests)
+        name = self._member.members.name_of(current_principal().store_id)
+        digests = tuple(map(check_digest, request.digests))
+        await self._execute(SetUnreadable(name, digests, request.unreadable), context)
+        return pb.SetUnreadableResponse()
+
+    async def report_replicas(self, report: ReplicaReport) -> None:
+        """See ``raftd.blobs.cluster.ReportReplicas``."""
         # Avoid ``on_leader``: during a ``Hold``, it would forward the requesting node's principal instead of ours.
         if (leader := self._member.forwarder.leader()) is None:
-            await self._execute(DropCopies(self._member.local.name, tuple(digests)), local_context())
+            await self._execute(report, local_context())
             return
-        request = pb.DropCopiesRequest(digests=digests).SerializeToString()
+        request: Message
+        if isinstance(report, DropCopies):
+            method, request = DROP_COPIES, pb.DropCopiesRequest(digests=report.digests)
+        else:
+            method = SET_UNREADABLE
+            request = pb.SetUnreadableRequest(digests=report.digests, unreadable=report.unreadable)
         try:
-            await self._member.peer_client.unary(leader, DROP_COPIES, request, DEFAULT_DEADLINE_S)
+            await self._member.peer_client.unary(
+                leader, method, request.SerializeToString(), DEFAULT_DEADLINE_S
+            )
         except RpcFailed as failure:
             raise failure.error() from None
 

@@ -85,6 +85,8 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
             function = load_function()[0]
             outcomes.append((True, call_warnings.add_to(dump_result(function(*load(arguments))))))
         except BaseException as error:  # including SystemExit: the submitter is waiting for a result
+            if isinstance(error, NotStarted) and outcomes:
+                break  # requeuing the chunk would run its finished calls again
             if isinstance(error, NotStarted | TaskCancelled | LimitExceeded) or os.getpid() != pid:
                 raise
             if missing_module(error):

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from raftd.scheduler.state.file_names import STDIN
-from raftd.tasks.failure import TaskFailed
+from raftd.tasks.failure import NotStarted, TaskFailed, reading_input
 
 if TYPE_CHECKING:
     from raftd.tasks.files import TaskFiles
@@ -39,16 +39,8 @@ class LimitExceeded(BaseException):
     """
 
 
-class NotStarted(BaseException):
-    """Raised when a task's input is temporarily unavailable, or this node cannot decode the task.
-
-    The task is requeued without consuming a retry, and may run on another node. Like ``TaskCancelled``, this derives
-    from ``BaseException``.
-    """
-
-
 class BlobUnavailable(OSError):
-    """No replica of the blob is currently reachable. An attempt may succeed later or on another node."""
+    """No replica of the blob is currently reachable and readable. An attempt may succeed later or on another node."""
 
 
 class Link(Protocol):
@@ -83,7 +75,7 @@ class Blobs:
             digest: the blob's BLAKE3 hash, as 64 lowercase hex digits.
 
         Raises:
-            BlobUnavailable: no replica is currently reachable.
+            BlobUnavailable: no replica is currently reachable and readable.
             OSError: the blob does not exist.
         """
         return self._link.fetch_blob(digest)
@@ -148,7 +140,7 @@ class TaskContext:
     def input(self, digest: str, /) -> Path:
         """Fetch an input blob and return its local path.
 
-        If no replica is reachable, the attempt is aborted and the task is requeued. Call this before the task has any
+        If no replica can be read, the attempt is aborted and the task is requeued. Call this before the task has any
         external side effects, and use ``blobs.get`` afterwards.
 
         Raises:
@@ -162,8 +154,10 @@ class TaskContext:
     @property
     def payload(self) -> bytes:
         """The bytes submitted with ``--stdin``. If there is a ``payload_file``, every access rereads it."""
-        file = self.payload_file
-        return self._payload if file is None else file.read_bytes()
+        if (file := self.payload_file) is None:
+            return self._payload
+        with reading_input():
+            return file.read_bytes()
 
     @property
     def payload_file(self) -> Path | None:

@@ -1,4 +1,8 @@
-"""The exception for deliberate task failures. Other packages import it from ``context``."""
+"""The exceptions that fail or requeue a task. Other packages import them from ``context``."""
+
+import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 
 class TaskFailed(Exception):
@@ -24,3 +28,25 @@ class TaskFailed(Exception):
         self.result = bytes(result)
         self.traceback_bytes = traceback_bytes
         self.missing_module = missing_module
+
+
+class NotStarted(BaseException):
+    """Raised when a task's input is temporarily unavailable, or this node cannot decode the task.
+
+    The task is requeued without consuming a retry, and may run on another node. Like ``TaskCancelled``, this derives
+    from ``BaseException``.
+    """
+
+
+@contextmanager
+def reading_input() -> Iterator[None]:
+    """Convert an I/O error to ``NotStarted``: an input file can become unreadable after raftd has verified it."""
+    try:
+        yield
+    except Exception as error:
+        cause: BaseException | None = error
+        while cause is not None:  # archive readers wrap read errors
+            if isinstance(cause, OSError) and cause.errno in (errno.EIO, errno.ESTALE):
+                raise NotStarted(f"cannot read the input: {cause}") from error
+            cause = cause.__context__
+        raise

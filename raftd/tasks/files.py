@@ -31,7 +31,7 @@ from raftd.base.replacing import replacing
 from raftd.errors import InvalidArguments
 from raftd.scheduler.state.file_names import PROJECT, STDIN, without_index
 from raftd.scheduler.state.model import MAX_FILE_NAME_CHARS, MAX_FILES
-from raftd.tasks.failure import TaskFailed
+from raftd.tasks.failure import TaskFailed, reading_input
 
 if TYPE_CHECKING:
     import tarfile
@@ -553,7 +553,8 @@ class TaskFiles(Mapping[str, Path]):
             return self._fetch(digest)
         if digest not in self._unpacked:
             directory = self._workdir() / ".inputs" / digest
-            unpack(self._fetch(digest), directory)
+            with reading_input():
+                unpack(self._fetch(digest), directory)
             self._unpacked[digest] = directory
         return self._unpacked[digest]
 

@@ -107,7 +107,10 @@ class GrpcPeerBlobs:
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Have a member verify or fetch a group of blobs. Return the failure messages by digest."""
-        blobs = [pb.HeldBlob(blob=encode_ref(blob.ref), holders=blob.holders) for blob in group]
+        blobs = [
+            pb.HeldBlob(blob=encode_ref(blob.ref), holders=blob.holders, unreadable=blob.unreadable)
+            for blob in group
+        ]
         request = pb.HoldRequest(blobs=blobs)
         failures: dict[str, str] = {}
         async for data in self._stream(node, HOLD, request.SerializeToString()):

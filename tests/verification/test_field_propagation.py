@@ -72,7 +72,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "changed_index output_files values": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "spec schedule": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "not_before_ms after": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "returns revivable counts_in keeps_files": f"{STORAGE_STEPS} packed",
+        "returns revivable counts_in keeps_files input_waits": f"{STORAGE_STEPS} packed",
         "replaced_by": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "stored": STORAGE_STEPS,
     },
@@ -83,7 +83,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "seal": f"{STORAGE_STEPS} packed",
     },
     Measured: {
-        "exit_status usage silent files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "exit_status usage silent files_deleted input_unreadable": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "killed_after_grace missing_module": f"{STORAGE_STEPS} packed",
     },
     Dependency: {"target job condition": f"log digest {STORAGE_STEPS} {CLIENT_STEPS}"},
@@ -110,7 +110,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "request_id digest first_task_id count job_id expires_at_ms has_age revived_count": STORAGE_STEPS,
         "number": "",
     },
-    model.BlobRecord: {"ref holders used_at_ms is_payload last_removed": STORAGE_STEPS},
+    model.BlobRecord: {"ref holders used_at_ms is_payload last_removed unreadable": STORAGE_STEPS},
     model.BlobName: {"name digest removed": STORAGE_STEPS},
     model.Invitation: {"name role token_digest ends_ms withdrawn": STORAGE_STEPS},
     model.Keys: {"trusted new removed_count": STORAGE_STEPS},
@@ -123,7 +123,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
 # created, and those that refer to other records.
 MOVED: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
-    "after output_files stored schedule revivable replaced_by keeps_files",
+    "after output_files stored schedule revivable replaced_by keeps_files input_waits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "extra_slots seal gpus measured",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "

@@ -53,6 +53,7 @@ class BlobStore:
 
         Raises:
             BlobNotFound: no node has the blob.
+            BlobUnreadable: no replica became readable in time.
             BlobDamaged: every replica received was corrupt.
         """
         timeout_s = self._timeout_s if timeout is None else to_s(timeout)
@@ -70,6 +71,7 @@ class BlobStore:
 
         Raises:
             BlobNotFound: the blob is unknown, or no node has it.
+            BlobUnreadable: no replica became readable in time.
             BlobDamaged: every replica received was corrupt.
             OSError: the file cannot be written.
         """
@@ -210,7 +212,7 @@ class BlobStore:
 
         Raises:
             BlobNotFound: the blob is lost, or a corrupt replica cannot be replaced.
-            Unavailable: a node with a replica is unreachable. The other replicas have been verified.
+            Unavailable: a replica is unreachable or unreadable. The other replicas have been verified.
         """
         stat = await self.blob_stat(blob)
         request = pb.VerifyBlobRequest(digest=stat.blob.digest)
@@ -237,7 +239,9 @@ class BlobStore:
 def _decode_stat(message: pb.StatBlobResponse) -> BlobStat:
     blob = BlobRef(message.blob.digest, message.blob.size_bytes)
     holders, names, task_ids = tuple(message.holders), tuple(message.names), tuple(message.task_ids)
-    return BlobStat(blob, holders, message.local, names, message.user_count, task_ids)
+    return BlobStat(
+        blob, holders, message.local, names, message.user_count, task_ids, tuple(message.unreadable)
+    )
 
 
 @asynccontextmanager

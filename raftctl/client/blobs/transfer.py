@@ -55,6 +55,7 @@ class Transfers:
 
         Raises:
             BlobNotFound: no node has the blob.
+            BlobUnreadable: no replica became readable in time.
             BlobDamaged: every replica received was corrupt.
             Unavailable: no node responded in time.
         """

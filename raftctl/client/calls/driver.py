@@ -317,6 +317,8 @@ class CallDriver:
         def should_retry(error: errors.RaftdError) -> bool:
             if not isinstance(error, errors.Unavailable) or isinstance(error, errors.DiskFull):
                 return False
+            if isinstance(error, errors.BlobUnreadable):  # the cluster is responding, so fail only this call
+                return self._now_s() - since_s < self._unreachable_timeout_s
             if self._now_s() - max(since_s, self._last_contact_s) >= self._unreachable_timeout_s:
                 raise self._declare_lost(error) from error
             return True
@@ -431,7 +433,7 @@ class CallDriver:
                 log.warning("note: %s; try: start such a worker, or use their version", response.summary)
 
     async def _warn_unhealthy(self, task_id: str) -> None:
-        """Warn once per outage if the newest call cannot start because its nodes are unhealthy."""
+        """Warn once per outage if the newest call cannot start because of unhealthy nodes or an unreadable input."""
         was_blocked = False
         while True:
             await asyncio.sleep(HEALTH_POLL_S)
@@ -440,10 +442,11 @@ class CallDriver:
             task_id = ""  # a fallback for the first check: a named map's calls are not in the core
             if request.task_id:
                 with contextlib.suppress(errors.RaftdError):  # best effort
-                    summary = (await self._sender.call(lambda s: s.scheduler.Explain, request)).summary
-                    if ALL_UNHEALTHY in summary and not was_blocked:
-                        log.warning("note: %s", summary)
-                    was_blocked = ALL_UNHEALTHY in summary
+                    report = await self._sender.call(lambda s: s.scheduler.Explain, request)
+                    is_blocked = bool(report.unreadable_on) or ALL_UNHEALTHY in report.summary
+                    if is_blocked and not was_blocked:
+                        log.warning("note: %s", report.summary)
+                    was_blocked = is_blocked
 
     def _resolve(self, op: Call | Request, outcome: Accepted | Exception) -> None:
         if isinstance(op, Request):

@@ -76,7 +76,11 @@ class ClusterView(Record):
     def lacking_blobs(self) -> str:
         """A summary such as ``1 blob lost, 3 blobs under-replicated``; empty if all blobs are fully replicated."""
         status = self.status
-        counts = {"lost": status.lost_blobs, "under-replicated": status.blobs_with_too_few_copies}
+        counts = {
+            "lost": status.lost_blobs,
+            "unreadable": status.unreadable_blobs,
+            "under-replicated": status.blobs_with_too_few_copies,
+        }
         return ", ".join(f"{pluralize(count, 'blob')} {label}" for label, count in counts.items() if count)
 
     @property

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import notify
+from raftctl.cli.output import notify, suggest
 from raftctl.cli.runner import background_task
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
@@ -190,12 +190,21 @@ async def follow_task(
         last_printed = (
             max((prior.number for prior in watch.task.attempts if not prior.reserved), default=1) - 1
         )
+    reported_unreadable = False
     while True:
-        task = await _wait_for_attempt(options, client, watch, last_printed)
+        if reported_unreadable:  # do not explain every backoff
+            task = await watch.wait_for_attempt(last_printed)
+        else:
+            task = await _wait_for_attempt(options, client, watch, last_printed)
         attempt = next_attempt(task, last_printed)
         if attempt is None:
             return task
-        if notice := _describe_rerun(watch.attempt(last_printed), attempt):
+        previous = watch.attempt(last_printed)
+        input_unreadable = previous is not None and previous.input_unreadable
+        if input_unreadable and not reported_unreadable:
+            suggest(options, f"{task.task_id} is waiting for an unreadable input; try: raftctl doctor")
+        reported_unreadable = input_unreadable
+        if notice := _describe_rerun(previous, attempt):
             notify(options, f"{task.task_id}: {notice}")
         if transcript is not None:
             # The output thread may still be processing a chunk of the lost attempt, so queue the reset behind it.

@@ -135,7 +135,7 @@ async def warn_unschedulable(
 async def warn_unhealthy(
     options: GlobalOptions, client: AsyncClient, unfinished: Callable[[], list[str]]
 ) -> None:
-    """Poll the oldest unfinished tasks and jobs, and warn once if all their suitable nodes are unhealthy."""
+    """Poll the oldest unfinished tasks and jobs, and warn once about unhealthy nodes or an unreadable input."""
     while True:
         await asyncio.sleep(HEALTH_POLL_S)
         with suppress(RaftdError):  # the main wait handles the same error
@@ -144,7 +144,8 @@ async def warn_unhealthy(
                 if is_job(ident):
                     pending = client.tasks(job_id=ident, states=[TaskState.PENDING], limit=1)
                     task_ids = [task.task_id async for task in pending]
-                if task_ids and ALL_UNHEALTHY in (report := await client.explain(task_ids[0])).summary:
+                report = await client.explain(task_ids[0]) if task_ids else None
+                if report and (report.unreadable_on or ALL_UNHEALTHY in report.summary):
                     return await report_pending(options, client, report, "note: ")
 
 

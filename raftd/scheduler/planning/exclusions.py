@@ -114,10 +114,11 @@ class _Workload:
         # Earlier attempts may have failed on a different module.
         tried = {attempt.node for attempt in task.attempts if attempt.measured.missing_module} | missing_on
         # The attempt history is truncated, so subtract unrelated returns from the total instead of counting.
-        returns = task.returns - sum(
-            attempt.outcome is AttemptOutcome.NOT_STARTED and not attempt.measured.missing_module
-            for attempt in task.attempts
-        )
+        returned = [
+            attempt.measured for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED
+        ]
+        unrelated = sum(not (measured.missing_module or measured.input_unreadable) for measured in returned)
+        returns = task.returns - task.input_waits - unrelated
         if returns + 1 < MAX_RETURNS and any(_other_nodes(state, classify(task.spec), tried, now_ms)):
             return replace(report, outcome=AttemptOutcome.NOT_STARTED, result=None, blob_holders=())
         missing_on |= {attempt.node for attempt in task.attempts if attempt.measured.missing_module == module}
@@ -159,7 +160,18 @@ class Exclusions:
     def last_resorts(self, task: Task) -> set[str]:
         """Return the nodes that a task should use only if no other has capacity."""
         # A node that returned the task will probably do so again, for example because its version cannot decode it.
-        nodes = {a.node for a in task.attempts if a.outcome in (*_FAILURES, AttemptOutcome.NOT_STARTED)}
+        nodes = {
+            attempt.node
+            for attempt in task.attempts
+            if attempt.outcome in (*_FAILURES, AttemptOutcome.NOT_STARTED)
+            and not attempt.measured.input_unreadable
+        }
+        # Read errors are often transient. Once a node comes up twice, give the earlier ones another chance.
+        for attempt in reversed(task.attempts):
+            if attempt.measured.input_unreadable:
+                if attempt.node in nodes:
+                    break
+                nodes.add(attempt.node)
         workload = self._workloads and self._workloads.get(_key(task))
         return nodes | workload.suspects() if workload else nodes
 

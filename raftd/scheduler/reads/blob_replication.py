@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import Health
+from raftd.scheduler.state.model.blobs import ReplicaSet
 from raftd.scheduler.state.replicated import State
 
 LOST_AFTER_MS = 300_000
@@ -43,25 +44,27 @@ def live_voters(state: State, now_ms: int, lost_after_ms: int = LOST_AFTER_MS) -
     return list(filter(is_live, remaining_voters(state)))
 
 
-def under_replicated(state: State, voters: Collection[str]) -> dict[tuple[str, ...], set[int]]:
-    """Return the keys of blobs with too few replicas on ``voters``, by replica set. Do not modify the sets."""
+def under_replicated(state: State, voters: Collection[str]) -> dict[ReplicaSet, set[int]]:
+    """Return the keys of blobs with too few readable replicas on ``voters``, by replica set. Do not modify them."""
     quorum = quorum_size(remaining_voters(state))
     return {
         holders: keys
         for holders, keys in state.indexes.blobs_by_holders.items()
-        if sum(name in voters for name in holders) < quorum
+        if sum(name in voters for name in holders.readable) < quorum
     }
 
 
 class BlobHealth(NamedTuple):
-    """The number of degraded blobs (some replicas, but too few) and lost blobs (none)."""
+    """The number of blobs with too few readable replicas, with only unreadable ones, and with none at all."""
 
     degraded_count: int
+    unreadable_count: int
     lost_count: int
 
 
 def blob_health(state: State, now_ms: int) -> BlobHealth:
-    """Count degraded and lost blobs, in time independent of the number of blobs."""
+    """Count degraded, unreadable and lost blobs, in time independent of the number of blobs."""
     degraded = under_replicated(state, live_voters(state, now_ms))
-    lost_count = len(degraded.pop((), ()))
-    return BlobHealth(sum(map(len, degraded.values())), lost_count)
+    lost_count = len(degraded.pop(ReplicaSet((), ()), ()))
+    unreadable_count = sum([len(keys) for replicas, keys in degraded.items() if replicas.is_unreadable])
+    return BlobHealth(sum(map(len, degraded.values())) - unreadable_count, unreadable_count, lost_count)

@@ -11,7 +11,14 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.scheduler.state.commands import DropCopies, ForgetBlobs, NameBlob, RecordBlob, RemoveBlobName
+from raftd.scheduler.state.commands import (
+    DropCopies,
+    ForgetBlobs,
+    NameBlob,
+    RecordBlob,
+    RemoveBlobName,
+    SetUnreadable,
+)
 from raftd.scheduler.state.file_names import without_index
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.members import FIRST_EPOCH
@@ -63,9 +70,9 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
         return _lost_error(ref.digest)
     if record is not None and command.is_copy:
         # Repair does not count as use, or every member replacement would restart the retention period.
-        holders = _durable_holders(state, {*record.holders, *command.holders})
-        state.put_blob(replace(record, holders=holders))
-        return Recorded(ref.digest, holders)
+        record = _with_holders(state, record, command.holders)
+        state.put_blob(record)
+        return Recorded(ref.digest, record.holders)
     return Recorded(ref.digest, record_holders(state, ref, command.holders))
 
 
@@ -81,11 +88,19 @@ def record_holders(
         The sorted names of all holders.
     """
     old = state.blob(ref.digest)
-    ref = old.ref if old else ref
-    names = _durable_holders(state, {*(old.holders if old else ()), *holders})
     is_payload = is_payload and (old is None or old.is_payload)
-    state.put_blob(BlobRecord(ref, names, state.cluster_time_ms, is_payload, old.last_removed if old else ""))
-    return names
+    record = _with_holders(state, old or BlobRecord(ref, ()), holders)
+    state.put_blob(replace(record, used_at_ms=state.cluster_time_ms, is_payload=is_payload))
+    return record.holders
+
+
+def _with_holders(
+    state: State, record: BlobRecord, names: Sequence[str], *, unreadable: bool = False
+) -> BlobRecord:
+    """Return a record in which these nodes hold a readable replica, or an unreadable one."""
+    holders = _durable_holders(state, {*record.holders, *names})
+    marked = {*record.unreadable, *names} if unreadable else set(record.unreadable).difference(names)
+    return replace(record, holders=holders, unreadable=tuple(sorted(marked.intersection(holders))))
 
 
 def _durable_holders(state: State, names: set[str]) -> tuple[str, ...]:
@@ -108,12 +123,28 @@ def drop_copies(ctx: ApplyContext, command: DropCopies) -> Reply:
     return Affected(count, None)
 
 
+def set_unreadable(ctx: ApplyContext, command: SetUnreadable) -> Reply:
+    """Mark a member's replicas as unreadable or readable, and reply with their number."""
+    count = 0
+    for digest in command.digests:
+        if (record := find_blob(ctx.state, digest)) is not None:
+            ctx.state.put_blob(
+                _with_holders(ctx.state, record, (command.name,), unreadable=command.unreadable)
+            )
+            count += 1
+    return Affected(count, None)
+
+
 def _without_holder(record: BlobRecord, name: str) -> BlobRecord:
-    return replace(record, holders=tuple([holder for holder in record.holders if holder != name]))
+    return replace(
+        record,
+        holders=tuple([holder for holder in record.holders if holder != name]),
+        unreadable=tuple([holder for holder in record.unreadable if holder != name]),
+    )
 
 
 def is_lost(state: State, digest: str) -> bool:
-    """Return whether a recorded blob has no replica left. Storing the same content again restores it."""
+    """Return whether a recorded blob has no replica left, not even an unreadable one. Storing it again restores it."""
     record = state.blob(digest)
     return record is not None and not record.holders
 
@@ -216,5 +247,6 @@ def _lost_error(digest: str, purpose: str = "") -> Rejection:
 def remove_holder(state: State, name: str) -> None:
     """Unregister all of a node's replicas, so that a new node with the same name does not inherit them."""
     groups = state.indexes.blobs_by_holders
-    for key in [key for holders, keys in groups.items() if name in holders for key in keys]:
+    held = [keys for replicas, keys in groups.items() if name in replicas.readable + replicas.unreadable]
+    for key in [key for keys in held for key in keys]:
         state.put_blob(replace(_without_holder(state.blobs[key], name), last_removed=name))

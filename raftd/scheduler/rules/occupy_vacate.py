@@ -472,6 +472,7 @@ def _apply_settlement(
         failures=task.failures + (charge is Charge.FAILURE),
         crashes=task.crashes + (charge is Charge.CRASH),
         returns=task.returns + (charge is Charge.RETURN),
+        input_waits=task.input_waits + (charge is Charge.RETURN and ended.measured.input_unreadable),
         result=result if task_error or settlement.state is TaskState.SUCCEEDED else None,
         reason=settlement.reason,
         finished_at_ms=ctx.now_ms if terminal else 0,

@@ -20,6 +20,7 @@ from raftd.scheduler.rules.blob_records import (
     name_blob,
     record_blob,
     remove_blob_name,
+    set_unreadable,
 )
 from raftd.scheduler.rules.cancellation import cancel, enforce_max_failures, expire, mark_stopping
 from raftd.scheduler.rules.dependencies import release_throttled, update_dependents
@@ -80,6 +81,7 @@ from raftd.scheduler.state.commands import (
     SetPaused,
     SetPriority,
     SetSettings,
+    SetUnreadable,
     SetWaiting,
     Submit,
     SubmitGraph,
@@ -127,6 +129,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     SetSettings: set_settings,
     RecordBlob: record_blob,
     DropCopies: drop_copies,
+    SetUnreadable: set_unreadable,
     SetDeparting: set_departing,
     CountLackingOutput: count_lacking_output,
     ForgetBlobs: forget_blobs,

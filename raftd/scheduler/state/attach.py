@@ -164,7 +164,7 @@ class Assignment(Message):
         memory_bytes: the memory limit, above which the attempt fails; 0 if no memory was requested.
         grace_ms: the grace period between SIGTERM and SIGKILL; 0 for the node's default.
         node_memory_bytes: the node's memory capacity, which operators can change. Set if the task requested memory.
-        crashes: see ``Task``.
+        crashes, input_waits: see ``Task``.
         shares_gpu: whether the attempt has a fractional GPU.
     """
 
@@ -197,6 +197,7 @@ class Assignment(Message):
     shares_gpu: bool = False
     stdout: str = ""
     stderr: str = ""
+    input_waits: int = 0
 
 
 class Welcome(Message):

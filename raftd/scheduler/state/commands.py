@@ -396,6 +396,14 @@ class DropCopies(Record, tag=36):
     digests: tuple[str, ...]
 
 
+class SetUnreadable(Record, tag=40):
+    """Record whether a member's replicas of these blobs are unreadable. Either way, the member holds them."""
+
+    name: str
+    digests: tuple[str, ...]
+    unreadable: bool
+
+
 class SetDeparting(Record, tag=37):
     """Set ``MemberRecord.departing``. A no-op for an unknown member."""
 
@@ -558,6 +566,7 @@ Command: TypeAlias = (
     | SetSettings
     | RecordBlob
     | DropCopies
+    | SetUnreadable
     | SetDeparting
     | CountLackingOutput
     | ForgetBlobs

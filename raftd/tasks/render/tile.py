@@ -43,6 +43,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from raftd.errors import InvalidRequest, RaftdError
+from raftd.tasks.failure import reading_input
 from raftd.tasks.render import INSTALL, bundle, scene
 from raftd.tasks.render.frame import FrameSpec, TileRect, TileRequest, parse_args
 
@@ -97,7 +98,8 @@ def run(ctx: RenderContext, args: Sequence[str]) -> bytes:
     request = parse_args(args)
 
     def unpack(digest: str) -> Path:
-        return bundle.unpack(ctx.input(digest), ctx.workdir / "scene")
+        with reading_input():
+            return bundle.unpack(ctx.input(digest), ctx.workdir / "scene")
 
     return _renderer().render(request, unpack)
 

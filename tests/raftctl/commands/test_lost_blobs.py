@@ -18,6 +18,7 @@ from raftd.errors import ExitCode
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import DropCopies
+from raftd.scheduler.state.model import BlobRecord, BlobRef
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 from tests.support.waiting import eventually, wait_until
@@ -65,6 +66,27 @@ def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster
     assert shell("backup", "a.backup", "--allow-missing").code == 0
     shell("blob", "put", "data.bin")
     assert (shell("doctor").code, shell("retry", "t1").code) == (0, 0)
+
+
+def test_unreadable_input_is_reported_as_a_wait_and_not_as_a_loss(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    shell("blob", "put", "data.bin")
+    path, blobs = cluster.blob_path(DIGEST), cluster.nodes["n1"].member.blobs
+    shell("run", "-d", "--delay", "1h", "--in", "data.bin", "true")
+    moved = path.rename("moved")
+    path.symlink_to(path)  # opening it fails with ELOOP
+    assert "unreadable" in shell("blob", "verify", DIGEST).err
+    status = shell("status", "-o", "json").value
+    assert (status["unreadable_blobs"], status["lost_blobs"]) == (1, 0)
+    assert shell("status", "--check").code == ExitCode.DEGRADED
+    assert "unreadable on n1; used by t1" in shell("doctor").out
+    assert shell("task", "explain", "t1", "-o", "json").value["unreadable_on"] == ["n1"]
+    for failed in (shell("backup", "a.backup"), shell("blob", "get", DIGEST, "--timeout", "2s")):
+        assert (failed.code, "unreadable" in failed.err) == (ExitCode.UNAVAILABLE, True)
+    moved.replace(path)
+    cluster.run(blobs.reinstate([BlobRecord(BlobRef(DIGEST, len(DATA)), ("n1",))]))
+    assert shell("status", "--check").code == 0
 
 
 async def test_only_operators_learn_which_blobs_are_lost(cluster: ThreadedCluster) -> None:

@@ -10,7 +10,7 @@ from raftd.backup import archive
 from raftd.backup.archive import check_backup, read_backup
 from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.codec.snapshot import decode_snapshot
-from raftd.errors import BlobNotFound, DiskFull
+from raftd.errors import BlobUnreadable, DiskFull
 from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, RecordBlob
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
@@ -65,7 +65,7 @@ async def test_it_fails_if_no_node_can_send_a_blob_unless_that_is_allowed(
     source, path = BackupSource(tmp_path), tmp_path / "a.backup"
     await source.store(data, ("n2",))
     source.network.cut.add("n2")
-    with pytest.raises(BlobNotFound, match="1 inputs or results are unavailable"):
+    with pytest.raises(BlobUnreadable, match="1 inputs or results are unavailable"):
         await source.write(path)
     await source.write(path, allow_missing=True)
     found = check_backup(path)

@@ -20,7 +20,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from raftd.base.filesystem import RealFileSystem
-from raftd.blobs.cluster import ClusterBlobs
+from raftd.blobs.cluster import ClusterBlobs, ReplicaReport
 from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
 from raftd.blobs.local import Chunk, LocalBlobs
 from raftd.blobs.packs import PackStore
@@ -28,7 +28,7 @@ from raftd.blobs.quorum_write import TransferTimeouts
 from raftd.blobs.ref import compute_ref
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.scheduler.reads import blob_replication
-from raftd.scheduler.state.commands import Command, DropCopies, RecordBlob
+from raftd.scheduler.state.commands import Command, RecordBlob
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replicated import State
@@ -133,9 +133,9 @@ class FakeNetwork:
         timeouts = TransferTimeouts(
             **{"hedge_delay_s": 60, "stall_s": 60, "timeout_s": 60, "renew_interval_s": 60, **limits}
         )
-        drop = None if is_worker else partial(directory.drop, name)
+        report = None if is_worker else directory.report
         return ClusterBlobs(
-            name, self.nodes[name], FakePeers(self, directory), directory, directory.enter, drop, timeouts
+            name, self.nodes[name], FakePeers(self, directory), directory, directory.enter, report, timeouts
         )
 
     def corrupt(self, name: str, data: bytes) -> None:
@@ -167,7 +167,7 @@ class FakePeers:
         await self._network.pull_gate.wait()
         await self._reach(node)
         peer, corrupts = self._network.nodes[node], node in self._network.corrupting
-        async with aclosing(peer.send(await peer.load(digests), "")) as chunks:
+        async with aclosing(peer.send(await peer.load_for_peer(digests), "")) as chunks:
             async for chunk in chunks:
                 await self._network.before_chunk(node)
                 yield {ref: bytes(len(data)) if corrupts else data for ref, data in chunk.items()}
@@ -214,8 +214,8 @@ class FakeDirectory:
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         await self.propose([RecordBlob(ref, tuple(holders), task_id)])
 
-    async def drop(self, name: str, digests: Sequence[str]) -> None:
-        await self.propose([DropCopies(name, tuple(digests))])
+    async def report(self, report: ReplicaReport) -> None:
+        await self.propose([report])
 
     def set_holders(self, ref: BlobRef, *holders: str) -> None:
         """Record exactly these nodes as a blob's holders."""

@@ -8,11 +8,14 @@ import pytest
 
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
-from raftd.errors import BlobNotFound, DiskFull, InvalidChange, StorageError
+from raftd.errors import BlobNotFound, BlobUnreadable, DiskFull, InvalidChange, StorageError
 from raftd.leader.blob_repair import RepairPass
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.node.blob_gc import BlobGarbageCollector
+from raftd.scheduler.reads.blob_replication import blob_health
+from raftd.scheduler.rules.blob_records import is_lost
 from raftd.scheduler.state.commands import ForgetBlobs
+from raftd.scheduler.state.model import BlobRecord
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, local_blobs, store_replica
 from tests.support.read_errors import fail_stat
 
@@ -35,10 +38,10 @@ class Cluster:
         return FakeMember(name, self.network, self.directory, is_leader=name == "n1")
 
     @property
-    def holders(self) -> tuple[str, ...]:
+    def record(self) -> BlobRecord:
         record = self.directory.record(self.digest)
         assert record is not None
-        return record.holders
+        return record
 
     async def store(self, *holders: str) -> None:
         for name in holders:
@@ -59,6 +62,7 @@ class Cluster:
                 await cleanup.collect()
                 await cleanup.delete_files()
                 await cleanup.restore_missing()
+                await cleanup.retry_unreadable()
 
     async def repair(self) -> None:
         leader = self.member("n1").as_member()
@@ -71,7 +75,7 @@ def files(path: Path) -> list[Path]:
 
 @any_size
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_lost_blob_returns_when_its_replicas_are_readable_again(
+async def test_blob_is_not_lost_while_all_replicas_are_unreadable(
     tmp_path: Path, data: bytes, restarts: bool
 ) -> None:
     cluster = Cluster(tmp_path, data)
@@ -83,25 +87,73 @@ async def test_a_lost_blob_returns_when_its_replicas_are_readable_again(
             cluster.network.start(name)
         await cluster.clean()
     await cluster.repair()
-    assert set(cluster.holders) == set()
+    assert not is_lost(cluster.directory.world.state, cluster.digest)
+    assert blob_health(cluster.directory.world.state, 0).unreadable_count == 1
+    for name in NAMES:
+        with pytest.raises(BlobUnreadable):
+            await cluster.member(name).blobs.fetch(cluster.digest)
     cluster.network.unreadable.clear()
     await cluster.clean()
-    await cluster.repair()
-    assert len(cluster.holders) == 2
+    assert cluster.record.replicas.readable == ("n2", "n3")
     assert (await cluster.member("n1").blobs.fetch(cluster.digest)).read_bytes() == data
 
 
 @any_size
-async def test_an_unreadable_replica_is_deleted_only_after_the_repair(tmp_path: Path, data: bytes) -> None:
+async def test_unreadable_replica_is_replaced_but_kept(tmp_path: Path, data: bytes) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n2", "n3")
     cluster.network.unreadable = {"n3"}
     await cluster.clean()
     assert files(tmp_path / "n3")
     await cluster.repair()
-    assert cluster.holders == ("n1", "n2")
+    assert cluster.record.replicas.readable == ("n1", "n2")
+    cluster.network.pulls.clear()
     await cluster.clean()
-    assert not files(tmp_path / "n3")
+    assert not cluster.network.pulls, "a failing disk must not refetch its replicas forever"
+    cluster.network.unreadable.clear()
+    await cluster.clean()
+    assert set(cluster.record.replicas.readable) == set(NAMES)
+
+
+@any_size
+async def test_blob_is_lost_once_its_last_unreadable_replica_proves_corrupt(
+    tmp_path: Path, data: bytes
+) -> None:
+    cluster = Cluster(tmp_path, data)
+    await cluster.store("n2", "n3")
+    cluster.network.corrupt("n2", data)
+    cluster.network.corrupt("n3", data)
+    cluster.network.unreadable = {"n3"}
+    await cluster.clean()
+    assert cluster.record.holders == ("n3",)
+    cluster.network.unreadable.clear()
+    await cluster.clean()
+    assert blob_health(cluster.directory.world.state, 0).lost_count == 1
+    with pytest.raises(BlobNotFound):
+        await cluster.member("n1").blobs.fetch(cluster.digest)
+
+
+@any_size
+@pytest.mark.parametrize("reader", ["n1", "n3"])
+async def test_fetch_is_retryable_if_only_the_local_disk_fails(
+    tmp_path: Path, data: bytes, reader: str
+) -> None:
+    cluster = Cluster(tmp_path, data)
+    await cluster.store("n2", "n3")
+    cluster.network.unreadable = {reader}
+    with pytest.raises(BlobUnreadable):
+        await cluster.member(reader).blobs.fetch(cluster.digest)
+
+
+@any_size
+async def test_unrecorded_unreadable_replica_blocks_decommissioning(tmp_path: Path, data: bytes) -> None:
+    cluster = Cluster(tmp_path, data)
+    await cluster.store("n3")
+    cluster.directory.set_holders(compute_ref(data))
+    cluster.network.unreadable = {"n3"}
+    with pytest.raises(InvalidChange, match="unreadable"):
+        await Decommissioner(cluster.member("n1").as_member(), interval_s=0).check("n3", "", None)
+    assert not is_lost(cluster.directory.world.state, cluster.digest)
 
 
 @any_size
@@ -122,7 +174,7 @@ async def test_the_next_read_retries_an_unreadable_replica(tmp_path: Path, data:
     await cluster.store("n3")
     blobs = cluster.member(reader).blobs
     cluster.network.unreadable = {"n3"}
-    with pytest.raises(BlobNotFound):
+    with pytest.raises(BlobUnreadable):
         await blobs.fetch(cluster.digest)
     with pytest.raises(BlobNotFound):
         await blobs.renew_on("n3", [compute_ref(data)])
@@ -155,7 +207,7 @@ def test_a_full_disk_keeps_a_replica_that_failed_during_a_download(tmp_path: Pat
     digest = disk.put(LARGE).digest
     with disk.open(digest) as download:
         fails = True
-        with pytest.raises(BlobNotFound):
+        with pytest.raises(BlobUnreadable):
             download.read()
     assert disk.stat(digest) is None
     with pytest.raises(DiskFull):

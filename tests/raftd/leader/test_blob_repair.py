@@ -130,7 +130,9 @@ async def test_too_few_copies_are_recorded_and_reported_and_delay_no_other_repai
         await eventually(lambda: cluster.holders(ref) == {"n1", "n2"}, 60, "a second copy")
         other = await cluster.put(b"other", "n2", "n3")
         await eventually(lambda: len(cluster.holders(other)) == 3, 60, "a third copy")
-        assert blob_health(cluster.member.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
+        assert blob_health(cluster.member.state, 0) == BlobHealth(
+            degraded_count=1, unreadable_count=0, lost_count=0
+        )
 
 
 async def test_a_lost_blob_is_found_in_the_cache_of_another_member(tmp_path: Path) -> None:

@@ -121,7 +121,9 @@ async def test_a_silent_member_that_may_have_the_only_good_copy_stays(tmp_path: 
     with pytest.raises(InvalidChange) as raised:
         await cluster.check()
     assert raised.value.hint.startswith("start n3")
-    assert blob_health(cluster.member.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
+    assert blob_health(cluster.member.state, 0) == BlobHealth(
+        degraded_count=1, unreadable_count=0, lost_count=0
+    )
 
 
 async def test_a_blob_that_was_lost_before_is_reported_and_does_not_block(
@@ -132,7 +134,9 @@ async def test_a_blob_that_was_lost_before_is_reported_and_does_not_block(
     for name in ("n2", "n3"):
         cluster.network.corrupt(name, data)
     assert await cluster.check() == DONE
-    assert blob_health(cluster.member.state, 0) == BlobHealth(degraded_count=0, lost_count=1)
+    assert blob_health(cluster.member.state, 0) == BlobHealth(
+        degraded_count=0, unreadable_count=0, lost_count=1
+    )
 
 
 async def test_a_check_outlasts_its_request_and_covers_newer_blobs(tmp_path: Path, data: bytes) -> None:

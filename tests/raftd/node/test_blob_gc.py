@@ -204,9 +204,13 @@ async def test_members_that_cannot_get_a_copy_back_leave_the_record_and_go_on(
     cluster.network.corrupt("n2", data)
     await cluster.clean("n1", 1)
     assert cluster.network.holders(other) == {"n1", "n2"}
-    assert blob_health(cluster.directory.world.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
+    assert blob_health(cluster.directory.world.state, 0) == BlobHealth(
+        degraded_count=1, unreadable_count=0, lost_count=0
+    )
     await cluster.clean("n2", 1)
-    assert blob_health(cluster.directory.world.state, 0) == BlobHealth(degraded_count=0, lost_count=1)
+    assert blob_health(cluster.directory.world.state, 0) == BlobHealth(
+        degraded_count=0, unreadable_count=0, lost_count=1
+    )
 
 
 async def test_a_worker_deletes_idle_copies_when_no_task_can_have_their_paths(tmp_path: Path) -> None:

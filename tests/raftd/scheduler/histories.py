@@ -53,6 +53,7 @@ from raftd.scheduler.state.commands import (
     SetPaused,
     SetPriority,
     SetSettings,
+    SetUnreadable,
     SetWaiting,
     Submit,
     Uninvite,
@@ -598,6 +599,7 @@ class Historian:
             return self._random.choice(
                 (
                     DropCopies(name, (digest,)),
+                    SetUnreadable(name, (digest,), bool(holders)),
                     SetDeparting(name, bool(holders)),
                     CountLackingOutput(name, len(digest), len(holders)),
                 )

@@ -550,11 +550,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)
     users.update(_uncreated_payloads(state))
     _require(kept.blob_refcounts == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_refcounts)
-    holders = sorted((key, names) for names, keys in kept.blobs_by_holders.items() for key in keys)
-    recorded = sorted((key, record.holders) for key, record in state.blobs.items())
-    _require(
-        holders == recorded and all(kept.blobs_by_holders.values()), "IndexesDerived", "holders: {}", holders
-    )
+    _check_replica_index(state)
     _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
     _require(kept.limits == fresh.limits, "IndexesDerived", "limits: {}", kept.limits)
     _require(
@@ -572,6 +568,19 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     _require(kept.occupied == fresh.occupied, "IndexesDerived", "occupied: {}", kept.occupied)
     for task_state in TaskState:
         _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)
+
+
+def _check_replica_index(state: State) -> None:
+    kept = state.indexes
+    holders = sorted((key, names) for names, keys in kept.blobs_by_holders.items() for key in keys)
+    recorded = sorted((key, record.replicas) for key, record in state.blobs.items())
+    for blob in state.blobs.values():
+        _require(
+            set(blob.unreadable) <= set(blob.holders), "IndexesDerived", "unreadable non-holder: {}", blob
+        )
+    _require(
+        holders == recorded and all(kept.blobs_by_holders.values()), "IndexesDerived", "holders: {}", holders
+    )
 
 
 def _uncreated_payloads(state: State) -> list[int]:

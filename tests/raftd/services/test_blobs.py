@@ -148,7 +148,7 @@ def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> Blob
             peers,
             log,
             service.record_holders,
-            service.drop_replicas,
+            service.report_replicas,
             TransferTimeouts(60, 60, 60, 60),
         )
         parts.append((member.blobs, peers))

@@ -82,9 +82,17 @@ MUTANTS = (
     Mutant(
         "stay the holder of a lost copy",
         "a blob without copies is reported as lost",
-        (Edit(CLUSTER, "await self._drop(lost)", "pass"),),
+        (Edit(CLUSTER, "await self._report(DropCopies(self._node, tuple(lost)))", "pass"),),
         checks=(TESTS,),
         tests=("tests/raftd/node/test_blob_gc.py",),
+    ),
+    Mutant(
+        "treat an unreadable replica as lost",
+        "a read error never removes a holder",
+        (Edit(CLUSTER, "if not self._has_replica(record):", "if not self.local.stat(record.ref.digest):"),),
+        checks=DEFAULT_CHECKS,
+        tests=("tests/raftd/blobs/test_read_errors.py",),
+        focus="lost copies",
     ),
     Mutant(
         "delete the first copy of a slow store",

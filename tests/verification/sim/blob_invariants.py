@@ -19,7 +19,7 @@ class BlobInvariants:
     """Checks blob replicas when an entry is first applied, and after every blob store change.
 
     - BlobsKept: every referenced blob has holders, and each holder has its replica unless a fault destroyed it. Read
-      errors may remove all holders from the record, but the blob must stay intact on some disk.
+      errors destroy nothing.
     - BlobsHandedOver: when a member stops being a voter, its blobs are intact on a majority of the remaining voters.
       One replica suffices if the member may have been unreachable.
     """
@@ -54,9 +54,6 @@ class BlobInvariants:
             blob_key(record.ref.digest) for record in self.records if record.holders
         }
         lost -= {blob_key(digest) for _, digest in self._destroyed_at_s}
-        if "unreadable blobs" in self._world.plan.faults:
-            names = [machine.name for machine in self._world.machines]
-            lost = {key for key in lost if not self._intact_nodes(f"{key:064x}", names)}
         for node in state.nodes.values() if lost else ():
             for task_id in (*node.occupants, *(queued_id for queue in node.reserved for queued_id in queue)):
                 # An attempt references a blob before storing it.
@@ -108,7 +105,9 @@ class BlobInvariants:
                 live_voters.intersection(record.holders),
                 self._intact_nodes(record.ref.digest, live_voters),
             )
-            if (holders or intact) and len(holders & intact) <= len(self._voters) // 2:
+            if (holders or intact) and len(intact.intersection(record.replicas.readable)) <= len(
+                self._voters
+            ) // 2:
                 return False
         return True
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from raftd.base.digests import digest_of
-from raftd.blobs.cluster import ClusterBlobs
+from raftd.blobs.cluster import ClusterBlobs, ReplicaReport
 from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
 from raftd.blobs.local import Chunk, LocalBlobs
 from raftd.blobs.packs import PackEntry, PackStore
@@ -25,7 +25,7 @@ from raftd.leader.decommission import Decommissioner
 from raftd.node.blob_directory import REQUEST_TIMEOUT_S, AppliedDirectory
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.node.member_context import MemberContext
-from raftd.scheduler.state.commands import Command, DropCopies, ForgetBlobs, RecordBlob
+from raftd.scheduler.state.commands import Command, ForgetBlobs, RecordBlob
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replies import Recorded, Reply
 from tests.support.read_errors import FlakyFile
@@ -120,7 +120,7 @@ class NodeBlobs:
         self.local = host.machine.blob_disk.open()
         directory = AppliedDirectory(host.state_machine, host.members, host.node)
         self.cluster = ClusterBlobs(
-            host.name, self.local, self, directory, self._record_blob, self._drop_replicas, TIMEOUTS
+            host.name, self.local, self, directory, self._record_blob, self._report_replicas, TIMEOUTS
         )
 
     def create_background_tasks(
@@ -162,8 +162,8 @@ class NodeBlobs:
         if holders and not reply.holders:
             raise Unavailable("the holders have left the cluster")
 
-    async def _drop_replicas(self, digests: Sequence[str]) -> None:
-        await self._propose(DropCopies(self._host.name, tuple(digests)))
+    async def _report_replicas(self, report: ReplicaReport) -> None:
+        await self._propose(report)
 
     async def _write_barrier(self) -> None:
         await self._propose(ForgetBlobs(()))
@@ -195,7 +195,7 @@ class NodeBlobs:
             yield chunk
 
     async def _send(self, digests: Sequence[str]) -> list[Chunk]:
-        async with aclosing(self.local.send(await self.local.load(digests), "")) as chunks:
+        async with aclosing(self.local.send(await self.local.load_for_peer(digests), "")) as chunks:
             return [chunk async for chunk in chunks]
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:

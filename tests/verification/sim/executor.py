@@ -1,7 +1,7 @@
 """Simulated slot processes and their supervisor.
 
 They belong to a machine and outlive ``raftd``. ``tests.verification.sim.slots`` connects them to the real ``SlotPool``.
-An attempt only consumes time and returns blobs.
+An attempt only fetches its payload, consumes time and returns blobs.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, TypeVarTuple
 
 from raftd.base.measured import Measured
 from raftd.executor.supervisor import ExitCause
+from raftd.scheduler.state.file_names import STDIN
 from raftd.slot.frames import (
     BlobResponse,
     EndReport,
+    FetchBlob,
     Frame,
     Outcome,
     RunRequest,
@@ -114,7 +116,12 @@ class SlotProcess(FakeProcess):
             self._stops.add(frame.token)
         elif isinstance(frame, BlobResponse):
             token, name = frame.question.split()
-            if self.running is not None and self.running.token == token and not frame.error:
+            if self.running is None or self.running.token != token:
+                return
+            if name == "payload":
+                if frame.error:
+                    self._finish(self.running, "not_started" if frame.retryable else "failed")
+            elif not frame.error:
                 self._output_files[name] = (frame.digest, len(file_content(name.encode())), 0o600, 10**18)
         else:
             self.proceed()
@@ -180,6 +187,9 @@ class SlotProcess(FakeProcess):
             duration_s = int(request.args[0]) / 1000
         self._supervisor.call_later(duration_s, self._finish, request)
         self._output_files = {}
+        if STDIN in request.files:  # the leader could not read the payload
+            self.frames.append(FetchBlob(f"{request.token} payload", request.files[STDIN]))
+            self.on_sent()
         if request.kind != "noop" and self._random.random() < self._supervisor.blobs:
             name = self._file_name(request)
             self.frames.append(StoreBlob(f"{request.token} {name}", name.encode()))

@@ -261,7 +261,7 @@ class FaultInjector:
 
     def _fail_blob_reads(self) -> None:
         """Make blob reads fail for a while on one machine, or sometimes on all of them."""
-        machines = list(self._world.machines) if self._random.random() < 0.15 else [self._choose_machine()]
+        machines = list(self._world.machines) if self._random.random() < 0.3 else [self._choose_machine()]
 
         def set_unreadable(is_unreadable: bool) -> None:
             for machine in machines:

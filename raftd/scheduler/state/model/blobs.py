@@ -1,7 +1,7 @@
 """Blob references, replica locations and names."""
 
 # Annotations are evaluated eagerly here: msgspec would look up `Annotated` in `BlobRef.__module__`, the package.
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
@@ -22,6 +22,18 @@ class BlobRef(Record):
     modified_ns: int = 0
 
 
+class ReplicaSet(NamedTuple):
+    """A blob's holders, split by whether they can read their replica."""
+
+    readable: tuple[str, ...]
+    unreadable: tuple[str, ...]
+
+    @property
+    def is_unreadable(self) -> bool:
+        """Whether there are replicas, but none is readable."""
+        return bool(self.unreadable) and not self.readable
+
+
 class BlobRecord(Record):
     """A blob's replica locations and last use.
 
@@ -30,6 +42,7 @@ class BlobRecord(Record):
         used_at_ms: when it was last stored, or when its last reference was dropped.
         is_payload: it is only an offloaded task payload, unknown to clients, and is deleted with its last reference.
         last_removed: the holder most recently removed from the cluster. Its data directory may still contain a replica.
+        unreadable: the holders that have reported a read error, sorted. They do not count toward the replica quorum.
     """
 
     ref: BlobRef
@@ -37,6 +50,16 @@ class BlobRecord(Record):
     used_at_ms: int = 0
     is_payload: bool = False
     last_removed: str = ""
+    unreadable: tuple[str, ...] = ()
+
+    @property
+    def replicas(self) -> ReplicaSet:
+        """The readable and the unreadable holders."""
+        if not self.unreadable:
+            return ReplicaSet(self.holders, ())
+        return ReplicaSet(
+            tuple([name for name in self.holders if name not in self.unreadable]), self.unreadable
+        )
 
 
 class BlobName(Record):

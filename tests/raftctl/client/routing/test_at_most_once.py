@@ -49,7 +49,7 @@ REPEATED = {
     **dict.fromkeys(
         (
             *("KeepAlive", "Put", "PutCopies", "Record", "StoreLogs", "Verify", "DeclareWaiting", "Attach"),
-            *("ConfirmOutput", "DropCopies"),
+            *("ConfirmOutput", "DropCopies", "SetUnreadable"),
         ),
         "it reports a fact: that a program runs, where data is stored, or what a client has",
     ),

@@ -1,12 +1,14 @@
 """Tests for backing off from nodes on which a job keeps failing."""
 
 import pytest
+from msgspec.structs import replace
 
-from raftd.base.measured import ALL_CALLS_FAILED
+from raftd.base.measured import ALL_CALLS_FAILED, Measured
 from raftd.scheduler.planning import exclusions
 from raftd.scheduler.planning.exclusions import MAX_FAILURES
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.commands import Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility
 from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import SchedulerWorld
@@ -131,3 +133,26 @@ def test_a_task_waits_for_another_node_after_a_disk_error(outcome: AttemptOutcom
     job.finish("n1", outcome, "n1 had a disk error: no space for a blob")
     assert not job.is_excluded(1, "n2")
     assert job.wait_out(1) == 60
+
+
+def test_long_wait_for_an_input_does_not_use_up_the_missing_module_limit() -> None:
+    job = Job()
+    for _ in range(exclusions.MAX_RETURNS + job.state.settings.max_attempts_kept):
+        placed, measured = job.occupy(1, "n1"), Measured(input_unreadable=True)
+        job.do(Vacate(1, placed.attempt, placed.token, AttemptOutcome.NOT_STARTED, measured=measured))
+        assert explain(job.state, job.task(1), job.now_ms).unreadable_on == ("n1",)
+        job.later(10_000)
+    placed = job.occupy(1, "n1")
+    report = AttemptEnded(1, placed.attempt, placed.token, AttemptOutcome.FAILED, "", None, (), 0, 0)
+    report = replace(report, measured=Measured(missing_module="numpy"))
+    report = exclusions._Workload().record_missing_module(job.state, job.task(1), report, job.now_ms)
+    assert report.outcome is AttemptOutcome.NOT_STARTED
+
+
+def test_task_tries_the_other_nodes_again_after_its_input_was_unreadable_on_all() -> None:
+    job = Job()
+    for node in ("n2", "n1", "n1"):
+        placed, measured = job.occupy(1, node), Measured(input_unreadable=True)
+        job.do(Vacate(1, placed.attempt, placed.token, AttemptOutcome.NOT_STARTED, measured=measured))
+        job.later(10_000)
+    assert job.last_plan.exclusions.last_resorts(job.task(1)) == {"n1"}

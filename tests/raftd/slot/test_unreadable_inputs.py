@@ -1,0 +1,85 @@
+"""An attempt whose input is unreadable has not started, whether raftd or the slot sees the read error."""
+
+import pickle
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.client.map_input import run_row
+from raftctl.client.parts import call_in_parts
+from raftd.errors import BlobUnreadable, StorageError
+from raftd.executor.health import MAX_FREE_ATTEMPTS
+from raftd.scheduler.state.file_names import STDIN
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.tasks.chunks import run_chunk
+from raftd.tasks.context import NotStarted, TaskContext, set_current_context
+from tests.raftd.executor.fakes import Rig, assignment
+
+pytestmark = pytest.mark.requires(files=["/proc/self/mem"])
+
+DIGEST = "e1" * 32
+
+
+class UnreadableLink:
+    """A slot whose blob files become unreadable after raftd has verified them."""
+
+    def progress(self, fraction: float, message: str) -> None:
+        raise NotImplementedError
+
+    def fetch_blob(self, digest: str) -> Path:
+        return Path("/proc/self/mem")  # reading address 0 fails with EIO
+
+    def store_blob(self, source: bytes | Path) -> str:
+        raise NotImplementedError
+
+    def make_workdir(self) -> Path:
+        raise NotImplementedError
+
+
+@pytest.fixture
+def context() -> Iterator[TaskContext]:
+    context = TaskContext(
+        UnreadableLink(), task_id="t1", attempt=1, fencing_token="1.1", array_index=0, files={STDIN: DIGEST}
+    )
+    set_current_context(context)
+    yield context
+    set_current_context(None)
+
+
+@pytest.mark.parametrize(
+    "read",
+    [lambda context: context.payload, lambda _: call_in_parts([DIGEST]), lambda _: run_row({0: DIGEST}, 0)],
+    ids=["payload", "large call", "named map"],
+)
+def test_read_error_after_verification_requeues(
+    context: TaskContext, read: Callable[[TaskContext], object]
+) -> None:
+    with pytest.raises(NotStarted):
+        read(context)
+
+
+def test_chunk_keeps_the_calls_that_finished_before_a_read_error(context: TaskContext) -> None:
+    def function(reads: bool) -> bytes:
+        return context.payload if reads else b""
+
+    outcomes, _ = run_chunk(lambda: (function, (), {}), [pickle.dumps((reads,)) for reads in (False, True)])
+    assert [succeeded for succeeded, _ in outcomes] == [True]
+
+
+async def test_unreadable_input_frees_the_slot_and_uses_no_free_attempt(tmp_path: Path) -> None:
+    late = MAX_FREE_ATTEMPTS + 1
+    async with Rig(tmp_path) as rig:
+        for task_id, name in enumerate(("file", "directory/", STDIN), 1):
+            rig.store.pending_errors = [BlobUnreadable("read error")]
+            end = await rig.run(
+                replace(assignment(task_id, "shell", "true"), attempt=late, files={name: DIGEST})
+            )
+            assert end.outcome is AttemptOutcome.NOT_STARTED
+            assert end.measured.input_unreadable
+        rig.store.pending_errors = [StorageError("no space")]
+        start = replace(
+            assignment(4, "shell", "true"), attempt=late, input_waits=late - 1, files={"file": DIGEST}
+        )
+        assert (await rig.run(start)).outcome is AttemptOutcome.NOT_STARTED

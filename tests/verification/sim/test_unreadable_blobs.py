@@ -1,0 +1,47 @@
+"""A job array on a simulated cluster where every blob read fails for a while."""
+
+from asyncio import sleep
+
+import pytest
+
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state.commands import Submit
+from raftd.scheduler.state.model import ArraySpec, TaskSpec, TaskState
+from tests.support import EFFORT
+from tests.verification.sim.executor import SlotProcess
+from tests.verification.sim.scenario import Scenario
+
+COUNT = 6
+OUTAGE_S = 180
+
+
+class ReadOutage(Scenario):
+    """Queues tasks whose payload is a blob, and makes all of its replicas unreadable."""
+
+    async def play(self) -> None:
+        [ref], holders = await self.hosts[0].blobs.cluster.store([bytes(6_000)])
+        spec, array = TaskSpec("sleep", ("500",), payload_ref=ref), ArraySpec(1, COUNT)
+        self._set_unreadable(True)
+        await self.propose(Submit("r1", request_digest(spec, array), 0, spec, array, payload_holders=holders))
+        ids = range(1, COUNT + 1)
+        await sleep(OUTAGE_S)
+        self._set_unreadable(False)
+        await self._wait_until(
+            lambda: all(self.task(id_).state.terminal for id_ in ids), 30, "NoneStarves", "the job"
+        )
+        self.finished = [self.task(id_) for id_ in ids]
+
+    def _set_unreadable(self, is_unreadable: bool) -> None:
+        for machine in self.machines:
+            machine.blob_disk.is_unreadable = is_unreadable
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", range(min(EFFORT, 5)))
+def test_tasks_outlast_a_read_outage_with_backoff(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SlotProcess, "race", lambda _: None)  # it would finish attempts without their input
+    outage = ReadOutage(seed, slots=1)
+    outage.run().check()
+    for task in outage.finished:
+        assert (task.state, task.failures, task.crashes) == (TaskState.SUCCEEDED, 0, 0)
+        assert OUTAGE_S / 15 < task.input_waits < OUTAGE_S / 4
