@@ -346,7 +346,9 @@ def _split(rows: Iterator[tuple[Any, ...]], size: int) -> Iterator[Sequence[tupl
 def _flatten(chunks: Generator[list[T]]) -> Iterator[T]:
     with contextlib.closing(chunks):  # cancels the unread chunks
         for chunk in chunks:
-            yield from chunk
+            chunk.reverse()
+            while chunk:
+                yield chunk.pop()  # release each result as it is consumed
 
 
 class _Pool:

@@ -244,10 +244,11 @@ class CallDriver:
     def _await_arguments(self, call: Call) -> None:
         """Send a call once its future arguments are done."""
         loop = asyncio.get_running_loop()
+        waiting = [call]  # emptied by `on_done`, because a future never releases its callbacks
 
         def on_done(_: concurrent.futures.Future[Any]) -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed, so all calls have already failed
-                loop.call_soon_threadsafe(self._await_arguments, call)
+                loop.call_soon_threadsafe(self._await_arguments, waiting.pop())
 
         pending = next((future for future in call.arguments if not future.done()), None)
         if pending is None:
@@ -437,8 +438,7 @@ class CallDriver:
         was_blocked = False
         while True:
             await asyncio.sleep(HEALTH_POLL_S)
-            ids = (call.future.task_id for call in reversed(self._core.calls))
-            request = pb.ExplainRequest(task_id=next(filter(None, ids), task_id))
+            request = pb.ExplainRequest(task_id=self._core.newest_task_id or task_id)
             task_id = ""  # a fallback for the first check: a named map's calls are not in the core
             if request.task_id:
                 with contextlib.suppress(errors.RaftdError):  # best effort

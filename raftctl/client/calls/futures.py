@@ -209,8 +209,11 @@ async def iter_completed(
             with contextlib.suppress(RuntimeError):  # the loop is closed, so there is no waiter
                 loop.call_soon_threadsafe(wake)
 
+    if not pending:
+        return
     for future in pending:
         add_inline_callback(future, on_done)
+    del futures, future  # this frame must not keep consumed results alive
     deadline = None if timeout_s is None else loop.time() + timeout_s
     while pending:
         while not done:
@@ -222,9 +225,8 @@ async def iter_completed(
                 raise errors.WaitTimedOut(
                     f"{len(pending)} of {count} calls did not finish within {timeout_s:g} s"
                 ) from None
-        future = done.popleft()
-        pending.discard(future)
-        yield future
+        pending.discard(done[0])
+        yield done.popleft()
 
 
 async def wait_all(

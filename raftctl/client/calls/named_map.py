@@ -116,7 +116,7 @@ class NamedMap:
         self._deferred_cancels: set[int] = set()  # indexes whose tasks may not exist yet
         self._is_cancelled = False
         self._has_warned = False
-        self.refs: object = None  # see `Call`
+        self.refs: dict[int, object] = {}  # by array index; see `Call`
 
     @property
     def futures(self) -> list[Future[Any]]:
@@ -187,6 +187,7 @@ class NamedMap:
     def _cancel_call(self, future: Future[Any]) -> None:
         futures.notify_cancelled(future)
         index = self._indexes[id(future)]
+        self.refs.pop(index, None)
         if self._pending.pop(index, None) is None or self._is_cancelled:
             return
         if future.task_id is not None:
@@ -231,8 +232,8 @@ class NamedMap:
         self._maps.on_accepted(accepted, self._message)
         self._driver.check_python_version(accepted.task_ids[0], self._message)
         self._job_id, self._blobs = accepted.job_id, {}
-        for index, future in self._pending.items():
-            future.task_id = accepted.task_ids[index]
+        for index in self._pending:  # a loop variable would keep the last future alive during the watch
+            self._pending[index].task_id = accepted.task_ids[index]
         self._accepted.set_result(None)
         await self._watch(WatchFilter(job_id=self._job_id))
 
@@ -311,6 +312,7 @@ class NamedMap:
 
     def _finish(self, index: int, task: Task | None) -> None:
         future = self._pending.pop(index)
+        self.refs.pop(index, None)
         if task is None:
             reason = f"its task was cancelled before it was created, {errors.EVICTED}"
             text = f"call {index} of map {self._name} has no result: {reason}"

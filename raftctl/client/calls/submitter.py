@@ -97,7 +97,8 @@ class CallSubmitter:
             return consumed
         named_map = NamedMap(self.maps, name, [map_items(fn, *call) for call in enumerate(consumed)])
         named_map.prepare(self._get_message(name, env), env, pickled)
-        named_map.refs = (fn, consumed) if "multiprocessing.managers" in sys.modules else None
+        if "multiprocessing.managers" in sys.modules:
+            named_map.refs = {index: (fn, row) for index, row in enumerate(consumed)}
         return named_map
 
     @contextmanager

@@ -116,12 +116,12 @@ class LoopThread:
         """Iterate over an async generator that runs on the loop. The iterator keeps `_owner` alive."""
         step: asyncio.Task[Any] | None = None
 
-        async def next_item() -> tuple[T] | None:
+        async def next_item() -> list[T]:
             nonlocal step
             step = asyncio.current_task()
             async for item in items:
-                return (item,)
-            return None
+                return [item]
+            return []
 
         async def close() -> None:
             # After Ctrl-C the generator may still be running, and a running generator cannot be closed.
@@ -131,8 +131,8 @@ class LoopThread:
             await items.aclose()
 
         try:
-            while (boxed := self.run(next_item())) is not None:
-                yield boxed[0]
+            while boxed := self.run(next_item()):
+                yield boxed.pop()  # or `step` and this frame would keep the item alive
         finally:
             # An abandoned iterator may be garbage collected on the loop thread, where blocking would deadlock. In that
             # case the loop finalizes `items` later.

@@ -1,0 +1,126 @@
+"""The client releases finished calls, even while other calls are still running."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import gc
+import importlib
+import pickle
+import weakref
+from collections.abc import Iterator
+from contextlib import aclosing
+from typing import Any
+
+import pytest
+
+from raftctl import Client, RaftExecutor
+from raftctl.client.calls import driver
+from tests.raftctl.harness.clients import make_client
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.waiting import eventually, wait_until
+
+DEADLINE_S = 10
+
+
+class Value:
+    """An argument or result that supports weak references."""
+
+
+RESULT = pickle.dumps(Value())
+
+
+@pytest.fixture(autouse=True)
+def _without_cycle_collection() -> Iterator[None]:
+    """Disable the cycle collector: it counts objects, so a few large results never trigger it."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.fixture
+def client(cluster: ThreadedCluster) -> Iterator[Client]:
+    with Client(cluster.endpoints) as client:
+        yield client
+
+
+def assert_released(reference: weakref.ref[Any]) -> None:
+    wait_until(lambda: reference() is None, DEADLINE_S, "the value is released")
+
+
+def test_health_check_does_not_retain_results(
+    cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(driver, "HEALTH_POLL_S", 0.01)
+    cluster.nodes["n1"].hangs.add("Explain")
+    futures = client.map(id, range(2))
+    wait_until(lambda: cluster.rpc_count("Explain") >= 2, DEADLINE_S, "the version and health checks")
+    cluster.end("t1", inline=RESULT)
+    assert_released(weakref.ref(futures.pop(0).result(DEADLINE_S)))
+
+
+@pytest.mark.parametrize("name", ["", "sweep"])
+@pytest.mark.parametrize("blob", [None, RESULT], ids=["inline", "blob"])
+def test_map_releases_finished_calls(
+    cluster: ThreadedCluster, client: Client, name: str, blob: bytes | None
+) -> None:
+    importlib.import_module("multiprocessing.managers")  # makes calls hold their arguments
+    values = [Value() for _ in range(3)]
+    futures = client.with_options(name=name).map(id, values)
+    for task_id, position in ("t1", 0), ("t3", -1):
+        argument = weakref.ref(values.pop(position))
+        assert argument() is not None
+        cluster.end(task_id, inline=RESULT, blob=blob)
+        assert_released(weakref.ref(futures.pop(position).result(DEADLINE_S)))
+        assert_released(argument)
+
+
+def test_reattached_map_releases_results(cluster: ThreadedCluster, client: Client) -> None:
+    client.with_options(name="sweep").map(id, range(2))
+    futures = client.futures("sweep")
+    cluster.end("t2", inline=RESULT)
+    assert_released(weakref.ref(futures.pop().result(DEADLINE_S)))
+
+
+@pytest.mark.usefixtures("slots")
+@pytest.mark.parametrize("name", ["", "sweep"])
+@pytest.mark.parametrize("options", [{}, {"chunksize": 1}, {"chunksize": 2}, {"progress": True}], ids=str)
+def test_executor_map_releases_consumed_results(
+    cluster: ThreadedCluster, name: str, options: dict[str, Any]
+) -> None:
+    with RaftExecutor(cluster=cluster.endpoints, name=name) as executor:
+        results = executor.map(lambda _: Value(), range(4), **options)
+        for _ in range(4):
+            assert_released(weakref.ref(next(results)))
+
+
+@pytest.mark.usefixtures("slots")
+def test_future_argument_does_not_retain_dependent_results(client: Client) -> None:
+    upstream = concurrent.futures.Future[int]()
+    futures = [client.call(lambda _: Value(), upstream)]
+    client.status()  # the event loop has now seen that the argument is pending
+    upstream.set_result(1)
+    assert_released(weakref.ref(futures.pop().result(DEADLINE_S)))
+
+
+@pytest.mark.usefixtures("slots")
+def test_callback_thread_and_gather_do_not_retain_results(client: Client) -> None:
+    futures = [client.call(Value)]
+    futures[0].add_done_callback(id)
+    assert_released(weakref.ref(client.gather([futures.pop()])[0]))
+
+
+def test_as_completed_releases_consumed_results(cluster: ThreadedCluster, client: Client) -> None:
+    completed = client.as_completed(client.map(id, range(3)))
+    for task_id in "t1", "t3":
+        cluster.end(task_id, inline=RESULT)
+        assert_released(weakref.ref(next(completed).result()))
+
+
+@pytest.mark.usefixtures("slots")
+async def test_async_as_completed_releases_consumed_results(cluster: ThreadedCluster) -> None:
+    async with (
+        make_client(cluster) as client,
+        aclosing(client.as_completed(client.map(lambda _: Value(), range(2)))) as completed,
+    ):
+        result = weakref.ref((await anext(completed)).result())
+        await eventually(lambda: result() is None, DEADLINE_S, "the result is released")
