@@ -26,7 +26,7 @@ from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.calls.submitter import map_items
 from raftctl.client.connection import get_connection
-from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
+from raftctl.client.errors import ClientClosed, ClusterLost, InvalidArguments, RaftdError
 from raftctl.client.models import Backoff, Dependency, Selector
 from raftctl.client.pickling import function_name
 from raftctl.client.program.main_program import ExecutorSetup
@@ -218,6 +218,7 @@ class RaftExecutor(concurrent.futures.Executor):
         Raises:
             TimeoutError: the timeout expired. Raised during iteration.
             ValueError: `chunksize` is not positive.
+            InvalidArguments: a named map is empty, or uses future arguments, ``buffersize`` or an overridden `submit`.
         """
         timeout = to_s(timeout)
         if chunksize is not None and chunksize < 1:
@@ -243,14 +244,20 @@ class RaftExecutor(concurrent.futures.Executor):
     ) -> Generator[T]:
         # As in other executors, a subclass that overrides `submit` must see every call.
         has_default_submit = type(self).submit is RaftExecutor.submit
-        if has_default_submit and self._pool.is_named and all(value is None for value in kwargs.values()):
+        if name := self._pool.submitter.template.name:
+            conflicts = [option for option, value in kwargs.items() if value is not None]
+            if not has_default_submit:
+                conflicts.append(f"{type(self).__name__}.submit")
+            if conflicts:
+                raise InvalidArguments(
+                    f"named map {name!r} is submitted as one job, so it cannot use {conflicts[0]}",
+                    "omit name=",
+                )
             deadline_s = None if timeout is None else time.monotonic() + timeout
-            rows = self._pool.submitter.prepare_map(fn, zip(*iterables, strict=False))
-            if isinstance(rows, NamedMap):
-                futures = self._pool.submit_job(rows, timeout)
-                results = _iter_results(rows, futures[::-1], deadline_s)
-                return iter_with_progress(results, CallProgress(futures)) if progress else results
-            iterables = list(zip(*rows, strict=True))
+            job = self._pool.submitter.prepare_map(fn, zip(*iterables, strict=False))
+            futures = self._pool.submit_job(job, timeout)
+            results = _iter_results(job, futures[::-1], deadline_s)
+            return iter_with_progress(results, CallProgress(futures)) if progress else results
         with self._pool.submitter.batch():
             chunker = self._pool.create_chunker(fn) if auto_chunk and has_default_submit else None
             adapter = _MapAdapter(self, self._pool, chunker, progress)
@@ -376,7 +383,6 @@ class _Pool:
         self._condition = threading.Condition()
         self._pending: set[Future[Any]] = set()
         self._jobs: weakref.WeakSet[NamedMap] = weakref.WeakSet()
-        self.is_named = bool(options.get("name"))
         self._is_shut_down = False
         self._setup: ExecutorSetup | None = options.get("setup")
         self._was_used = False

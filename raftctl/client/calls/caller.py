@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from raftctl.base.arguments import attribute_error
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.named_map import MapRegistry, NamedMap
+from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import DEFAULT_TEMPLATE, CallSubmitter
 from raftctl.client.models import Submission
 from raftctl.client.program.runtime_env import RuntimeEnv
@@ -62,11 +62,15 @@ class Caller:
 
         With the ``name`` option, the calls form one job, and any process can reattach to it with `futures`. Pickling
         errors are then raised immediately, and a `Client` blocks until the job is accepted or raises if it is rejected.
+
+        Raises:
+            InvalidArguments: a named map is empty, or has a future as an argument. Nothing is submitted.
         """
-        rows = self._submitter.prepare_map(fn, zip(*iterables, strict=False))
-        if isinstance(rows, NamedMap):
-            futures = rows.futures
-            rows.submit()
+        rows = zip(*iterables, strict=False)
+        if self._submitter.template.name:
+            job = self._submitter.prepare_map(fn, rows)
+            futures = job.futures
+            job.submit()
             return futures
         with self._submitter.batch():
             send, prepare = self._submitter.send, self._submitter.prepare

@@ -20,7 +20,7 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.named_map import MapRegistry, NamedMap
-from raftctl.client.errors import InvalidRequest
+from raftctl.client.errors import InvalidArguments, InvalidRequest
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
@@ -61,6 +61,14 @@ def map_items(fn: object, index: int, args: tuple[Any, ...]) -> Sequence[int]:
     return (index,)
 
 
+def _validate_callable(fn: object) -> None:
+    if not callable(fn):
+        raise TypeError(
+            f"{reprlib.repr(fn)} is not callable; for other task kinds, try: "
+            "Client().submit(Submission('shell', ('echo', 'hello')))"
+        )
+
+
 class CallSubmitter:
     """Prepares and sends calls with one set of options, on behalf of a `Caller` or `RaftExecutor`. Thread-safe."""
 
@@ -78,23 +86,30 @@ class CallSubmitter:
         self._batch_state = threading.local()  # empty outside `batch`
         self.muted_functions: set[str] = set()  # names that get no further large-call warning
 
-    def prepare_map(
-        self, fn: Callable[..., Any], rows: Iterator[tuple[Any, ...]]
-    ) -> NamedMap | Iterable[tuple[Any, ...]]:
-        """Return an unsubmitted named map, or the argument rows if they must be sent as individual calls."""
+    def prepare_map(self, fn: Callable[..., Any], rows: Iterable[tuple[Any, ...]]) -> NamedMap:
+        """Return an unsubmitted named map.
+
+        Raises:
+            InvalidArguments: the calls cannot form a job, so ``futures`` would find an older map instead.
+        """
+        _validate_callable(fn)
         name = self.template.name
-        if not name or not callable(fn):
-            return rows
         env, pickled = self.runtime_env.pack(), MapInput()
         pickled.add(pickling.dump_value(fn, env.by_name))
         consumed = []
         for row in rows:
             consumed.append(row)
-            if any(isinstance(arg, concurrent.futures.Future) for arg in row):
-                return chain(consumed, rows)
+            args = chain.from_iterable(row[1]) if isinstance(fn, EachRow) else row
+            if any(isinstance(arg, concurrent.futures.Future) for arg in args):
+                raise InvalidArguments(
+                    f"named map {name!r} cannot take a future as an argument",
+                    "pass future.result(), or omit name=",
+                )
             pickled.add(pickling.dump_value(row, env.by_name))
         if not consumed:
-            return consumed
+            raise InvalidArguments(
+                f"named map {name!r} has no items", "skip the map if its input is empty, or omit name="
+            )
         named_map = NamedMap(self.maps, name, [map_items(fn, *call) for call in enumerate(consumed)])
         named_map.prepare(self._get_message(name, env), env, pickled)
         if "multiprocessing.managers" in sys.modules:
@@ -152,11 +167,7 @@ class CallSubmitter:
         self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], items: Sequence[int] = ()
     ) -> Call:
         """Pickle a call without sending it. Pickling errors are set on its future. `items` are its ``map`` indexes."""
-        if not callable(fn):
-            raise TypeError(
-                f"{reprlib.repr(fn)} is not callable; for other task kinds, try: "
-                "Client().submit(Submission('shell', ('echo', 'hello')))"
-            )
+        _validate_callable(fn)
         future = Future[T](self._driver, items)
         try:
             env = self._pack_env()

@@ -7,6 +7,7 @@ import itertools
 import pickle
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 import grpc
 import pytest
@@ -88,7 +89,6 @@ def test_too_many_tasks_are_refused_and_chunks_help(cluster: ThreadedCluster, cl
             executor.map(abs, range(3))
         with pytest.raises(TypeError, match="pickle"):
             executor.map(id, [1, threading.Lock()])
-        assert not list(executor.map(abs, []))
         assert not cluster.tasks
         assert list(executor.map(abs, range(3), chunksize=2)) == [0, 1, 2]
     assert client.job("j1").max_running == 1
@@ -96,10 +96,42 @@ def test_too_many_tasks_are_refused_and_chunks_help(cluster: ThreadedCluster, cl
 
 
 @pytest.mark.usefixtures("slots")
-def test_calls_with_futures_as_arguments_stay_single(cluster: ThreadedCluster) -> None:
+@pytest.mark.parametrize("position", range(3))
+def test_future_argument_rejects_the_whole_map(
+    cluster: ThreadedCluster, client: Client, position: int
+) -> None:
+    future = concurrent.futures.Future[int]()
+    future.set_result(1)
+    items: list[object] = [1, 2]
+    items.insert(position, future)
+    with pytest.raises(errors.InvalidArguments):
+        client.with_options(name="vec").map(pow, range(3), iter(items))
     with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor:
-        assert list(executor.map(pow, iter([1, executor.submit(abs, 2), 3]), [2] * 3)) == [1, 4, 9]
-    assert not any(task.job_id for task in cluster.tasks.values())
+        for chunksize in None, 2:
+            with pytest.raises(errors.InvalidArguments):
+                executor.map(abs, items, chunksize=chunksize)
+    assert not cluster.tasks
+
+
+def test_empty_map_is_rejected_only_if_named(client: Client) -> None:
+    assert client.map(abs, []) == []
+    with pytest.raises(errors.InvalidArguments):
+        client.with_options(name="vec").map(abs, [])
+
+
+class CustomExecutor(RaftExecutor):
+    def submit(self, /, *args: Any, **kwargs: Any) -> Any:
+        return super().submit(*args, **kwargs)
+
+
+@pytest.mark.usefixtures("slots")
+@pytest.mark.parametrize(("kind", "options"), [(RaftExecutor, {"buffersize": 1}), (CustomExecutor, {})])
+def test_map_that_needs_individual_submissions_is_rejected(
+    cluster: ThreadedCluster, kind: type[RaftExecutor], options: dict[str, Any]
+) -> None:
+    with kind(cluster=cluster.endpoints, name="vec") as executor, pytest.raises(errors.InvalidArguments):
+        executor.map(abs, [1], **options)
+    assert not cluster.tasks
 
 
 @pytest.mark.usefixtures("slots")
