@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import copy
+import inspect
 import operator
 from collections.abc import Callable
 from multiprocessing import get_context
@@ -37,6 +38,9 @@ except ModuleNotFoundError as missing:
 Batch = Callable[[], Any]
 _TARGET_OPTIONS = ("cluster", "address", "token")
 
+_ASSUMED_SLOTS = 32
+"""The size assumed for a cluster without slots. joblib queues two batches per job, which makes a pool scale up."""
+
 
 class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # type: ignore[misc]  # untyped bases
     """Runs joblib batches on the cluster. Takes the same arguments as `RaftExecutor`."""
@@ -48,6 +52,13 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
     parallel: Any = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
+        """Return the number of jobs that joblib should plan for.
+
+        With 1, joblib and scikit-learn run calls in this process, so only ``n_jobs=1`` yields 1.
+        """
+        return 1 if n_jobs == 1 else max(2, self._resolve_n_jobs(n_jobs))
+
+    def _resolve_n_jobs(self, n_jobs: int | None) -> int:
         """Return the number of concurrent batches. An `n_jobs` of -1 means all cluster slots, and -2 all but one."""
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
@@ -55,8 +66,9 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
             return n_jobs
         target = {name: value for name, value in self.backend_kwargs.items() if name in _TARGET_OPTIONS}
         with raftctl.Client(**target) as client:
-            slots = sum(node.slots for node in client.status().nodes if node.health == "up")
-        return max(1, slots + 1 + (n_jobs or -1))
+            nodes = client.status().nodes
+        slots = sum(node.slots for node in nodes if node.health == "up" and "python" in node.kinds)
+        return max(1, (slots or _ASSUMED_SLOTS) + 1 + (n_jobs or -1))
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **hints: Any) -> int:
         """Set up for a `Parallel` call, ignoring hints that apply only to local process pools."""
@@ -64,14 +76,14 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
             # `Parallel` objects under one `parallel_config` share a backend, but each needs its own executor.
             backend = copy.copy(self)
             backend.parallel = parallel
+            backend.backend_kwargs = self.backend_kwargs | _select_executor_options(hints)
             raise backends.FallbackToBackend(backend)
         count = self.effective_n_jobs(n_jobs)
         self._options: dict[str, Any] = {
-            "max_workers": None if n_jobs == -1 else count,
+            "max_workers": None if n_jobs == -1 else self._resolve_n_jobs(n_jobs),
             # Like joblib's default backend, ignore `set_start_method` and never import the main module.
             "mp_context": get_context("fork"),
             **self.backend_kwargs,
-            **{name: hints[name] for name in ("initializer", "initargs") if name in hints},
         }
         self._start_executor()
         self.reset_batch_stats()
@@ -117,6 +129,14 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
         would prevent the process from being reused.
         """
         self._executor.shutdown()
+
+
+def _select_executor_options(hints: dict[str, Any]) -> dict[str, Any]:
+    """Return the `Parallel` arguments that are meant for `RaftExecutor`. ``require`` is joblib's own there."""
+    from raftctl.client.executor import ExecutorOptions, RaftExecutor
+
+    names = {*inspect.signature(RaftExecutor).parameters, *ExecutorOptions.__optional_keys__} - {"require"}
+    return {name: value for name, value in hints.items() if name in names}
 
 
 joblib.register_parallel_backend("raft", RaftBackend)

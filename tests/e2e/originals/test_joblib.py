@@ -137,7 +137,7 @@ SAME = {
     """,
     "timeout": "print(repr(error_of(each, time.sleep, [20], timeout=0.1)))",
     "n_jobs below one": """
-        print(error_of(Parallel(0), []), joblib.effective_n_jobs(-2) == max(1, joblib.effective_n_jobs(-1) - 1))
+        print(error_of(Parallel(0), []), max(2, joblib.effective_n_jobs(-2)) == max(2, joblib.effective_n_jobs() - 1))
     """,
     "one job and shared memory": """
         seen = []

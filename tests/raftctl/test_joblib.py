@@ -1,0 +1,51 @@
+"""Where the joblib backend runs calls. ``tests/e2e/originals`` compares its behaviour with loky's."""
+
+from __future__ import annotations
+
+import os
+
+import joblib  # type: ignore[import-untyped]  # joblib has no types
+import pytest
+
+from raftctl.joblib import RaftBackend
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.waiting import wait_until
+
+CALL = joblib.delayed(os.getpid)()
+
+
+@pytest.mark.usefixtures("slots")
+@pytest.mark.cluster(slots=1)
+@pytest.mark.parametrize(("n_jobs", "task_count"), [(None, 1), (-1, 1), (-2, 1), (-100, 1), (1, 0)])
+def test_only_explicit_single_job_runs_in_the_caller(
+    cluster: ThreadedCluster, n_jobs: int | None, task_count: int
+) -> None:
+    with joblib.parallel_config(RaftBackend(cluster=cluster.endpoints)):
+        joblib.Parallel(n_jobs)([CALL])
+        assert len(cluster.tasks) == task_count
+        with joblib.Parallel(joblib.effective_n_jobs(n_jobs)) as parallel:  # as scikit-learn does
+            parallel([CALL])
+        assert len(cluster.tasks) == 2 * task_count
+
+
+@pytest.mark.filterwarnings("ignore:.*tasks which were still being processed")
+@pytest.mark.cluster(slots=0)
+@pytest.mark.parametrize("n_jobs", [-1, -2])
+def test_cluster_without_slots_gets_a_backlog(cluster: ThreadedCluster, n_jobs: int) -> None:
+    with joblib.parallel_config(RaftBackend(cluster=cluster.endpoints)):
+        results = joblib.Parallel(n_jobs, return_as="generator")([CALL] * 20)
+        try:
+            wait_until(lambda: len(cluster.tasks) == 20, 10, "all calls are queued")
+        finally:
+            results.close()
+
+
+@pytest.mark.cluster(slots=2, allow=())
+def test_slots_that_cannot_run_python_do_not_limit_the_backlog(cluster: ThreadedCluster) -> None:
+    assert RaftBackend(cluster=cluster.endpoints).effective_n_jobs(-1) > 2
+
+
+@pytest.mark.usefixtures("slots")
+def test_executor_options_can_be_passed_to_parallel(cluster: ThreadedCluster) -> None:
+    joblib.Parallel(backend="raft", cluster=cluster.endpoints, priority=7, max_nbytes=1)([CALL])
+    assert cluster.spec("t1").priority == 7
