@@ -157,8 +157,8 @@ class Submission(Record):
             against the working directory; the task fails if that is temporary.
         stderr: like `stdout`, for stderr.
         replace: with `cron`, replace your schedule of the same name, inheriting its active run and paused state.
-        literal_braces: pass unknown array placeholders such as ``{word}``, and the argument ``:::``, through instead of
-            rejecting them. Known placeholders are still expanded.
+        literal_braces: pass unknown array placeholders such as ``{word}``, unset variables such as ``$f`` for a
+            parameter ``f``, and ``:::`` through instead of rejecting them. Known placeholders are still expanded.
     """
 
     kind: str

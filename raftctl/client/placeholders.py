@@ -6,12 +6,15 @@ rejected unless they are a known placeholder or match the allowlist below. Ambig
 
 from __future__ import annotations
 
+import fnmatch
+import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise, product
 
 from raftctl.client.errors import InvalidRequest
-from raftd.scheduler.state.file_names import from_utf8
+from raftctl.client.shell_variables import VariableScanner
+from raftd.scheduler.state.file_names import PRIVATE_CWD, from_utf8
 from raftd.scheduler.state.model import MAX_KIND_CHARS, ArraySpec
 from raftd.scheduler.state.placeholders import MODIFIERS, fill, format_values, placeholder_regex, placeholders
 
@@ -80,13 +83,52 @@ def find_placeholders(texts: Sequence[str], names: tuple[str, ...]) -> dict[str,
     return {match: definitions[match] for text in texts for match in pattern.findall(text)}
 
 
-def validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
-    """Raise InvalidRequest for braces that are neither a known placeholder nor clearly other syntax.
+def validate_templates(
+    args: Sequence[str],
+    paths: Sequence[str],
+    names: tuple[str, ...],
+    *,
+    env: Collection[str],
+    inherit_env: Collection[str],
+    cwd: str,
+) -> None:
+    """Raise InvalidRequest for text that looks as if it varies between an array's tasks, but does not.
 
     Args:
-        texts: the arguments and paths in which placeholders are replaced.
+        args: the command.
+        paths: the other strings in which placeholders are replaced.
         names: the parameter names of the array.
+        env: the names of the variables that the submission sets.
+        inherit_env: see `Submission`.
+        cwd: see `Submission`.
     """
+    _validate_braces((*args, *paths), names)
+    inherited = [name for pattern in inherit_env for name in fnmatch.filter(os.environ, pattern)]
+    scanner = VariableScanner(names, "" if cwd == PRIVATE_CWD else cwd)
+    pattern = placeholder_regex(tuple(placeholders(names)))
+    for name, script in scanner.scan_command([pattern.sub("?", arg) for arg in args]):
+        if name not in env and name not in inherited:
+            raise _unset_variable_error(name, script, names)
+    for path in paths:  # no shell expands these, so the environment does not help
+        for name, _ in scanner.scan_text(path):
+            raise _unset_variable_error(name, "", names)
+
+
+def _unset_variable_error(name: str, script: str, names: tuple[str, ...]) -> InvalidRequest:
+    if name in names:
+        hint = f"{{{name}}}, or start the shell code with `{name}={{{name}}};`"
+    elif name == "SLURM_ARRAY_TASK_ID":
+        hint = f"env {name}={{}} PROGRAM ..." if script else f"{{}} instead of ${name}"
+    else:
+        hint = f"--env {name}=VALUE"
+    location = f" in {script}" if script else ""
+    return InvalidRequest(
+        f"${name}{location} is not set, so it would be the same in all tasks", f"{hint}; {_LITERAL_HINT}"
+    )
+
+
+def _validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
+    """Raise InvalidRequest for braces that are neither a known placeholder nor clearly other syntax."""
     text = " " + " ".join(texts)  # the user's shell splits an unquoted {Sample Id} into two arguments
     # Digits are a plausible value in any syntax, and keeping the length keeps the positions.
     filled = placeholder_regex(tuple(placeholders(names))).sub(lambda match: "0" * len(match[0]), text)
@@ -120,9 +162,6 @@ def _find_unknown_braces(text: str, names: tuple[str, ...]) -> Iterator[tuple[in
 def _is_other_syntax(text: str, start: int, end: int, names: tuple[str, ...]) -> bool:
     """Return whether the brace pair ``text[start:end]`` is on the allowlist."""
     prefix, content = text[max(0, start - _PREFIX_CHARS) : start], text[start + 1 : end - 1]
-    if prefix.endswith("$") and (variable := re.match(r"(\w+)[%#/]", content)) and variable[1] in names:
-        # Parameters are not shell variables: ${f%.fq} is empty unless the script sets f.
-        return bool(re.search(rf"""[\s;&('"]{variable[1]}[=\s;]""", text))
     for before, between in _PREFIXED_SYNTAX:
         if re.fullmatch(between, content, re.DOTALL) and re.search(rf"(?:{before})\Z", prefix):
             return True

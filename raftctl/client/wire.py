@@ -6,6 +6,7 @@ decodes as "unknown" instead of raising.
 
 from __future__ import annotations
 
+import os
 import re
 import reprlib
 
@@ -16,7 +17,7 @@ from raftctl.base.identifiers import MAX_RANGE, is_selector
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
-from raftctl.client.placeholders import fill, reject_path_traversal, validate_braces, validate_separators
+from raftctl.client.placeholders import fill, reject_path_traversal, validate_separators, validate_templates
 from raftd.base import cron
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -112,7 +113,14 @@ def validate_submission(submission: m.Submission) -> None:
         validate_separators(submission.args)
         if array is not None:
             paths = (*submission.outputs, *submission.inputs, submission.stdout, submission.stderr)
-            validate_braces((*submission.args, *paths, name), array.names)
+            validate_templates(
+                submission.args,
+                (*paths, name),
+                array.names,
+                env=submission.env,
+                inherit_env=submission.inherit_env,
+                cwd=os.fspath(submission.cwd),
+            )
     if array is not None:
         reject_path_traversal("stdout", submission.stdout, array)
         reject_path_traversal("stderr", submission.stderr, array)

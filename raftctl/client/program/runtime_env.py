@@ -32,6 +32,7 @@ from raftctl.client.program.process_limits import process_limits
 from raftd.base.digests import digest_of
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import (
+    PRIVATE_CWD,
     PROJECT,
     RELOADS_VARIABLE,
     SHELL_VARIABLE,
@@ -50,9 +51,6 @@ FORWARDED_VARIABLES = ("LANG", "LANGUAGE", "LC_*", "TZ", "*_NUM_THREADS", "PYTHO
 
 PROGRAM_KINDS = ("shell", "python")
 """The task kinds that inherit this process's working directory and environment."""
-
-PRIVATE = "private"
-"""The ``cwd`` value that runs a task in a private temporary directory."""
 
 _CACHE_SIZE = 16  # distinct `_Options` whose packed environment a client caches
 
@@ -98,7 +96,7 @@ class _Options(Record):
     """The user's runtime environment options for a task.
 
     Attributes:
-        cwd: the working directory, or `PRIVATE`. Empty means this process's directory, if the node has it.
+        cwd: the working directory, or `PRIVATE_CWD`. Empty means this process's directory, if the node has it.
         inherit_env: names and patterns of variables that remote tasks inherit besides `FORWARDED_VARIABLES`.
         env: ``(name, value)`` pairs that override the inherited variables.
         send_modules: whether to send local modules to remote machines.
@@ -153,7 +151,7 @@ def _extract_options(submission: Submission) -> _Options:
             f"{kind} tasks do not inherit a working directory or environment",
             "omit --cwd and --inherit-env (Python: cwd, inherit_env)",
         )
-    if cwd not in ("", PRIVATE) and _needs_private_directory(submission):
+    if cwd not in ("", PRIVATE_CWD) and _needs_private_directory(submission):
         raise InvalidRequest(
             f"a task with input or output files runs in a private directory, not in {cwd}",
             "omit --cwd (Python: cwd)",
@@ -251,7 +249,7 @@ class RuntimeEnv:
     @property
     def is_private(self) -> bool:
         """Whether each task runs in an empty private directory at the user's request."""
-        return self._options.cwd == PRIVATE
+        return self._options.cwd == PRIVATE_CWD
 
     def with_options(self, **changes: Any) -> RuntimeEnv:
         """Return a copy with a different `cwd`, `inherit_env`, `env`, `send_modules`, `forward_output` or `setup`.
@@ -431,7 +429,7 @@ class RuntimeEnv:
 
     def _add_directory(self, spec: Surroundings) -> None:
         cwd = self._options.cwd
-        if cwd == PRIVATE:
+        if cwd == PRIVATE_CWD:
             return
         try:
             # Remote nodes may not have the symlinks in $PWD.

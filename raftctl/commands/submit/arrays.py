@@ -11,7 +11,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client.blobs.files import glob_paths
 from raftctl.client.models import ArrayRange
-from raftctl.client.placeholders import find_placeholders, validate_braces
+from raftctl.client.placeholders import find_placeholders, validate_templates
 from raftctl.commands.submit.csv_rows import read_table
 from raftctl.commands.submit.option_values import parse_array, read_input
 from raftctl.commands.submit.task_options import TaskOptions
@@ -56,7 +56,14 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
         raise UsageError("--array cannot be used with --each, --each-line or --each-row", "--each n=0..9")
     if values or task_options.array is not None:
         if not task_options.literal_braces:  # the SDK cannot validate --into or local --in paths
-            validate_braces(all_templates, (*header, *values))
+            validate_templates(
+                args,
+                all_templates[len(args) :],
+                (*header, *values),
+                env=[text.partition("=")[0] for text in task_options.env or ()],
+                inherit_env=task_options.inherit_env or (),
+                cwd=task_options.cwd or "",
+            )
         _check_placeholders(task_options, templates, tuple(values), table)
     if values and "" not in values and any("{}" in arg for arg in args):  # e.g. `find {dir} -exec rm {} +`
         notify(options, "note: {} expands to the array index; for a literal one: --each 'text={}' and {text}")

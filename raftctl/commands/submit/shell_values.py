@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from raftctl.client.models import ArrayRange, Value
 from raftctl.client.placeholders import MODIFIERS, fill, find_placeholders, placeholder_regex
 from raftctl.errors import UsageError
+from raftd.scheduler.state.file_names import NOUNSET_PREFIX
 
 _REFERENCE_FORMATS = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
 """Variable reference syntax, keyed by the quote that is open at the placeholder."""
@@ -54,7 +55,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
         UsageError: the shell could execute a value, or a value needs quoting inside unsupported syntax.
     """
     if array is None:
-        return _build_argv(line, {})
+        return _build_argv(line, array, {})
     expansions = _collect_values(line, array)
     if expansions and (syntax := _EVAL_SYNTAX.search(placeholder_regex(tuple(expansions)).sub("$?", line))):
         for placeholder, values in expansions.items():
@@ -69,7 +70,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
         for placeholder, variable in _assign_variables(line, array).items()
         if _needs_variable(line, placeholder, expansions[placeholder])
     }
-    argv = _build_argv(line, variables)
+    argv = _build_argv(line, array, variables)
     # The node expands all remaining placeholders, and a crafted column name could match a variable reference.
     inlined = expansions.keys() - variables.keys()
     if collisions := find_placeholders(argv[-1:], array.names).keys() - inlined:
@@ -107,9 +108,9 @@ def build_comparable_argv(line: str, array: ArrayRange | None, prior_argv: Seque
     assigned = {arg.partition("=")[0] for arg in prior_argv}
     try:
         variables = {key: name for key, name in _assign_variables(line, array).items() if name in assigned}
-        return _build_argv(line, variables)
+        return _build_argv(line, array, variables)
     except UsageError:  # the prior task must have had a different command line
-        return _build_argv(line, {})
+        return _build_argv(line, array, {})
 
 
 def _assign_variables(line: str, array: ArrayRange | None) -> dict[str, str]:
@@ -118,7 +119,9 @@ def _assign_variables(line: str, array: ArrayRange | None) -> dict[str, str]:
     return {placeholder: f"RAFTCTL_VALUE_{index}" for index, placeholder in enumerate(placeholders, 1)}
 
 
-def _build_argv(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
+def _build_argv(line: str, array: ArrayRange | None, variables: Mapping[str, str]) -> tuple[str, ...]:
+    if array is not None:
+        line = NOUNSET_PREFIX + line
     if not variables:
         return "sh", "-c", line
     assignments = [f"{variable}={placeholder}" for placeholder, variable in variables.items()]

@@ -127,7 +127,7 @@ class TaskOptions(Record, kw_only=True):
         str | None, _option("--array", "0-63", "One task per index, which replaces {}; also 4,8,15 or 1-9:2.")
     ] = None
     literal_braces: Annotated[
-        bool, typer.Option("--literal-braces", help="Allow ::: and unknown {...} as literal text.")
+        bool, typer.Option("--literal-braces", help="Allow :::, unknown {...} and unset $NAME.")
     ] = False
     max_running: Annotated[int, _option("--max-running", "N", "Limit concurrency to N.", "-j")] = 0
     max_failures: Annotated[

@@ -29,11 +29,17 @@ It lives as long as the task record, so that a failed task can be retried in the
 SURROUNDINGS_VARIABLE = "RAFTD_SURROUNDINGS"
 """Holds the key that decrypts ``SURROUNDINGS``, followed by ``:POSITION`` if several tasks share the blob."""
 
+PRIVATE_CWD = "private"
+"""The ``cwd`` value that runs a task in a private temporary directory."""
+
 SHELLS = ("sh", "bash", "dash", "ksh", "zsh")
 """A script passed to one of these needs no shebang or execute permission, but still needs Unix line endings."""
 
 USER_SHELLS = {"bash": "--norc", "zsh": "--no-rcs"}
 """Shells that can stand in for sh, with the option that skips their rc files, which could change ``PATH``."""
+
+NOUNSET_PREFIX = "set -u; "
+"""Precedes a job array's quoted command line, so that an unset variable fails the task. Titles omit it."""
 
 SHELL_VARIABLE = "RAFTD_SHELL"
 """Holds the user's shell, for tasks whose arguments end with ``sh -c LINE``.

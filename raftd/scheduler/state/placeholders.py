@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 
-from raftd.scheduler.state.file_names import from_utf8
+from raftd.scheduler.state.file_names import NOUNSET_PREFIX, from_utf8
 from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec, Value
 
 MAX_TITLE_CHARS = 256
@@ -133,7 +133,9 @@ def array_title(spec: TaskSpec) -> str:
 def _title_parts(spec: TaskSpec) -> tuple[str, ...]:
     if spec.name:
         return (spec.name,)
-    return spec.args if spec.kind == "shell" and spec.args else (spec.kind, *spec.args)
+    if spec.kind == "shell" and spec.args:
+        return (*spec.args[:-1], spec.args[-1].removeprefix(NOUNSET_PREFIX))
+    return (spec.kind, *spec.args)
 
 
 def _truncate(title: str) -> str:

@@ -68,7 +68,7 @@ sed -n '/a/{n;p}' '/a/{s/a/b/}' '1{h;d;}' '/a/{s/a/b/g;p}' 's/a\{2,3\}//' '/a/,/
 perl -ne '$h{$_}++; END { print for sort { $a <=> $b } keys %h }' '$ENV{HOME}' '$x->{key}' '@{$x}' 'if (1) { my $x }'
 awk 'BEGIN{srand()}' '{x=!x}' '{$(NF+1)=1}' '{print>$1}' '{print; exit}' '{next;}' '{getline;print}' "{print \"a\"}"
 jq '{name,id:.x}' '{name, n: .x}' '{a:$x}' '{a:true}' '{"a":"}"}'
-perl -e 'map { $_*2 } @a' 'while(<>){chomp; print}' 'sort {$a<=>$b}' 'END{say $n}' '{a => 1}'
+perl -e 'map { $_*2 } @a' 'while(<>){chomp; print}' 'sort {$a<=>$b}' '++$n; END{say $n}' '{a => 1}'
 sed -E 's/ {2}/x/' '/a/{s|a|b|;p}' '$!{N;D}'
 find {f} -exec rm {} +
 sh -c 'f={f}; mv $f ${f%.fq}.fastq; for n in *; do echo ${n#a}; done'

@@ -144,3 +144,22 @@ def test_literal_braces_keep_known_placeholders(
     assert shell("run", "-d", "--stdin=/dev/null", "--dry-run", *command).code == ExitCode.USAGE
     assert shell("run", "-d", "--stdin=/dev/null", "--literal-braces", *command).code == 0
     assert list(cluster.tasks["t1"].args) == ["echo", "a", "{g}", "--array", "--array"]
+
+
+@pytest.mark.parametrize("command", [["run", "--dry-run"], ["submit", "shell"]], ids=" ".join)
+def test_csv_column_is_not_a_shell_variable(shell: Shell, tmp_path: Path, command: list[str]) -> None:
+    table = tmp_path / "wide.csv"  # tasks do not store the unused columns of a wide table
+    table.write_text(2 * (",".join(f"c{number}" for number in range(20)) + "\n"))
+    args = "--each-row", str(table), "--", "sh", "-c", "mv {c0} $c19"
+    rejected = shell(*command, *args)
+    assert rejected.code != 0
+    assert "{c19}" in rejected.err
+    assert shell(*command, "--env", "c19=x", *args).code == 0
+    assert shell(*command, "--literal-braces", *args).code == 0
+
+
+def test_listings_show_the_command_line_as_written(shell: Shell) -> None:
+    assert shell("run", "--dry-run", "--array", "1", "echo {}").out == "echo 1\n"
+    shell("run", "-d", "--stdin", "/dev/null", "--array", "1-2", "echo {}")
+    assert "sh -c echo 1" in shell("task", "list").out
+    assert "sh -c echo {}" in shell("job", "list").out

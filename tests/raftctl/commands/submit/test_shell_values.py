@@ -157,7 +157,7 @@ def test_an_earlier_task_with_variables_does_not_make_resume_refuse_a_command_li
     assert build_comparable_argv("echo `cat {}`", ArrayRange.each(["a"]), earlier) == (
         "sh",
         "-c",
-        "echo `cat {}`",
+        "set -u; echo `cat {}`",
     )
 
 
@@ -180,8 +180,8 @@ def test_a_syntax_with_other_rules_for_quotes_is_refused(line: str) -> None:
 
 
 def test_harmless_values_stay_in_the_command_line() -> None:
-    for array in (None, ArrayRange(1, 3), ArrayRange.each(["a.png", "old/b-2.png"])):
-        assert build_shell_argv("sort {} | uniq", array) == ("sh", "-c", "sort {} | uniq")
+    for array in (ArrayRange(1, 3), ArrayRange.each(["a.png", "old/b-2.png"])):
+        assert build_shell_argv("sort {} | uniq", array) == ("sh", "-c", "set -u; sort {} | uniq")
 
 
 @pytest.mark.parametrize(("value", "printed"), [("$(id) x/a'.b", "<$(id) x><a'>"), (".bashrc", "<.><>")])
@@ -189,3 +189,15 @@ def test_each_part_of_a_value_is_one_word(value: str, printed: str) -> None:
     words = build_shell_argv("printf '<%s>' {//} {/.}", ArrayRange.each([value]))
     filled = [fill(word, 0, [Value("", value)]) for word in words]
     assert subprocess.run(filled, capture_output=True, text=True, check=True).stdout == printed
+
+
+@pytest.mark.parametrize("shell", SHELLS)
+@pytest.mark.parametrize("value", ["plain", "needs quoting"])
+def test_unset_variable_fails_an_array_task(shell: str, value: str) -> None:
+    with pytest.raises(subprocess.CalledProcessError):
+        run_in_shell(shell, "echo {}$misspelled", value)
+    assert run_in_shell(shell, "set +u; echo {}$misspelled", value) == f"{value}\n"
+
+
+def test_unset_variable_is_empty_outside_an_array() -> None:
+    assert subprocess.check_output(build_shell_argv("echo $misspelled", None)) == b"\n"

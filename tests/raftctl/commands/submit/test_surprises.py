@@ -113,7 +113,7 @@ def test_info_shows_the_shell(
     monkeypatch.setenv("SHELL", login)
     shell("run", "-d", "--array", "1-1", line := "cat <(date)")
     for noun, ident in (("task", "t1"), ("job", "j1")):
-        assert f" {expected} -c {shlex.quote(line)}\n" in shell(noun, "info", ident).out
+        assert f" {expected} -c {shlex.quote('set -u; ' + line)}\n" in shell(noun, "info", ident).out
 
 
 def test_the_shell_does_not_affect_deduplication(
