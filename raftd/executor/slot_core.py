@@ -26,7 +26,10 @@ A slot process starts in ABSENT and receives attempts only in READY (``slot_stat
     state        event                                                     next state
     -----------  --------------------------------------------------------  -----------
     ABSENT       a new process reports ready                               READY
-    READY        the core kills it, or removes an idle added slot          DYING
+    READY        the core stops its running attempt                        SIGNALLED
+                 the core kills it, or removes an idle added slot          DYING
+    SIGNALLED    it acknowledges the stop signal                           READY
+                 the core kills it, or removes an idle added slot          DYING
     any          the whole process tree has exited                         ABSENT
 
 Attempts are pipelined: raftd writes several to a socket queue, and the slot process dequeues them without a round trip.
@@ -34,6 +37,9 @@ A SENT attempt therefore may or may not have started. When the difference matter
 still queued. For example, suppose 4, 5 and 6 are SENT and 5 must be stopped. If the queue still holds 5 and 6, then 5
 never started and can finish immediately. If it holds only 6, then 5 is running or just finished, and the report for 4
 is in flight.
+
+A signal names no attempt, and may arrive after its attempt has finished. The core therefore signals a slot only while
+its queue is empty, and sends it nothing more until it has acknowledged the signal or exited.
 
 All times come from ``SlotPort.now_ms``.
 """
@@ -91,7 +97,7 @@ class SlotPort(Protocol):
         """Drain a slot's queue and return the ``token_str`` of each removed attempt."""
 
     def stop(self, attempt: AttemptState) -> None:
-        """Tell the slot process to stop this attempt with SIGTERM. No-op if another attempt is running."""
+        """Tell the slot process to stop this attempt with SIGTERM. See ``SlotCore.on_stop_acknowledged``."""
 
     def signal(self, attempt: AttemptState, signum: int) -> None:
         """Send a signal to a running attempt's program."""
@@ -169,7 +175,7 @@ class SlotCore:
     @property
     def slots_ready(self) -> int:
         """The number of slots with a ready process, excluding added slots."""
-        return sum(slot.process is SlotProcessState.READY for slot in self._slots[: self._base_count])
+        return sum(slot.is_up for slot in self._slots[: self._base_count])
 
     @property
     def is_empty(self) -> bool:
@@ -322,6 +328,13 @@ class SlotCore:
             slot.process = SlotProcessState.READY
             self._send(slot)
 
+    def on_stop_acknowledged(self, index: int) -> None:
+        """Resume sending attempts to a slot in which no process can still receive the stop signal."""
+        slot = self._slots[index]
+        if slot.process is SlotProcessState.SIGNALLED:
+            slot.process = SlotProcessState.READY
+            self._send(slot)
+
     def on_progress(self, index: int, token_str: str, fraction: float, message: str) -> None:
         """Record a progress update from a slot's current attempt."""
         attempt = self._slots[index].current
@@ -392,10 +405,11 @@ class SlotCore:
             self._finish(attempt, REPORT_OUTCOMES[report.outcome], report.reason, result)
 
     def fail(self, attempt: AttemptState, reason: str) -> bool:
-        """Stop a running attempt and mark it failed. Return False if it has finished or is already stopping."""
-        if attempt.phase is not Phase.SENT or attempt.stop_outcome is not None:
-            return False
-        self._begin_stop(attempt, AttemptOutcome.FAILED, reason, self._grace_period_ms(attempt))
+        """Stop a running attempt and mark it failed. Return False if it is not running or is already stopping."""
+        with self._drained_queues([attempt]):
+            if attempt.phase is not Phase.SENT or attempt.stop_outcome is not None:
+                return False
+            self._begin_stop(attempt, AttemptOutcome.FAILED, reason, self._grace_period_ms(attempt))
         return True
 
     def signal(self, token: FencingToken, signum: int) -> bool:
@@ -462,7 +476,7 @@ class SlotCore:
         return self._slots[index]
 
     def _remove_idle(self, slot: SlotState) -> None:
-        if slot.process is SlotProcessState.READY:
+        if slot.is_up:
             slot.process = SlotProcessState.DYING
         self._port.set_added(slot.index, False)
 
@@ -561,8 +575,10 @@ class SlotCore:
             return
         attempt.stop_outcome, attempt.stop_reason = outcome, reason
         if attempt.phase is Phase.SENT:
-            # Do not send SIGTERM to a successor that has started. `fail` leaves the queue intact, so it cannot check.
-            if outcome is AttemptOutcome.FAILED or self._is_latest(attempt):
+            slot = self._slots[attempt.assignment.slot]
+            # Do not send SIGTERM to a successor that has started.
+            if slot.process is SlotProcessState.READY and self._is_latest(attempt):
+                slot.process = SlotProcessState.SIGNALLED
                 self._port.stop(attempt)
             self._start_grace(attempt, grace_ms, f"within the grace period of {grace_ms / 1000:g} s")
         else:

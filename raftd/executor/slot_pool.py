@@ -40,6 +40,7 @@ from raftd.slot.frames import (
     RunRequest,
     SignalRequest,
     SlotReady,
+    StopAcknowledged,
     StopRequest,
     StoreBlob,
     interpreter_owner,
@@ -68,7 +69,7 @@ class SlotControl(Protocol):
     """Process control for slots. Implemented by ``supervisor_client.SupervisorClient``."""
 
     def term(self, serial: int) -> None:
-        """Send SIGTERM to a slot process."""
+        """Send ``syscalls.STOP_SIGNAL`` to a slot process."""
 
     def kill(self, serial: int) -> None:
         """Kill a slot's process tree and respawn the slot."""
@@ -239,6 +240,8 @@ class SlotPool(SlotPort):
             self._blobs.cancel_transfers(link)
             link.drain_output()
             self.core.on_crash(link.slot, *self._classify_exit(link, "task process", frame.status))
+        elif isinstance(frame, StopAcknowledged):
+            self.core.on_stop_acknowledged(link.slot)
         elif isinstance(frame, SlotReady):
             run_dir = Path(os.fsdecode(frame.run_dir))
             # raftd later deletes this directory, and a task could forge the frame. Trust only the first one, which
@@ -374,16 +377,14 @@ class SlotPool(SlotPort):
         self.control.set_added(slot, enabled)
 
     def capture_output(self, attempt: AttemptState) -> None:
-        if attempt in self._outputs:
-            return
         assignment = attempt.assignment
-        output = self._logs.begin(
-            assignment.task_id,
-            assignment.attempt,
-            complete=assignment.complete_output,
-            job_id=assignment.job_id,
-        )
-        self._outputs[attempt] = output
+        if (output := self._outputs.get(attempt)) is None:
+            output = self._outputs[attempt] = self._logs.begin(
+                assignment.task_id,
+                assignment.attempt,
+                complete=assignment.complete_output,
+                job_id=assignment.job_id,
+            )
         if limit_bytes := self._config.node.task_output_bytes:
             reason = limit_error(limit_bytes, "bytes of output", "task_output_bytes")
             output.set_quota(limit_bytes, lambda: self.core.fail(attempt, reason))
@@ -458,4 +459,8 @@ class SlotPool(SlotPort):
         if assignment.gpus or assignment.memory_bytes:
             request.gpus, request.gpu_variable = assignment.gpus, config.gpu_variable
             request.end_first = self._idle_interpreters.evict_for(attempt, interpreter_owner(request))
+        if self._exiting:  # the slot must not hand the attempt to an interpreter that is about to be killed
+            self._exiting = set(filter(is_running, self._exiting))
+            interpreters = self._links[assignment.slot].live_interpreters(assignment.program)
+            request.end_first += tuple(interpreters & self._exiting)
         return request

@@ -145,6 +145,8 @@ class SlotProcessState(Enum):
     """Not running, or still starting."""
     READY = "ready"
     """Accepting attempts."""
+    SIGNALLED = "signalled"
+    """A stop signal is unacknowledged, and would reach any attempt that started now."""
     DYING = "dying"
     """Being killed. It can be replaced once its whole process tree has exited."""
 
@@ -174,6 +176,11 @@ class SlotState(Struct, eq=False):
     send_threshold: int = 0
     has_lease: bool = False
     cancel_timer: Callable[[], None] | None = None
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the process has started and is not being killed."""
+        return self.process in (SlotProcessState.READY, SlotProcessState.SIGNALLED)
 
     @property
     def current(self) -> AttemptState | None:

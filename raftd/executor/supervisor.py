@@ -81,7 +81,7 @@ class Op(IntEnum):
     LEASE = 1
     """Kill all slots when ``syscalls.boottime_ms`` reaches ``value``, or immediately if it already has."""
     TERM = 2
-    """Send SIGTERM to a slot process, whose signal handler then reads raftd's stop request."""
+    """Send ``syscalls.STOP_SIGNAL`` to a slot process."""
     KILL = 3
     """Kill a slot's process tree and respawn the slot."""
     QUIT = 4
@@ -318,7 +318,7 @@ class Supervisor:
             for slot in self._slots:
                 if slot.serial == message.serial and slot.status is None:
                     if message.op is Op.TERM:
-                        send_signal((slot.pid,), signal.SIGTERM)
+                        send_signal((slot.pid,), syscalls.STOP_SIGNAL)
                     elif message.op is Op.KILL:
                         self._start_killing(slot, ExitCause.KILLED)
                     elif message.op is Op.SLOT_LEASE:

@@ -144,7 +144,7 @@ class SupervisorClient:
         self._send(SupervisorMessage(Op.LEASE, value=deadline_ms))
 
     def term(self, serial: int) -> None:
-        """Send SIGTERM to a slot process, which interrupts its task to read a stop request instead of exiting."""
+        """See ``slot_pool.SlotControl``."""
         self._send(SupervisorMessage(Op.TERM, serial=serial))
 
     def kill(self, serial: int) -> None:

@@ -175,9 +175,8 @@ class AttemptLink:
     def _on_sigterm(self, *_: object) -> None:
         """Drain the socket and raise ``TaskCancelled`` if it held a stop request for the current attempt.
 
-        raftd sends the request first and SIGTERM second. The signal is only a wakeup, so a late one cannot cancel the
-        next attempt. Python runs this handler in the main thread between bytecodes; a task that is stuck in native code
-        is killed after the grace period.
+        raftd sends the request first and SIGTERM second. Python runs this handler in the main thread between bytecodes;
+        a task that is stuck in native code is killed after the grace period.
         """
         if not self._interruptible:
             self._sigterm_pending = True

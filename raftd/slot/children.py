@@ -35,8 +35,9 @@ class ChildReaper:
             ``wait`` then shuts the interpreter down.
         deadlines: maps the pid of each interpreter that is shutting down to the time at which ``wait`` kills it.
         exit_grace_ms: the grace period for that shutdown.
-        was_terminated: set on SIGTERM and cleared by the caller. The supervisor sends SIGTERM to stop the attempt, and
-            systemd sends it to stop the node.
+        was_terminated: set on ``STOP_SIGNAL``, which stops the attempt, and on SIGTERM, with which systemd stops the
+            node. Cleared by the caller.
+        has_stop_signal: set on ``STOP_SIGNAL``, and cleared by the caller when it acknowledges the signal.
         cpu_ms, peak_bytes: total CPU time and largest peak RSS of the processes reaped since ``reset_usage``, excluding
             interpreters.
     """
@@ -46,7 +47,7 @@ class ChildReaper:
         self.submitter_fds: dict[int, int] = {}
         self.deadlines: dict[int, int] = {}
         self.exit_grace_ms = 0
-        self.was_terminated = False
+        self.was_terminated = self.has_stop_signal = False
         self.cpu_ms = self.peak_bytes = 0
         self._counts_orphans = True  # False if orphans may come from a dead interpreter
         self._supervisor_pid = supervisor_pid
@@ -59,7 +60,8 @@ class ChildReaper:
         signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)
         for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
             signal.signal(signum, lambda *_: None)
-        signal.signal(signal.SIGTERM, self._on_sigterm)
+        for signum in (signal.SIGTERM, syscalls.STOP_SIGNAL):
+            signal.signal(signum, self._on_terminated)
         syscalls.die_with_parent(signal.SIGTERM)
         self._exit_if_orphaned()
 
@@ -70,12 +72,15 @@ class ChildReaper:
         os.close(self._wakeup_writer)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
+        signal.signal(syscalls.STOP_SIGNAL, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
-    def _on_sigterm(self, *_: object) -> None:
+    def _on_terminated(self, signum: int, _: object) -> None:
         if os.getpid() != self._pid:
             return  # a forked interpreter that has not installed its own handler yet
         self.was_terminated = True
+        if signum == syscalls.STOP_SIGNAL:
+            self.has_stop_signal = True
         self._exit_if_orphaned()
 
     def _exit_if_orphaned(self) -> None:

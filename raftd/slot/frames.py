@@ -260,6 +260,10 @@ class ProcessExited(Frame, tag=22):
     status: int | None
 
 
+class StopAcknowledged(Frame, tag=24):
+    """The slot has received ``syscalls.STOP_SIGNAL``, and every process that it signalled in turn has exited."""
+
+
 class OutputPipes(Frame, tag=23):
     """Carries a new interpreter's stdout, stderr and dump file descriptors as ancillary data."""
 
@@ -354,6 +358,7 @@ _decoder = msgspec.msgpack.Decoder(
     | StoreBlob
     | FetchRequest
     | ProcessExited
+    | StopAcknowledged
     | OutputPipes
     | EndReport
     | Idle

@@ -61,7 +61,7 @@ class InterpreterProcess:
         program_fd: becomes readable when the submitting program exits; -1 if that program is remote.
         idle_since_ms: when it released the queue.
         is_isolated: whether it is dedicated to one attempt of an isolated kind.
-        was_terminated: whether the slot has received SIGTERM since it handed over the queue.
+        was_terminated: whether the slot was told to terminate since it handed over the queue.
         usage: the usage monitor, if any limit requires one.
     """
 
@@ -136,9 +136,12 @@ class InterpreterPool:
         process = self._by_owner.get(interpreter_owner(request))
         if process is not None:
             self._children.submitter_fds.pop(process.pid, None)
-            while process.pid in self._children.deadlines and not self._children.has_exited(process.pid):
-                self._children.wait(())
+            self._wait_if_exiting(process)
         return process
+
+    def _wait_if_exiting(self, process: InterpreterProcess) -> None:
+        while process.pid in self._children.deadlines and not self._children.has_exited(process.pid):
+            self._children.wait(())
 
     def start(self, launch: Launch, threads: int) -> InterpreterProcess:
         """Start an interpreter for an attempt.
@@ -198,6 +201,13 @@ class InterpreterPool:
             self.remove(process)
         elif process.program_fd >= 0:
             self._children.submitter_fds[process.pid] = process.program_fd
+
+    def retire_signalled(self) -> None:
+        """Shut down the idle interpreters that were sent SIGTERM, which may still be pending, and wait for them."""
+        for process in [process for process in self._by_owner.values() if process.was_terminated]:
+            self._children.request_exit(process.pid)
+            self._wait_if_exiting(process)
+            self.remove(process)
 
     def evict_idle(self) -> None:
         """Remove dead interpreters, and shut down expired or surplus ones.

@@ -39,6 +39,7 @@ from raftd.slot.frames import (
     QueueReader,
     RunRequest,
     SlotReady,
+    StopAcknowledged,
     dequeue_request,
     describe_error,
     read_report,
@@ -106,6 +107,10 @@ class Slot:
 
     def _next_request(self) -> RunRequest:
         while True:
+            if self._children.has_stop_signal:
+                self._children.has_stop_signal = False
+                self._interpreters.retire_signalled()
+                self._channel.send(StopAcknowledged())
             self._interpreters.evict_idle()
             if self._children.wait([self._queue.fileno()], self._interpreters.timeout_ms()):
                 try:

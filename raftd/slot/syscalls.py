@@ -415,6 +415,9 @@ def kill_descendants() -> None:
             os.waitpid(-1, 0)
 
 
+STOP_SIGNAL = signal.SIGUSR2
+"""Tells a slot to send SIGTERM to its attempt. The slot acknowledges it, so it must differ from an external SIGTERM."""
+
 EXIT_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGIO)
 """Tells an idle interpreter to exit. Senders repeat it, because Python can miss a signal just before a system call."""
 

@@ -15,7 +15,7 @@ from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
-from raftd.slot.frames import EndReport, Frame, ProcessExited, RunRequest
+from raftd.slot.frames import EndReport, Frame, ProcessExited, RunRequest, StopAcknowledged
 from tests.raftd.executor.fakes import assignment, token
 
 GRACE_MS = 1_000
@@ -31,6 +31,7 @@ class FakeProcess:
         running: the request in progress.
         is_dead: whether all processes have exited. raftd can still read the frames and drain the queue.
         is_blocked: whether it awaits ``Continue`` before dequeuing the next request.
+        signalled_for: the token of the attempt whose stop signal is unacknowledged, if any.
         frames: sent frames that raftd has not handled yet.
     """
 
@@ -39,6 +40,7 @@ class FakeProcess:
         self.running: RunRequest | None = None
         self.is_dead = False
         self.is_blocked = False
+        self.signalled_for = ""
         self.frames: list[Frame] = []
         self._crashed: RunRequest | None = None  # a crashed attempt that raftd has not handled yet
 
@@ -57,6 +59,14 @@ class FakeProcess:
         self.running = None
         self.is_blocked = report.has_output
         self.frames.append(report)
+
+    def acknowledge_stop(self) -> bool:
+        """Acknowledge a stop signal if there is one and the process is idle. Return whether it did."""
+        if not self.signalled_for or self.running is not None or self.is_blocked or self.is_dead:
+            return False
+        self.signalled_for = ""
+        self.frames.append(StopAcknowledged())
+        return True
 
     def crash(self, status: int | None = 9) -> None:
         """Crash the process that runs attempts, along with its current attempt. The slot process survives."""
@@ -93,7 +103,7 @@ class FakeProcess:
 
 
 def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms: int) -> None:
-    """Assert that no attempt is lost, and that raftd and the slots agree on where each one is.
+    """Assert that raftd and the slots agree on where each attempt is, and that none can get another's stop signal.
 
     Only valid between events.
     """
@@ -107,6 +117,8 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
         assert all(attempt.phase is Phase.SENT for attempt in slot.sent)
         assert all(attempt.phase is Phase.UNSENT for attempt in slot.unsent)
         assert not slot.has_lease or len(sent) <= 1, f"slot {slot.index} has the lease of one of {sent}"
+        if process is not None and process.signalled_for:
+            assert sent[-1:] in ([], [process.signalled_for]), f"a stale stop signal can reach {sent[-1]}"
         placed += [*slot.sent, *slot.unsent]
         if (
             slot.process is SlotProcessState.READY
@@ -214,9 +226,16 @@ class SlotWorld:
             frame = process.frames.pop(0)
             if isinstance(frame, EndReport):
                 assert self.core.on_report(slot, frame)
+            elif isinstance(frame, StopAcknowledged):
+                self.core.on_stop_acknowledged(slot)
             else:
                 self.core.on_crash(slot, AttemptOutcome.CRASHED, "crashed")
             self.check()
+
+    def acknowledge_stop(self, slot: int = 0) -> None:
+        """Acknowledge an idle slot's stop signal, and deliver its frames."""
+        assert self.processes[slot].acknowledge_stop()
+        self.read(slot)
 
     def run_one(self, slot: int = 0) -> bool:
         """Run one attempt to completion and deliver its report. Return False if there was none."""
@@ -344,6 +363,7 @@ class RecordingPort(SlotPort):
         return self._world.processes[slot].drain_queue(lambda: self._world.on_retract(slot))
 
     def stop(self, attempt: AttemptState) -> None:
+        self._world.processes[attempt.assignment.slot].signalled_for = attempt.token_str
         self._world.record_call("stop", attempt.assignment.task_id)
 
     def signal(self, attempt: AttemptState, number: int) -> None:

@@ -314,6 +314,37 @@ def test_a_timeout_begins_again_if_the_attempt_was_taken_back() -> None:
     assert world.calls == [], "attempt 1 has just begun"
 
 
+@pytest.mark.parametrize("cause", ["timeout", "cancel", "drain", "limit"])
+def test_signalled_slot_gets_no_attempt_until_it_acknowledges(cause: str) -> None:
+    world = SlotWorld()
+    world.assign(1, 2, run_timeout_ms=500)
+    world.begin()
+    world.end()
+    if cause == "timeout":
+        world.wait(500)
+    elif cause == "limit":
+        world.fail(1, "too much output")
+    else:
+        world.stop(1, StopReason.CANCELLED if cause == "cancel" else StopReason.DRAINED)
+    world.read()
+    world.assign(3)
+    world.renew()
+    assert (world.calls, world.queue(), world.core.slots_ready) == (["stop 1"], [], 1)
+    world.acknowledge_stop()
+    assert world.queue() == [2, 3]
+
+
+def test_exceeded_limit_does_not_signal_a_started_successor() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.run_one()
+    world.begin()
+    world.advance()
+    world.fail(2, "too much output")
+    world.run()
+    assert (world.calls, world.outcomes()) == ([], {1: SUCCEEDED, 2: FAILED, 3: SUCCEEDED})
+
+
 def test_an_attempt_that_breaks_a_rule_of_the_node_fails_however_it_ends() -> None:
     world = SlotWorld()
     world.assign(1)

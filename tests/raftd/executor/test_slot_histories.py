@@ -126,6 +126,8 @@ class RandomSlots(SlotWorld):
             self._end_attempt_in(slot, process.running.task_id)
         elif counter := self.begin(slot):
             self.begun.append(counter)
+        else:
+            process.acknowledge_stop()
 
     def _end_attempt_in(self, slot: int, counter: int) -> None:
         random = self.random

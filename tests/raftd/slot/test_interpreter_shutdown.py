@@ -51,3 +51,13 @@ async def test_the_slot_goes_on_while_an_interpreter_exits(tmp_path: Path) -> No
         await eventually(began.exists, WAIT_S, "the first exit handler")
         await node.result(PID, program="b")
         assert node.executor.end_interpreters("a")
+
+
+async def test_exiting_interpreter_gets_no_new_attempt(tmp_path: Path) -> None:
+    began = tmp_path / "began"
+    async with Node(tmp_path, stop_grace_ms=1_000) as node:
+        await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), program="a")
+        exiting = await node.result(PID, program="a")
+        node.executor.end_interpreters("a")
+        await eventually(began.exists, WAIT_S, "the first exit handler")
+        assert await node.result(PID, program="a") != exiting

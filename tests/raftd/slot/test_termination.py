@@ -21,6 +21,7 @@ from raftd.slot.syscalls import descendants, process_table
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.chunks import EachRow, run_chunk
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.raftd.slot.assignments import call, result
 from tests.support.waiting import eventually
 
 PLUGIN = Path(__file__).parents[1] / "executor" / "plugin"
@@ -141,3 +142,31 @@ async def test_sigterm_from_a_service_manager_just_before_shutdown(
             os.kill(pid, signal.SIGTERM)
         await eventually(lambda: not rig.executor.slots.current(0), WAIT_S, "the report")
     assert [(end.outcome, end.result) for end in rig.leader.ended] == [(AttemptOutcome.CANCELLED, None)]
+
+
+async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> None:
+    async with make_rig(tmp_path) as rig:
+        await start(rig, assignment(1, "shell", "sh", "-c", "echo up; exec sleep 600"))
+        rig.leader.start(make_task(2, "return"))
+        supervisor = rig.executor.supervisor.pid
+        os.kill(supervisor, signal.SIGSTOP)  # it relays the signal, whereas the stop request goes directly
+        try:
+            rig.leader.stop(token(1))
+            await rig.leader.wait_for_end(token(1))
+            assert rig.executor.slots.sent_count(0) == 0
+        finally:
+            os.kill(supervisor, signal.SIGCONT)
+        await eventually(lambda: rig.executor.slots.current(0), WAIT_S, "the next attempt to be sent")
+
+
+@pytest.mark.ci
+async def test_late_stop_retires_only_the_signalled_interpreter(tmp_path: Path) -> None:
+    async with make_rig(tmp_path) as rig:
+        bystander = await result(rig, call(1, os.getpid), "other")
+        signalled = await result(rig, call(2, os.getpid))
+        rig.executor.slots.assign(replace(call(3, int), program="program"))
+        # Block the event loop, so that the stop is issued while the report is in flight.
+        assert select.select([rig.executor._pool._links[0]._sock], [], [], WAIT_S)[0]
+        rig.executor.slots.stop(token(3), StopReason.TIMED_OUT)
+        assert await result(rig, call(4, os.getpid)) != signalled
+        assert await result(rig, call(5, os.getpid), "other") == bystander

@@ -94,7 +94,7 @@ class SlotProcess(FakeProcess):
         self._supervisor = supervisor
         self._random = supervisor.random
         self._started_ms = 0
-        self._stops: set[str] = set()
+        self._has_stop_signal = False
         self._output_files: dict[str, tuple[str, int, int, int]] = {}
 
     # --- called by raftd --------------------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ class SlotProcess(FakeProcess):
     def receive(self, frame: Frame) -> None:
         """Receive a frame. A stop request takes effect only when the signal arrives (see ``terminate``)."""
         if isinstance(frame, StopRequest):
-            self._stops.add(frame.token)
+            self.signalled_for = frame.token
         elif isinstance(frame, BlobResponse):
             token, name = frame.question.split()
             if self.running is None or self.running.token != token:
@@ -145,9 +145,11 @@ class SlotProcess(FakeProcess):
             self.on_sent()
 
     def terminate(self) -> None:
-        """Handle SIGTERM: stop the running attempt if ``raftd`` requested it. Some attempts ignore the signal."""
-        request = self.running
-        if request is not None and request.token in self._stops and self._random.random() < 0.9:
+        """Handle the stop signal: stop whichever attempt is running. Some attempts ignore the signal."""
+        self._has_stop_signal = True
+        if (request := self.running) is None:
+            self._start_next()
+        elif self._random.random() < 0.9:
             self._supervisor.call_later(self._random.random() * 0.3, self._finish, request, "stopped")
 
     def kill(self) -> None:
@@ -169,6 +171,9 @@ class SlotProcess(FakeProcess):
         self._supervisor.call_later(self._random.choice((0.0, 0.0005)), self._start_next)
 
     def _start_next(self) -> None:
+        if self._has_stop_signal and self.acknowledge_stop():
+            self._has_stop_signal = False
+            self.on_sent()
         frame_count = len(self.frames)
         request = self.take(self._supervisor.clock.boottime_ms())
         if len(self.frames) > frame_count:
