@@ -210,6 +210,22 @@ async def test_another_stream_continues_on_any_node(tmp_path: Path) -> None:
         await executor.detach()
 
 
+async def test_every_stream_that_waits_for_a_task_gets_its_result(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader, executor = await ready(served)
+        first, second, closed = clients = [Client(leader) for _ in range(3)]
+        for client in clients:
+            await client.submit(make_task("a"))
+            await eventually(client.replies, 10, "the acceptance")
+        closed.call.cancel()
+        await eventually(lambda: executor.started, 10, "the assignment")
+        finish_all(executor)
+        await eventually(lambda: first.ended() == second.ended() == ["t1"], 10, "both results")
+        first.call.cancel()
+        second.call.cancel()
+        await executor.detach()
+
+
 async def test_closed_streams_leave_nothing_behind(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
