@@ -272,8 +272,11 @@ class CallDriver:
 
     def send(self) -> None:
         """Send whatever the core has ready. Call this after any event that may unblock it."""
-        while self._stream.is_writable and (actions := self._core.send(self._now_s())):
-            self._execute(actions)
+        try:
+            while self._stream.is_writable and (actions := self._core.send(self._now_s())):
+                self._execute(actions)
+        except Exception as error:  # in a callback, asyncio would only log it, and the futures would hang
+            self.on_fatal_error(error)
         if self._core.is_idle:
             self.notifier.end_calls()
         else:
@@ -401,7 +404,7 @@ class CallDriver:
         if self._now_s() - self._last_contact_s >= self._unreachable_timeout_s:
             self._declare_lost(error)
 
-    def on_fatal_error(self, error: errors.RaftdError) -> None:
+    def on_fatal_error(self, error: Exception) -> None:
         """Fail all futures after a permanent error, such as an invalid token."""
         self._fail_all(lambda _: error)
         self._stop()  # failed calls must not be sent later
@@ -523,7 +526,7 @@ class CallDriver:
         if self._cancel_task is not None:
             await asyncio.shield(self._cancel_task)
 
-    def _fail_all(self, make_error: Callable[[Call | Request], errors.RaftdError]) -> None:
+    def _fail_all(self, make_error: Callable[[Call | Request], Exception]) -> None:
         self._drain_inbox()
         for op in self._core.remove_all():
             self._resolve(op, make_error(op))

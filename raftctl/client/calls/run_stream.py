@@ -45,8 +45,8 @@ class StreamObserver(Protocol):
     def on_unavailable(self, error: errors.Unavailable) -> None:
         """A node is unreachable or cannot accept tasks. The stream will fail over."""
 
-    def on_fatal_error(self, error: errors.RaftdError) -> None:
-        """The cluster rejected this client. The stream stays closed until the next `RunStream.start`."""
+    def on_fatal_error(self, error: Exception) -> None:
+        """The client was rejected, or has a bug. The stream stays closed until the next `RunStream.start`."""
 
 
 class RunStream:
@@ -112,7 +112,7 @@ class RunStream:
                 except errors.Unavailable as error:
                     self._observer.on_unavailable(error)
                     await failover.on_failure(error)
-        except errors.RaftdError as error:
+        except Exception as error:  # any error must reach the futures, or they would hang
             self._observer.on_fatal_error(error)
         finally:
             if self._task is asyncio.current_task():

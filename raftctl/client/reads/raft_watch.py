@@ -61,6 +61,8 @@ class RaftWatcher:
                 for address in self._router.nodes.addresses:
                     if address not in readers:
                         readers[address] = asyncio.create_task(self._read(address, follow=True))
+                    elif readers[address].done():
+                        readers[address].result()  # raise the error that stopped it, if any
                 try:
                     async with asyncio.timeout(DISCOVERY_INTERVAL_S):
                         await self._changed.wait()

@@ -34,7 +34,7 @@ class WaitNotifier:
         refusal: the node's rejection, if any.
     """
 
-    def __init__(self, router: Router, on_rejected: Callable[[errors.RaftdError], None]) -> None:
+    def __init__(self, router: Router, on_rejected: Callable[[Exception], None]) -> None:
         self._router = router
         self._on_rejected = on_rejected
         self._address = os.environ.get("RAFTCTL_ADDRESS", "")
@@ -42,7 +42,7 @@ class WaitNotifier:
         self._token = ""  # identifies the attempt behind `_declare_task`; a client can outlive it
         self._wait_count = 0
         self._declare_task: asyncio.Task[None] | None = None
-        self.refusal: errors.RaftdError | None = None
+        self.refusal: Exception | None = None
         self._has_calls = False
 
     @property
@@ -59,7 +59,7 @@ class WaitNotifier:
         if self._is_task and (self._declare_task is None or self._token != attempt_token()):
             self.close()
             self.refusal, self._token = None, attempt_token()
-            self._declare_task = asyncio.create_task(self._declare())
+            self._declare_task = asyncio.create_task(self._run())
 
     def end(self) -> None:
         """Unregister a wait. After the last one, notify the node once `LINGER_S` has passed."""
@@ -94,6 +94,13 @@ class WaitNotifier:
         if not self._wait_count:
             self.close()
 
+    async def _run(self) -> None:
+        try:
+            await self._declare()
+        except Exception as error:  # an undeclared wait could deadlock, so it must fail
+            self.refusal = error
+            self._on_rejected(error)
+
     async def _declare(self) -> None:
         """Keep the RPC open, reconnecting as needed. The current attempt counts as waiting while it is open."""
         while True:
@@ -108,9 +115,7 @@ class WaitNotifier:
             except aio.AioRpcError as error:
                 failure = from_rpc_error(error, self._address)
                 if not isinstance(failure, errors.Unavailable | errors.Unauthenticated | errors.StaleToken):
-                    self.refusal = failure
-                    self._on_rejected(failure)
-                    return
+                    raise failure from error
             finally:
                 call.cancel()
             if self._token == attempt_token():

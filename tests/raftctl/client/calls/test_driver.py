@@ -804,6 +804,19 @@ def test_closing_fails_calls_whose_results_are_being_downloaded(
         future.result(DEADLINE_S)
 
 
+@pytest.mark.parametrize("method", ["send", "on_response"])
+async def test_bug_in_the_background_fails_pending_calls(
+    cluster: ThreadedCluster, slots: FunctionRunner, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    async with make_client(cluster) as client, asyncio.timeout(DEADLINE_S):
+        assert await client.call(add, 1, 2) == 3
+        with monkeypatch.context() as patch:
+            patch.setattr(call_core.CallCore, method, lambda *_: 1 / 0)
+            with pytest.raises(ZeroDivisionError):
+                await client.call(add, 1, 2)
+        assert await client.call(add, 1, 2) == 3
+
+
 async def test_an_idle_stream_is_closed(
     cluster: ThreadedCluster, slots: FunctionRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:

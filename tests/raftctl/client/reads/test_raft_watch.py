@@ -90,3 +90,13 @@ async def test_without_any_answer_the_reason_is_raised(cluster: ThreadedCluster)
     async with make_client(cluster) as client:
         with pytest.raises(errors.NodeUnreachable, match="no node is reachable"):
             await anext(client.admin.watch_raft())
+
+
+async def test_bug_in_a_reader_fails_the_watch(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with make_client(cluster) as client, aclosing(client.admin.watch_raft(follow=True)) as updates:
+        await anext(updates)
+        monkeypatch.setattr("raftctl.client.routing.probe.clock_correction_ms", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            await asyncio.wait_for(anext(updates), 20)
