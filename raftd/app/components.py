@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
 from raftd.app.credentials import build_client_env, load_member, load_worker
+from raftd.base.background import BackgroundTasks
 from raftd.base.cancellation import cancel_and_wait
 from raftd.base.capacity import gpu_variable
 from raftd.base.config import ALLOW_ALL, NodeConfig
@@ -66,6 +67,7 @@ class NodeComponents:
         self.directory = directory
         self.fatal = fatal
         self.exit_stack = AsyncExitStack()
+        self._tasks = BackgroundTasks(fatal)
         self.started_at_ms = time.time_ns() // 1_000_000
         self.local = (load_worker if identity.worker else load_member)(config, identity, directory.start)
         self.registry = registry.load()
@@ -148,13 +150,7 @@ class NodeComponents:
     def spawn(self, *coros: Coroutine[object, object, None]) -> None:
         """Run coroutines in the background until shutdown. An exception in any of them is fatal."""
         for coro in coros:
-            task = asyncio.create_task(coro)
-            task.add_done_callback(self._on_task_done)
-            self.exit_stack.push_async_callback(cancel_and_wait, task)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self.fatal(error)
+            self.exit_stack.push_async_callback(cancel_and_wait, self._tasks.spawn(coro))
 
     async def serve(
         self, server: RpcServer, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]

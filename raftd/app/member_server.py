@@ -83,6 +83,7 @@ class MemberServer:
         self._directory = directory
         self._should_step_down = True
         self._common = common = NodeComponents(config, directory, fatal)
+        self.halt = common.halt
         self._initial = load_initial_state(directory)
         self._machine = StateMachine(self._initial.state)
         self._network = Network(

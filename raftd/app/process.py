@@ -27,6 +27,7 @@ from raftd.app.bootstrap import open_member, open_worker
 from raftd.app.components import FatalHandler
 from raftd.app.startup_retry import wait_for_network
 from raftd.base import capacity, last_error
+from raftd.base.background import halt_on_errors
 from raftd.base.config import NodeConfig
 from raftd.base.fd_limits import raise_limit
 from raftd.errors import (
@@ -202,6 +203,11 @@ async def _serve(
     except BaseException:
         directory.close()
         raise
+    with halt_on_errors(server.halt):
+        await _run_until_stopped(server, signals)
+
+
+async def _run_until_stopped(server: MemberServer | WorkerServer, signals: _Signals) -> None:
     await server.start()
     finished = asyncio.ensure_future(server.finished())
     await asyncio.wait((signals.first, finished), return_when=asyncio.FIRST_COMPLETED)

@@ -70,6 +70,7 @@ class WorkerServer:
             loop.call_soon_threadsafe(self._fail, error)
 
         self._common = common = NodeComponents(config, directory, fail if config.temporary else fatal)
+        self.halt = common.halt
         self._join_file = read(config.join_file)
         self._token = self._join_file.token
         """The invitation token behind the current certificate. The join file's token may change later."""

@@ -8,17 +8,9 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from signal import Signals
 
+from raftd.base.background import BackgroundTasks
 from raftd.base.cancellation import cancel_and_wait
-from raftd.errors import (
-    InvalidRequest,
-    NameTaken,
-    NotRunning,
-    OldCopy,
-    StorageError,
-    StoreRemoved,
-    StoreTwice,
-    VersionTooOld,
-)
+from raftd.errors import InvalidRequest, NotRunning
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import (
     AttachTransport,
@@ -54,8 +46,8 @@ class Executor:
     Args:
         incarnation: the node's current incarnation, which must already be durable.
         next_incarnation: called after the incarnation is lost, before re-registering.
-        fatal: called on errors that must stop the node: a stale data directory, a disk failure, or a permanently
-            rejected worker.
+        fatal: called on errors that must stop the node: a stale data directory, a disk failure, a permanently
+            rejected worker, or a bug.
         check_storage: the part of a ``health.Probe`` that covers the rest of the data directory. May block.
 
     Attributes:
@@ -78,7 +70,7 @@ class Executor:
         check_storage: Callable[[], None] = lambda: None,
     ) -> None:
         self.config = config
-        self._fatal = fatal
+        self._tasks = BackgroundTasks(fatal)
         self.logs = OutputStore(
             config.node.data_dir / "attempts",
             config.node.output_limit_bytes,
@@ -104,9 +96,7 @@ class Executor:
         self._pool.health = HealthMonitor(config.name, self._probe, self.attach)
         self._check_storage = check_storage
         self._probe_thread = ThreadPoolExecutor(1, "probe")  # a busy shared pool would look like a hung disk
-        self._health_task: asyncio.Task[None] | None = None
         self._attach_task: asyncio.Task[None] | None = None
-        self._stall_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Start the supervisor, the slots and the Attach loop, without waiting for a leader.
@@ -121,11 +111,9 @@ class Executor:
         stale_dirs = list(work_dir.iterdir()) if work_dir.exists() else []
         await self.supervisor.start()
         await asyncio.to_thread(remove_trees, stale_dirs)  # their processes are dead now
-        self._attach_task = asyncio.create_task(self.attach.run(), name="attach")
-        self._attach_task.add_done_callback(self._on_task_done)
-        self._stall_task = asyncio.create_task(self._pool.stalls.run(), name="stalls")
-        self._health_task = asyncio.create_task(self._pool.health.run(), name="health")
-        self._health_task.add_done_callback(self._on_task_done)
+        self._attach_task = self._tasks.spawn(self.attach.run(), "attach")
+        self._tasks.spawn(self._pool.stalls.run(), "stalls")
+        self._tasks.spawn(self._pool.health.run(), "health")
 
     async def _probe(self, sync: bool) -> str:
         def probe() -> None:
@@ -151,9 +139,7 @@ class Executor:
             log.warning("node %s is shutting down with unreported attempts", self.config.name)
         if leave is not None:
             await leave()
-        for task in (self._attach_task, self._stall_task, self._health_task):
-            if task is not None:
-                await cancel_and_wait(task)
+        await cancel_and_wait(*self._tasks)
         self._probe_thread.shutdown(wait=False)
         await self.supervisor.stop(SHUTDOWN_MARGIN_MS / 1000)
         self._pool.close()
@@ -170,15 +156,6 @@ class Executor:
             await asyncio.wait((self._attach_task,), timeout=_RELEASE_TIMEOUT_S)
         if self.is_attaching:
             log.warning("no leader acknowledged the shutdown; %s will be declared lost", self.config.name)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if task.cancelled() or (error := task.exception()) is None:
-            return
-        # Stop the node, or the leader would keep assigning tasks that it cannot run.
-        if isinstance(error, OldCopy | StoreTwice | NameTaken | StoreRemoved | StorageError | VersionTooOld):
-            self._fatal(error)
-        else:
-            log.critical("executor failed; this node can no longer run tasks: %s", error, exc_info=error)
 
     def end_interpreters(self, program: str) -> bool:
         """See ``SlotPool.end_interpreters``."""

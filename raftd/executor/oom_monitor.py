@@ -26,7 +26,11 @@ class OomMonitor:
 
     def killed_recently(self) -> bool:
         """Return whether the OOM killer ran within the last ``OOM_WINDOW_MS``."""
-        now_ms, kill_count = self._clock(), capacity.count_oom_kills()
+        now_ms = self._clock()
+        try:
+            kill_count = capacity.count_oom_kills()
+        except OSError:  # out of descriptors or memory; the next call sees any kill
+            kill_count = self._kill_count
         if kill_count > self._kill_count:
             self._kill_count, self._last_kill_ms = kill_count, now_ms
         return self._last_kill_ms is not None and now_ms - self._last_kill_ms < OOM_WINDOW_MS

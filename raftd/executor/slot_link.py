@@ -18,6 +18,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from msgspec import DecodeError
+
+from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import is_exhausted
 from raftd.errors import BlobUnreadable, DiskFull, RaftdError, StorageError, Unavailable
@@ -25,6 +28,7 @@ from raftd.executor.config import BlobStore
 from raftd.executor.slot_states import AttemptState
 from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor_client import SlotPipes
+from raftd.output.segments import remove_or_warn
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.scheduler.state.model import BlobRef
 from raftd.slot import syscalls
@@ -47,6 +51,10 @@ class LinkHandler(Protocol):
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
         """Handle a batch of frames. Return True if the slot has enough queued work to delay the next read briefly."""
+        ...
+
+    def on_corrupt_frame(self, link: SlotLink) -> None:
+        """Replace a slot whose frames cannot be decoded, for example because a process died while sending one."""
         ...
 
     def current_output(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
@@ -123,7 +131,14 @@ class SlotLink:
                 # The slot is dying. The supervisor reports the exit once the whole process tree is gone.
                 self._loop.remove_reader(self._sock)
                 break
-            frames += self._decoder.feed(data)
+            try:
+                frames += self._decoder.feed(data)
+            except (DecodeError, UnicodeError) as error:
+                log.error("slot %d sent a corrupt frame; restarting it: %s", self.slot, error)
+                for fd in fds:
+                    os.close(fd)
+                self._handler.on_corrupt_frame(self)
+                break
             if fds or flags & socket.MSG_CTRUNC:  # MSG_CTRUNC: out of file descriptors
                 self._received_fds.append(fds)
             elif len(data) < _CHUNK_BYTES:
@@ -311,6 +326,7 @@ class BlobTransfers:
     def __init__(self, blobs: BlobStore, fetch_timeout_ms: int) -> None:
         self._blobs = blobs
         self._fetch_timeout_s = fetch_timeout_ms / 1000
+        self._tasks = BackgroundTasks()
         self._transfers: dict[asyncio.Task[None], SlotLink] = {}
 
     async def store(self, path: bytes, attempt: AttemptState) -> BlobRef | str:
@@ -332,7 +348,7 @@ class BlobTransfers:
     def remove_file(self, path: bytes) -> None:
         """Delete an unneeded result file. No-op for an empty path."""
         if path:
-            Path(os.fsdecode(path)).unlink(missing_ok=True)
+            remove_or_warn(Path(os.fsdecode(path)))
 
     async def _put(self, data: bytes, attempt: AttemptState) -> BlobRef | str:
         try:
@@ -389,7 +405,7 @@ class BlobTransfers:
             response.question = request_id
             link.send(response)
 
-        task = asyncio.create_task(respond())
+        task = self._tasks.spawn(respond())
         self._transfers[task] = link
         task.add_done_callback(lambda done: self._transfers.pop(done, None))
 

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from raftd.base.background import BackgroundTasks
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import Clock, ExecutorConfig
 from raftd.executor.health import HealthMonitor
@@ -104,6 +105,7 @@ class SlotPool(SlotPort):
         self._down_since_ms: dict[int, int] = {}  # by slot index, until its process is ready
         self._outputs: dict[AttemptState, AttemptOutput] = {}
         self._uploads: dict[AttemptState, asyncio.Task[None]] = {}
+        self._tasks = BackgroundTasks()
         self._exiting: set[ProcessId] = set()
         self._idle_interpreters = IdleInterpreters()
         self._work_dir = config.node.data_dir.absolute() / "work"
@@ -221,6 +223,10 @@ class SlotPool(SlotPort):
             else:
                 self._on_frame(link, frame)
         return report_count > 1 and self.core.sent_count(link.slot) >= _COALESCE_THRESHOLD
+
+    def on_corrupt_frame(self, link: SlotLink) -> None:
+        """See ``LinkHandler.on_corrupt_frame``."""
+        self.control.kill(link.serial)
 
     def _on_frame(self, link: SlotLink, frame: Frame) -> None:
         if isinstance(frame, ProgressReport):
@@ -391,7 +397,7 @@ class SlotPool(SlotPort):
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:
         self._outputs.pop(attempt).end()
-        self._uploads[attempt] = asyncio.create_task(self._store(attempt, path))
+        self._uploads[attempt] = self._tasks.spawn(self._store(attempt, path))
 
     def remove_result(self, path: bytes) -> None:
         self._blobs.remove_file(path)

@@ -35,7 +35,7 @@ class DumpFile:
     @property
     def is_alive(self) -> bool:
         """Whether the interpreter may still be running."""
-        return syscalls.process_id(self._process[0]) == self._process
+        return not self._process[1] or syscalls.is_running(self._process)  # no start time without /proc
 
     def close(self) -> None:
         """Close the file. Later reads return nothing."""

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Protocol
 
 import raftd
+from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import INHERITED_LIMIT
 from raftd.errors import Unavailable
@@ -112,7 +113,7 @@ class SupervisorClient:
         Raises:
             Unavailable: it was not ready within ``timeout_s``.
         """
-        self._restart_task = asyncio.create_task(self._restart_loop(), name="supervisor")
+        self._restart_task = BackgroundTasks().spawn(self._restart_loop(), "supervisor")
         try:
             async with asyncio.timeout(timeout_s):
                 await self._ready.wait()

@@ -14,6 +14,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.config import NodeConfig
 from raftd.codec.entries import UndecodableEntry, decode_genesis, iter_registrations
@@ -115,6 +116,12 @@ async def _run_shielded(to_thread: ThreadRunner, func: Callable[..., Any], *args
         raise
 
 
+def _log_failure(error: BaseException) -> None:
+    """Log a failed save or transfer. Neither is fatal: the log is still complete, and both are retried."""
+    trace = None if isinstance(error, StorageError) else error
+    log.error("failed to save or send a snapshot: %s", error, exc_info=trace)
+
+
 class SnapshotManager:
     """Takes, sends and receives a node's snapshots.
 
@@ -142,7 +149,7 @@ class SnapshotManager:
         self._entry_count = 0
         self._log_bytes = 0
         self._save_task: asyncio.Task[Snapshot] | None = None
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = BackgroundTasks(_log_failure)
         self._transfers: dict[NodeId, tuple[InstallSnapshot, asyncio.Task[None]]] = {}
         """The in-flight transfer to each follower, whose outcome the core is waiting for."""
         self._backoffs: dict[NodeId, ExponentialBackoff[float]] = {}
@@ -190,7 +197,7 @@ class SnapshotManager:
         # Freeze synchronously rather than in the task, so that the state and configuration are from the same index.
         frozen = self._applier.machine.state.freeze()
         metadata = (self._applier.last_applied, self._applier.last_applied_term, self._host.configuration)
-        task = self._save_task = self._spawn(self._save(metadata, encode_snapshot(frozen)))
+        task = self._save_task = self._tasks.spawn(self._save(metadata, encode_snapshot(frozen)))
         task.add_done_callback(self._on_saved)
         return task
 
@@ -227,14 +234,8 @@ class SnapshotManager:
 
     def _on_saved(self, task: asyncio.Task[Snapshot]) -> None:
         self._save_task = None
-        if task.cancelled() or (error := task.exception()) is None:
-            return
-        # Not fatal, since the log is still complete. Retry after more entries.
-        self._entry_count = max(0, self._config.snapshot_entries - RETRY_ENTRIES)
-        if isinstance(error, StorageError):
-            log.error("failed to save snapshot: %s", error.message)
-        else:
-            log.error("failed to save snapshot", exc_info=error)
+        if not task.cancelled() and task.exception() is not None:  # retry after more entries
+            self._entry_count = max(0, self._config.snapshot_entries - RETRY_ENTRIES)
 
     # --- send ---------------------------------------------------------------------------------------------------
 
@@ -250,7 +251,7 @@ class SnapshotManager:
             return
         if receiver in self._transfers:
             self._transfers[receiver][1].cancel()
-        self._transfers[receiver] = (announcement, self._spawn(self._send(announcement)))
+        self._transfers[receiver] = (announcement, self._tasks.spawn(self._send(announcement)))
 
     async def _send(self, announcement: InstallSnapshot) -> None:
         snapshot, peer = announcement.snapshot, announcement.receiver
@@ -302,26 +303,19 @@ class SnapshotManager:
     async def close(self) -> None:
         """Cancel all work in progress."""
         self._closed = True
-        for task in tuple(self._tasks):
-            task.cancel()
+        self._tasks.cancel()
         if self._tasks:
             await asyncio.wait(tuple(self._tasks), timeout=CLOSE_TIMEOUT_S)
 
     def discard(self, file: SnapshotWriter) -> None:
         """Delete an unused snapshot file in the background."""
-        self._spawn(self._discard(file))
+        self._tasks.spawn(self._discard(file))
 
     async def _discard(self, file: SnapshotWriter) -> None:
         try:
             await _run_shielded(self._to_thread, file.abort)
         except (OSError, StorageError) as error:
             log.warning("failed to delete unused snapshot: %s", error)
-
-    def _spawn(self, coro: Any) -> asyncio.Task[Any]:
-        task: asyncio.Task[Any] = asyncio.ensure_future(coro)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
 
 class IncomingSnapshot:

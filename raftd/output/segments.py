@@ -1,11 +1,14 @@
 """Rotating segment files, which retain the head and tail of an output stream."""
 
 import errno
+import logging
 import math
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+
+log = logging.getLogger(__name__)
 
 TAIL_SEGMENTS = 2
 _MAX_LINE_BYTES = 4096
@@ -96,7 +99,7 @@ class SegmentWriter:
 
     def _rotate(self) -> None:
         while len(self.segments) > 1 + TAIL_SEGMENTS and self.segments[1].end <= self._retain_from:
-            self._path(self.segments.pop(1).start).unlink(missing_ok=True)
+            remove_or_warn(self._path(self.segments.pop(1).start))
 
     def _append(self, data: bytes, start: int) -> tuple[int, bool]:
         """Write as much of ``data[start:]`` as fits in the current segment. Returns the same as ``_split``."""
@@ -136,3 +139,11 @@ class SegmentWriter:
             if index >= 0:
                 return index + 1 - start, True
         return min(high, len(data)) - start, high <= len(data)
+
+
+def remove_or_warn(path: Path) -> None:
+    """Delete an attempt's unneeded file. A failure only wastes space, and the health probe reports a broken disk."""
+    try:
+        path.unlink(missing_ok=True)
+    except OSError as error:
+        log.warning("cannot delete %s: %s", path, error.strerror)

@@ -37,7 +37,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from raftd.errors import LogsGone
-from raftd.output.segments import TAIL_SEGMENTS, Segment, SegmentWriter
+from raftd.output.segments import TAIL_SEGMENTS, Segment, SegmentWriter, remove_or_warn
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 
 log = logging.getLogger(__name__)
@@ -609,7 +609,10 @@ class OutputStore:
 
     def disk_is_nearly_full(self) -> bool:
         """Return whether the remaining disk space is reserved for other data, such as the Raft log."""
-        return self._free_bytes(self.directory) < RESERVED_BYTES
+        try:
+            return self._free_bytes(self.directory) < RESERVED_BYTES
+        except OSError:  # the health probe recreates the directory, or reports the disk
+            return True
 
     def enforce_unread_limits(self) -> None:
         """Enforce the limits on finished, unread output by dropping disconnected clients, oldest first."""
@@ -674,7 +677,7 @@ class OutputStore:
         self._total_bytes -= _total_size(output.segments)
         for stream, segments in output.segments.items():
             for segment in segments:
-                self.path(key, stream, segment.start).unlink(missing_ok=True)
+                remove_or_warn(self.path(key, stream, segment.start))
 
 
 def _total_size(segment_map: SegmentMap) -> int:

@@ -15,6 +15,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from raftd.base.addresses import split_address
+from raftd.base.background import BackgroundTasks
 from raftd.base.cancellation import cancel_and_wait
 from raftd.base.fd_limits import max_connections
 from raftd.errors import ConfigError, PortInUse
@@ -152,7 +153,7 @@ class RpcServer:
     ) -> None:
         self._node = node
         self._health = health.aio.HealthServicer()
-        self._health_task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
         self._services = services
         self._always_serving = [ADMIN, BLOBS]
         if services.consensus is not None:
@@ -171,13 +172,11 @@ class RpcServer:
             await self._health.set(service, _SERVING)
         await self._set_health(self._node.leader_known)
         await self._listeners.start()
-        self._health_task = asyncio.create_task(self._watch_leader(), name="health")
+        self._tasks.spawn(self._watch_leader(), "health")
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting RPCs, and cancel those still in flight after ``grace_s`` seconds."""
-        if self._health_task is not None:
-            await cancel_and_wait(self._health_task)
-            self._health_task = None
+        await cancel_and_wait(*self._tasks)
         await self._health.enter_graceful_shutdown()
         await self._listeners.stop(grace_s)
 

@@ -311,7 +311,10 @@ def process_id(pid: int) -> ProcessId:
 
 def is_running(process: ProcessId) -> bool:
     """Return whether a process is still running. Always False without /proc."""
-    return bool(process[1]) and process_id(process[0]) == process
+    try:
+        return bool(process[1]) and process_id(process[0]) == process
+    except OSError:  # out of descriptors, so the start time cannot be compared
+        return os.access(f"/proc/{process[0]}", os.F_OK)
 
 
 def parse_stat(stat: bytes) -> list[bytes]:

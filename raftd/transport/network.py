@@ -15,8 +15,9 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from raftd.base.addresses import split_address
+from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import until_next_multiple_s
-from raftd.errors import RaftdError
+from raftd.errors import ConfigError, RaftdError
 from raftd.raft.messages import Message
 from raftd.raft.types import NodeId
 from raftd.transport.channels import LocalNode, RemoteNode
@@ -60,7 +61,7 @@ class Network:
         self._learned: OrderedDict[NodeId, RemoteNode] = OrderedDict()
         self._linger_timers: dict[NodeId, asyncio.TimerHandle] = {}
         """Timers that close the senders of removed peers."""
-        self._closing: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self.on_unreachable: Callable[[NodeId], None] = lambda _: None
         self.on_rejected: Callable[[NodeId, RaftdError], None] = lambda _, __: None
         """Called with a peer's store id and the error when it rejects this node's messages."""
@@ -131,9 +132,7 @@ class Network:
     def _close_sender(self, store_id: NodeId) -> None:
         """Close a peer's sender in the background."""
         self._linger_timers.pop(store_id, None)
-        task = asyncio.ensure_future(self._senders.pop(store_id).close())
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+        self._tasks.spawn(self._senders.pop(store_id).close())
 
     def send(self, messages: Iterable[Message]) -> None:
         """Queue messages, batched by receiver. Never blocks."""
@@ -160,9 +159,7 @@ class Network:
         """
         remote = self.remote(store_id)
         if remote is not None and not self._faults.drops_from(remote.name):
-            task = asyncio.ensure_future(self._probe_exit(remote))
-            self._closing.add(task)
-            task.add_done_callback(self._closing.discard)
+            self._tasks.spawn(self._probe_exit(remote))
 
     async def _probe_exit(self, remote: RemoteNode) -> None:
         # An exiting process can drop its connections just before it closes its listening socket, so probe repeatedly.
@@ -205,14 +202,14 @@ class Network:
         for store_id in tuple(self._senders):
             self._close_sender(store_id)
         # Senders close in the background. Wait for them, since an unclosed sender would reconnect forever.
-        await asyncio.gather(*self._closing)
+        await asyncio.gather(*self._tasks)
 
 
 async def is_connection_refused(address: str) -> bool:
     """Return whether connecting to ``host:port`` is refused, meaning that nothing is listening."""
     loop = asyncio.get_running_loop()
-    host, port = split_address(address)
     try:
+        host, port = split_address(address)
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             try:
                 # Fast path for IP literals. asyncio resolves names in a thread, which takes 10 ms on a busy machine.
@@ -225,6 +222,6 @@ async def is_connection_refused(address: str) -> bool:
                     with suppress(ConnectionRefusedError):
                         await loop.sock_connect(connection, target)
                         return False
-    except (OSError, TimeoutError):
+    except (OSError, ConfigError, UnicodeError):  # the peer may have announced a malformed address
         return False
     return True

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 
 import grpc
 
+from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.cancellation import cancel_and_wait
 from raftd.codec.raft_messages import encode_message
@@ -101,7 +102,7 @@ class RaftSender:
         self._queued_bytes = 0
         self._batch_due = asyncio.Event()
         self._last_status: tuple[grpc.StatusCode, str] | None = None
-        self._task = asyncio.create_task(self._run(), name=f"peer {remote.name}")
+        self._task = BackgroundTasks().spawn(self._run(), f"peer {remote.name}")
 
     def send(self, messages: Iterable[Message]) -> None:
         """Queue messages for the next batch; never blocks."""
@@ -169,8 +170,8 @@ class RaftSender:
                     unacked_count -= BATCHES_PER_RECEIPT
         except grpc.aio.AioRpcError as error:
             return wrap_rpc_error(error)
-        except PeerUnreachable as error:
-            return RpcFailed(grpc.StatusCode.UNAVAILABLE, error.message)
+        except (PeerUnreachable, grpc.aio.InternalError) as error:
+            return RpcFailed(grpc.StatusCode.UNAVAILABLE, str(error))
         finally:
             stream.call.cancel()
 

@@ -182,6 +182,37 @@ def test_no_files_import_each_other() -> None:
     TopologicalSorter(imported).prepare()  # the error names the modules of the circle
 
 
+# These functions create asyncio tasks whose result or exception reaches a caller.
+AWAITED_TASKS = {
+    "raftd.app.process": {"_serve_worker", "_run_until_stopped"},
+    "raftd.app.worker_server": {"finished"},
+    "raftd.base.background": {"spawn"},
+    "raftd.base.cancellation": {"run_until"},
+    "raftd.base.stall_detection": {"__init__"},
+    "raftd.blobs.local": {"_begin"},
+    "raftd.executor.attach_loop": {"_race"},
+    "raftd.leader.decommission": {"wait"},
+    "raftd.node.snapshots": {"_run_shielded"},
+    "raftd.services.admin.service": {"_with_heartbeats"},
+    "raftd.transport.leader_discovery": {"_watch"},
+    "raftd.wire.stream": {"upload"},
+}
+
+
+def test_node_has_no_unsupervised_tasks() -> None:
+    creates_task = re.compile(r"(?<!group\.)\b(create_task|ensure_future)\(")
+    found = [
+        f"{module}.{node.name}"
+        for module, path in product_modules().items()
+        if module.startswith("raftd.")
+        for node in ast_nodes(path)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and node.name not in AWAITED_TASKS.get(module, ())
+        and any(map(creates_task.search, read_lines(path)[node.lineno : node.end_lineno]))
+    ]
+    assert_none(found, "start background tasks with raftd.base.background, so that no exception is lost")
+
+
 def test_only_code_counts(tmp_path: Path) -> None:
     module = tmp_path / "module.py"
     module.write_text(

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from msgspec.structs import replace
 
+from raftd.base.background import BackgroundTasks
 from raftd.errors import IncarnationLost, InvalidRequest, NoLeader, RaftdError, StoreRemoved, Unavailable
 from raftd.leader.attach.admission import AdmissionControl
 from raftd.leader.attach.results import ResultRecorder, assigned_tokens, to_cluster_time
@@ -142,15 +142,16 @@ class SessionManager:
         session = await self._open(incoming)
         session.invitation = invitation
         name = session.hello.name
-        reader = asyncio.create_task(self._read(session, incoming), name=f"attach {name}")
-        writer = asyncio.create_task(self._write(session, write), name=f"attach {name}")
+        tasks = BackgroundTasks(session.fail)
+        tasks.spawn(self._read(session, incoming), f"attach {name}")
+        tasks.spawn(self._write(session, write), f"attach {name}")
         try:
             # ``write`` runs in its own task because it blocks when the executor stops reading, which would hang
             # shutdown.
             raise await session.wait_closed()
         finally:
-            for task in (reader, writer, *session.handlers):
-                task.cancel()
+            tasks.cancel()
+            session.handlers.cancel()
             if self._sessions.get(name) is session:
                 self._remove_session(name, session)
             self._update_attached()
@@ -261,45 +262,39 @@ class SessionManager:
 
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
         """Handle the executor's messages until the stream closes."""
-        try:
-            async for message in incoming:
-                session.last_heard_ms = received_ms = self._member.clock.monotonic_ms()
-                session.fault = message.fault[:MAX_FAULT_CHARS]
-                if not session.confirmed:
-                    if not session.registered or self._admission.time_limit_drifted(session):
-                        await self._admission.register(session)
-                    session.confirmed = True
-                    session.leaving = message.leaving
-                    self._update_attached()
-                elif message.leaving and not session.leaving:
-                    session.leaving = True
-                    self._update_attached()
-                now_ms = self._member.cluster_clock.now_ms()
-                reports = self.results.accept(session, message)
-                ended = [to_cluster_time(end, message.clock_ms, now_ms) for end in reports]
-                if message.waiting is not None:
-                    self._spawn(session, self.results.record_waiting(session, message.waiting, ended))
-                elif ended:
-                    self._spawn(session, self.results.record(session, ended))
-                if message.heartbeat is not None:
-                    self._spawn(session, self._renew(session, message.heartbeat, received_ms))
-                    if message.heartbeat.out_of_memory:
-                        self._report_oom(session, received_ms)
-                if message.stopped and session.leaving and session.hello.role == "worker":
-                    stopped = NodeLost(session.hello.name, session.hello.incarnation, stopped=True)
-                    await self._member.node.propose((stopped,), timeout=COMMIT_TIMEOUT_S)
-                    raise IncarnationLost(f"{session.hello.name} has stopped")
-                await session.wait_for_capacity()
-            session.close(Unavailable("the executor has closed its stream"))
-        except Exception as error:
-            self._fail(session, error)
+        async for message in incoming:
+            session.last_heard_ms = received_ms = self._member.clock.monotonic_ms()
+            session.fault = message.fault[:MAX_FAULT_CHARS]
+            if not session.confirmed:
+                if not session.registered or self._admission.time_limit_drifted(session):
+                    await self._admission.register(session)
+                session.confirmed = True
+                session.leaving = message.leaving
+                self._update_attached()
+            elif message.leaving and not session.leaving:
+                session.leaving = True
+                self._update_attached()
+            now_ms = self._member.cluster_clock.now_ms()
+            reports = self.results.accept(session, message)
+            ended = [to_cluster_time(end, message.clock_ms, now_ms) for end in reports]
+            if message.waiting is not None:
+                session.handlers.spawn(self.results.record_waiting(session, message.waiting, ended))
+            elif ended:
+                session.handlers.spawn(self.results.record(session, ended))
+            if message.heartbeat is not None:
+                session.handlers.spawn(self._renew(session, message.heartbeat, received_ms))
+                if message.heartbeat.out_of_memory:
+                    self._report_oom(session, received_ms)
+            if message.stopped and session.leaving and session.hello.role == "worker":
+                stopped = NodeLost(session.hello.name, session.hello.incarnation, stopped=True)
+                await self._member.node.propose((stopped,), timeout=COMMIT_TIMEOUT_S)
+                raise IncarnationLost(f"{session.hello.name} has stopped")
+            await session.wait_for_capacity()
+        session.close(Unavailable("the executor has closed its stream"))
 
     async def _write(self, session: Session, write: Callable[[AttachDown], Awaitable[None]]) -> None:
-        try:
-            while (message := await session.next()) is not None:
-                await write(await self._inline_payloads(message))
-        except Exception as error:
-            self._fail(session, error)
+        while (message := await session.next()) is not None:
+            await write(await self._inline_payloads(message))
 
     async def _inline_payloads(self, message: AttachDown) -> AttachDown:
         """Inline referenced payloads, which saves the executor a fetch for each.
@@ -330,19 +325,11 @@ class SessionManager:
             message = replace(message, welcome=replace(welcome, desired=tuple(map(inline, welcome.desired))))
         return message
 
-    def _fail(self, session: Session, error: BaseException) -> None:
-        """Close a session with an error. Unexpected errors are logged and affect only this session."""
-        if isinstance(error, RaftdError):
-            session.close(error)
-            return
-        log.error("Attach stream from %s failed", session.hello.name, exc_info=error)
-        session.close(Unavailable(f"the stream to {session.hello.name} failed: {type(error).__name__}"))
-
     def _report_oom(self, session: Session, now_ms: int) -> None:
         """Record that the executor's machine is out of memory, which may explain a subsequent node loss."""
         if session.oom_reported_ms is None or now_ms - session.oom_reported_ms >= OOM_REPORT_INTERVAL_MS:
             session.oom_reported_ms = now_ms
-            self._spawn(session, self._admission.register(session, out_of_memory=True))
+            session.handlers.spawn(self._admission.register(session, out_of_memory=True))
 
     async def _renew(self, session: Session, heartbeat: Heartbeat, received_ms: int) -> None:
         """Renew the lease once a quorum has confirmed this node's leadership."""
@@ -356,17 +343,6 @@ class SessionManager:
         attempts = self._leases.renew(session.hello.name, session.hello.incarnation, received_ms)
         if attempts is not None:
             session.push(AttachDown(renewal=Renewal(heartbeat.sequence, attempts)))
-
-    def _spawn(self, session: Session, handler: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(handler)
-        session.handlers.add(task)
-
-        def on_done(done: asyncio.Task[None]) -> None:
-            session.handlers.discard(done)
-            if not done.cancelled() and (error := done.exception()) is not None:
-                self._fail(session, error)
-
-        task.add_done_callback(on_done)
 
     # --- effects -----------------------------------------------------------------------------------------------
 

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TypeVar
 
+from raftd.base.background import BackgroundTasks
 from raftd.errors import RaftdError, Unavailable
 from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptProgress, Hello
 from raftd.scheduler.state.model import FencingToken, Task, encoded_bytes
 from raftd.security.attempt_tokens import derive_token
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -68,7 +72,7 @@ class Session:
         self.last_heard_ms = 0
         self.previous_heard_ms: int | None = None
         self.oom_reported_ms: int | None = None
-        self.handlers: set[asyncio.Task[None]] = set()
+        self.handlers = BackgroundTasks(self.fail)
         self._queue: deque[AttachDown] = deque()
         self._wake = asyncio.Event()
         self._closed = asyncio.Event()
@@ -105,6 +109,13 @@ class Session:
             self._wake.clear()
             await self._wake.wait()
         return self._coalesce() if self.error is None else None
+
+    def fail(self, error: BaseException) -> None:
+        """Close the session, so that the executor reconnects. Unexpected errors are logged."""
+        if not isinstance(error, RaftdError):
+            log.error("Attach stream from %s failed", self.hello.name, exc_info=error)
+            error = Unavailable(f"the stream to {self.hello.name} failed: {type(error).__name__}")
+        self.close(error)
 
     def close(self, error: RaftdError) -> None:
         """Close the stream. The first error wins."""

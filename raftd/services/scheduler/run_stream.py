@@ -11,6 +11,7 @@ from contextvars import copy_context
 from itertools import islice
 from typing import Any, TypeAlias
 
+from raftd.base.background import BackgroundTasks
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import PACKED_BLOB_BYTES
 from raftd.codec.api import encode_rejection, encode_task_end
@@ -60,7 +61,7 @@ class RunStream:
         self._in_flight = 0
         """Unacknowledged requests plus their submissions; see ``MAX_IN_FLIGHT``."""
         self._in_flight_bytes = 0
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks(self.fail)
         self._pending: set[str] = set()  # owner-scoped request ids of unfinished tasks
         self._completed: list[Task] = []
         self._replies: list[pb.SubmitReply] = []
@@ -151,8 +152,7 @@ class RunStream:
 
     def close(self) -> None:
         """Cancel in-flight requests and unsubscribe from all tasks. Idempotent."""
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
         self._notifier.remove(self._pending, self)
         if self._progress_timer is not None:
             self._progress_timer.cancel()
@@ -198,9 +198,7 @@ class RunStream:
         if self.closed.done():
             coroutine.close()
             return
-        task = asyncio.create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
+        self._tasks.spawn(coroutine)
 
     async def wait_for_capacity(self) -> None:
         """Block while the stream is at an in-flight limit or the client is not reading responses."""
@@ -209,11 +207,6 @@ class RunStream:
             await self._released.wait()
         async with self._write_lock:
             pass
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self.fail(error)
 
     # --- responses ----------------------------------------------------------------------------------------------
 
@@ -269,7 +262,7 @@ class RunHandler:
         self._submissions = submissions
         self._batches: dict[Principal, list[Request]] = {}
         """Small requests received in this event loop iteration, by principal. Batching them halves their cost."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
 
     async def serve(self, requests: AsyncIterator[pb.RunRequest], context: Context) -> None:
         """Serve one stream until the client closes it or it fails."""
@@ -298,9 +291,7 @@ class RunHandler:
             return
         batch = self._batches.setdefault(current_principal(), [])
         if not batch:
-            task = asyncio.create_task(self._handle_batch(batch))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.spawn(self._handle_batch(batch))
         batch.append((stream, request))
         if len(batch) == MAX_COALESCED:
             del self._batches[current_principal()]
@@ -385,7 +376,7 @@ class RunHandler:
             task = self._member.state.tasks.get(numeric_id)
             if task is None:
                 stream.report_missing(f"t{numeric_id}", request_id)
-            elif ownership.is_hidden(task.spec):  # subscribing would displace the owner's stream
+            elif ownership.is_hidden(task.spec):
                 await ownership.authorize(self._member, f"t{numeric_id}", local_context())
             elif task.job_id is not None:
                 raise InvalidRequest(f"t{numeric_id} belongs to a job", hint="watch the job")

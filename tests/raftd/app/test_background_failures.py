@@ -1,0 +1,36 @@
+"""A bug in a node's background task or callback stops its process."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftd.app.process import FATAL_EXIT_CODE
+from tests.raftd.app.members import bootstrap_config
+
+pytestmark = pytest.mark.ci
+
+RUN_WITH_BUG = """
+import pkgutil, runpy, sys
+owner, _, method = sys.argv.pop(1).rpartition(".")
+setattr(pkgutil.resolve_name(owner), method, lambda *_: 1 / 0)
+runpy.run_module("raftd", run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        "raftd.executor.slot_pool.SlotPool.startup_fault",  # the health task
+        "raftd.transport.raft_sender.RaftSender._run_stream",  # a task without an error handler
+        "raftd.executor.slot_pool.SlotPool.on_frames",  # a socket callback
+    ],
+)
+def test_unexpected_exception_stops_the_node(tmp_path: Path, method: str) -> None:
+    config = bootstrap_config(tmp_path, 2)
+    options = [f"--data-dir={config.data_dir}", f"--join-file={config.join_file}", "--slots=1"]
+    command = [sys.executable, "-c", RUN_WITH_BUG, method, "run", *options]
+    node = subprocess.run(command, capture_output=True, text=True, timeout=40, check=False)
+    assert node.returncode == FATAL_EXIT_CODE, node.stderr
+    assert "ZeroDivisionError" in node.stderr
