@@ -76,6 +76,7 @@ class MixedRun:
         self._started_s = time.monotonic()
         self._stopping = threading.Event()
         self._failures: list[str] = []
+        self._backup_failures: dict[str, list[tuple[int, str]]] = {}  # error type -> (iteration, message)
         self._samples: list[Sample] = []
         self._tokens: dict[str, str] = {}
         self._submitted_at_s: dict[str, float] = {}  # by task id
@@ -208,7 +209,7 @@ class MixedRun:
             self._record("resume", job.job_id)
         client.wait(job.task_ids, timeout=TIMEOUT_S, on_ended=self._observe_task)
 
-    def _backup(self, operator: Client, _: int) -> None:
+    def _backup(self, operator: Client, iteration: int) -> None:
         """Take a backup, and compare it with what was acknowledged before it started."""
         path = self._cluster.home / "mixed.backup"
         submitted_at_s, outputs = self._submitted_at_s.copy(), self._outputs.copy()
@@ -216,8 +217,10 @@ class MixedRun:
         def try_backup() -> bool:
             try:
                 operator.admin.backup(path)
-            except (Unavailable, BlobNotFound):  # unlike other requests, a backup tries each node only once
-                self._checker.count("backup retries")
+            except (Unavailable, BlobNotFound) as error:  # a backup tries each member only once
+                cause = type(error).__name__
+                self._record("backup failure", cause, message=error.message, iteration=iteration)
+                self._backup_failures.setdefault(cause, []).append((iteration, error.message))
                 return False
             return True
 
@@ -320,6 +323,10 @@ class MixedRun:
         min_duration_s = 8 * self._retention_s
         enforced = self._for_s >= min_duration_s
         lines = [f"seed {self._seed}, {self._for_s:g} s, retention {self._retention_s} s", self._summary()]
+        lines += [
+            f"{len(dict(failures))} backups were retried {len(failures)} times after {cause}: {failures[-1][1]}"
+            for cause, failures in sorted(self._backup_failures.items())
+        ]
         spared = [sample for sample in self._samples if sample.node == SPARED]
         worker = [sample for sample in self._samples if sample.node == WORKER]
         members = [sample for sample in self._samples if sample.node != WORKER]
