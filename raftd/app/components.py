@@ -23,6 +23,7 @@ from raftd.blobs.packs import PackStore
 from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
 from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatcher
 from raftd.executor.executor import SHUTDOWN_MARGIN_MS, Executor
+from raftd.executor.health import probe_directories
 from raftd.node.member_directory import MemberView
 from raftd.output.replicas import Outbox
 from raftd.output.replicator import OutputReplicator
@@ -81,6 +82,7 @@ class NodeComponents:
         # Workers have no log to reserve space for.
         files = DiskBlobs(blobs, headroom_bytes=0 if identity.worker else HEADROOM_BYTES)
         self.blobs = LocalBlobs(files, PackStore(RealFileSystem(), str(blobs / "packs")))
+        self._blob_directories = (*files.directories, blobs / "packs")
 
     def create_executor(self, role: str, leaders: LeaderWatcher, blobs: BlobStore) -> Executor:
         """Create the executor, which runs attempts for the current leader."""
@@ -112,6 +114,7 @@ class NodeComponents:
             hint = "start a new worker in an empty directory" if is_worker else f"raftctl node replace {name}"
             raise StorageError(f"{name} has lost its identity: {path} was deleted", hint)
         self.blobs.disk.probe()
+        probe_directories(self._blob_directories, sync=False)
 
     def _protect_directory(self) -> None:
         """Hold a ``flock`` on the node's outermost directory, so that systemd-tmpfiles skips the whole tree."""

@@ -241,6 +241,7 @@ class DiskBlobs:
         self._cache_dir = path / "cache"
         self._temp_dir = path / "temp"
         self._quarantine_dir = path / "quarantine"
+        self.directories = (path, self._pinned_dir, self._cache_dir, self._temp_dir, self._quarantine_dir)
         self._lock = threading.RLock()
         """Held across slow disk I/O, so the event loop must never acquire it."""
         self._files: dict[str, _FileInfo] = {}
@@ -313,7 +314,7 @@ class DiskBlobs:
     def probe(self) -> None:
         """Recreate missing directories, and raise ``OSError`` if the disk is full even after eviction."""
         root = self._temp_dir.parent
-        for directory in (root, self._pinned_dir, self._cache_dir, self._temp_dir, self._quarantine_dir):
+        for directory in self.directories:
             if not directory.is_dir():
                 directory.mkdir(0o700)
                 sync_directory(directory.parent)

@@ -17,6 +17,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftd.base.backoff import until_next_multiple_s
+from raftd.base.durability import sync_directory
 from raftd.base.fd_limits import is_exhausted
 from raftd.base.measured import ALL_CALLS_FAILED, DISK_ERROR, SOME_CALLS_FAILED
 from raftd.errors import StorageError
@@ -136,9 +137,11 @@ def _has_failed(ended: AttemptEnded) -> bool:
 
 
 def probe_directories(directories: Iterable[Path], sync: bool) -> None:
-    """Write a file in each scratch directory, recreating missing ones. Blocks, and raises ``OSError``."""
+    """Write a file in each directory, recreating missing ones. Blocks, and raises ``OSError``."""
     for directory in directories:
-        directory.mkdir(0o700, exist_ok=True)
+        with suppress(FileExistsError):
+            directory.mkdir(0o700)
+            sync_directory(directory.parent)
         with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
             file.write(bytes(4096))
             if sync:

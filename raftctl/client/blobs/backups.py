@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from raftctl.base.text import sanitize
 from raftctl.client import errors
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.failover import Failover
@@ -16,6 +18,8 @@ from raftd.pb import admin_pb2 as admin
 
 if TYPE_CHECKING:
     from raftd.backup.archive import BackupReport
+
+log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 IDLE_TIMEOUT_S = 60.0
 """The maximum gap between frames. A node sends empty keepalive frames every few seconds while it prepares data."""
@@ -34,11 +38,11 @@ async def write_backup(
         Rejected: the file exists and may not be overwritten.
         BlobNotFound: some inputs or results are not available on any node.
         Unavailable: no node sent a complete backup.
-        StorageError: the received backup is corrupt.
+        StorageError: likewise, and a node had a disk error or sent a corrupt backup.
         OSError: the file cannot be written.
     """
     # Imported lazily: it is slow to import, and every client loads this module.
-    from raftd.backup.archive import check_replaceable, create_backup, finish_backup
+    from raftd.backup.archive import check_replaceable, create_backup
 
     infos = (await probe.probe_all(router, timeouts.CLUSTER_PROBE_S)).infos
     members = [info for info in infos.values() if info.role != "worker"]
@@ -47,24 +51,58 @@ async def write_backup(
     if not force:
         check_replaceable(path, members[0].cluster_id, "another path, or --force (Python: force=True)")
     with attach_filename(path), create_backup(path) as file:
-        await _receive(router, file, request, idle_timeout_s)
-        return await asyncio.to_thread(finish_backup, file)
+        return await _receive(router, file, request, idle_timeout_s)
 
 
 async def _receive(
     router: Router, file: BinaryIO, request: admin.BackupRequest, idle_timeout_s: float
-) -> None:
+) -> BackupReport:
+    """Try each member once, until one sends a valid backup."""
+    await probe.discover_members(router, timeouts.CLUSTER_PROBE_S)
     failover = Failover(router, rounds=1, prefer="follower")  # keep the load off the leader
+    failures: dict[str, errors.RaftdError] = {}
     while True:
-        file.seek(0)
-        file.truncate()
         try:
-            frames = router.download(
-                await failover.next(), lambda s: s.backups.Backup, request, idle_timeout_s
-            )
-            async with aclosing(frames):
-                async for frame in frames:
-                    file.write(frame.data)
-            return
-        except errors.Unavailable as error:
-            await failover.on_failure(error)
+            return await _receive_from(router, await failover.next(), file, request, idle_timeout_s)
+        except errors.RaftdError as error:
+            if isinstance(error, errors.Refused) and not isinstance(error, errors.WrongIdentity):
+                raise  # every member would deny the permission
+            name = router.nodes.name_of(failover.address)
+            failures[name] = error
+        try:
+            await failover.on_failure(failures[name])
+        except errors.RaftdError as error:
+            raise _combine_failures(failures, error) from None
+        reason = sanitize(f"{name}: {failures[name].message}")
+        log.warning("warning: backup failed on %s; trying another member", reason)
+
+
+async def _receive_from(
+    router: Router, address: str, file: BinaryIO, request: admin.BackupRequest, idle_timeout_s: float
+) -> BackupReport:
+    from raftd.backup.archive import finish_backup  # slow to import
+
+    file.seek(0)
+    file.truncate()
+    async with aclosing(
+        router.download(address, lambda s: s.backups.Backup, request, idle_timeout_s)
+    ) as frames:
+        async for frame in frames:
+            file.write(frame.data)
+    try:
+        return await asyncio.to_thread(finish_backup, file)
+    except errors.StorageError as error:
+        raise errors.StorageError(f"it sent corrupt data ({error.message})") from error
+
+
+def _combine_failures(
+    failures: dict[str, errors.RaftdError], fallback: errors.RaftdError
+) -> errors.RaftdError:
+    """Return an error that names each node, with the type and hint of a failure that waiting would not fix."""
+    permanent = (error for error in failures.values() if not isinstance(error, errors.Unavailable))
+    cause = max(permanent, key=lambda error: isinstance(error, errors.BlobNotFound), default=fallback)
+    names: dict[str, list[str]] = {}  # by message
+    for name, error in failures.items():
+        names.setdefault(error.message, []).append(name)
+    reasons = "; ".join(f"on {', '.join(group)}: {message}" for message, group in names.items())
+    return type(cause)(f"backup failed {reasons}", cause.hint or "raftctl doctor")

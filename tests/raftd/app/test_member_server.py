@@ -405,3 +405,27 @@ async def test_a_member_waiting_for_its_peers_renews_a_certificate_that_is_not_y
             on_missing=lambda _: None,
         )
     assert responded == [local.name]
+
+
+@pytest.mark.ci
+async def test_member_without_slots_is_unhealthy_while_a_blob_directory_is_unwritable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.05)
+    config = bootstrap_config(tmp_path, 1, slots=0)
+    links = [config.data_dir / "blobs" / name for name in ("temp", "cache", "pinned", "packs")]
+
+    def redirect(link: Path, target: Path) -> None:
+        (tmp_path / "link").symlink_to(target)
+        (tmp_path / "link").replace(link)
+
+    (config.data_dir / "blobs").mkdir(exist_ok=True)
+    for link in links:
+        (tmp_path / link.name).mkdir()
+        redirect(link, tmp_path / link.name)
+    async with running(config) as (server, _):
+        for link in links:
+            redirect(link, Path("/dev/fd"))  # not even root can create files there
+            await eventually(lambda: server.executor.slots.fault, 20, f"a fault in {link.name}")
+            redirect(link, tmp_path / link.name)
+            await eventually(lambda: not server.executor.slots.fault, 20, "recovery")

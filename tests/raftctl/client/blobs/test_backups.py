@@ -50,6 +50,40 @@ async def test_another_node_is_asked_if_one_breaks_off(cluster: ThreadedCluster,
     assert [node.calls["Backup"] for node in cluster.nodes.values()] == [1, 1]
 
 
+@pytest.mark.cluster(2)
+@pytest.mark.parametrize("code", ["storage", "blob_not_found", "error", "corrupt stream"])
+async def test_node_error_fails_over_with_a_warning(
+    cluster: ThreadedCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture, code: str
+) -> None:
+    if code == "corrupt stream":
+        cluster.nodes["n2"].override_response("Backup", data=VALID_ARCHIVE[:-1])
+    else:
+        cluster.nodes["n2"].always["Backup"] = Failure(code)
+    await take_backup(cluster, tmp_path / "a.backup")
+    assert is_valid_backup(tmp_path / "a.backup")
+    [warning] = [record.message for record in caplog.records if record.name.startswith("raftctl")]
+    assert "n2" in warning
+
+
+@pytest.mark.cluster(3)
+async def test_final_error_is_the_most_specific_and_names_each_node(
+    cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    cluster.nodes["n1"].always["Backup"] = Failure("no_leader")
+    cluster.nodes["n2"].always["Backup"] = Failure("blob_not_found")
+    cluster.stop("n3")
+    with pytest.raises(errors.BlobNotFound, match=r"n2.*n1"):
+        await take_backup(cluster, tmp_path / "a.backup")
+
+
+@pytest.mark.cluster(2)
+async def test_denied_permission_does_not_fail_over(cluster: ThreadedCluster, tmp_path: Path) -> None:
+    cluster.fail_rpcs("Backup", Failure("refused"))
+    with pytest.raises(errors.Refused):
+        await take_backup(cluster, tmp_path / "a.backup")
+    assert cluster.rpc_count("Backup") == 1
+
+
 @pytest.mark.parametrize("damaged", [False, True])
 async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
     cluster: ThreadedCluster, tmp_path: Path, damaged: bool
