@@ -56,7 +56,7 @@ def unknown_method_handler(call: grpc.HandlerCallDetails) -> MethodHandler:
         UnknownFormat(
             f"this node runs raftd {__version__}, which does not support RPC "
             f"{call.method.rpartition('/')[2]} of version {version}",
-            hint="install the same version of raftctl and raftd",
+            hint=f"use version {__version__} with this cluster (docs/deployment/upgrades.md)",
         )
     )
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import grpc
 from google.protobuf.message import Message
 
+from raftd import __version__
 from raftd.base.stall_detection import record_progress, with_stall_timeout
 from raftd.codec.state_digest import DIGEST, StateDigest
 from raftd.errors import PeerUnreachable, WrongIdentity
@@ -20,7 +21,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.raft.types import NodeId
 from raftd.scheduler.state.members import Member
 from raftd.security.tls import TlsConfig
-from raftd.transport.channels import RemoteNode, hex_id, open_channel
+from raftd.transport.channels import VERSION_KEY, RemoteNode, hex_id, open_channel
 from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed, wrap_rpc_error
 
 NODE_INFO = "/raftd.v2.Admin/NodeInfo"
@@ -224,7 +225,8 @@ async def join_cluster(address: str, tls: TlsConfig, token: str, public_key: byt
         PeerUnreachable: no member of this cluster responds at the address.
         RaftdError: the member rejected the request.
     """
-    request, metadata = admin_pb2.JoinRequest(public_key=public_key), (("authorization", f"Bearer {token}"),)
+    request = admin_pb2.JoinRequest(public_key=public_key)
+    metadata = (("authorization", f"Bearer {token}"), (VERSION_KEY, __version__))
     async with open_channel(address, tls) as channel:
         try:
             response = await AdminStub(channel).Join(request, metadata=metadata, timeout=RPC_TIMEOUT_S)

@@ -47,7 +47,7 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
         # Rejected by gRPC itself: a rejection by the node would carry `raftd-error`.
         return errors.PayloadTooLarge(f"message too large for {address}: {details}")
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return errors.Refused(f"{address} does not support this RPC", "matching raftctl and raftd versions")
+        return errors.Refused(f"{address} does not support this RPC", "use the same version as the nodes")
     return (cls or errors.RaftdError)(f"{address}: {details}")
 
 
