@@ -11,6 +11,7 @@ from typing import BinaryIO
 
 from raftctl.cli import interrupts
 from raftctl.errors import CliError, UsageError, attach_filename
+from raftd.base.paths import is_file
 from raftd.errors import ExitCode
 
 MAX_STREAM_BYTES = 64 * 1024 * 1024
@@ -31,7 +32,7 @@ def read_file(path: Path, timeout_s: float | None = None, *, max_bytes: int | No
         OSError: the read failed. The error includes the file name.
     """
     with attach_filename(path), interrupts.interruptible():  # opening a named pipe blocks
-        if path.is_file():
+        if is_file(path):
             if max_bytes is not None and path.stat().st_size > max_bytes:
                 raise UsageError(f"{path} exceeds {max_bytes >> 20} MiB")
             return path.read_bytes()

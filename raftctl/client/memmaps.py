@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from raftd.base.paths import exists
 from raftd.errors import InvalidArguments
 from raftd.tasks.pickles import Reducers, WithReducers, using
 
@@ -43,7 +44,7 @@ def _reduce(array: Any, *, is_local: bool, is_result: bool) -> Any:
     if getattr(root, "mode", "c") == "c" or not array.size or array.dtype.hasobject:
         return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     path = os.fspath(root.filename or "")
-    if is_local and os.path.exists(path):
+    if is_local and exists(path):
         mode = "r+" if array.flags.writeable else "r"
         mapping = {"mode": mode, "offset": root.offset, "shape": root.nbytes}
         start = array.ctypes.data - root.ctypes.data

@@ -37,6 +37,7 @@ from raftd.base.addresses import DEFAULT_PORT
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import NODE_STOP_S, check_name, is_loopback
 from raftd.base.durability import make_directories, sync_directory
+from raftd.base.paths import exists
 from raftd.errors import ConfigError, Remedy
 from raftd.security import join_file
 
@@ -125,7 +126,7 @@ class SshBackend:
         """Fetch node states. The preflight check verifies the raftd version before a node's first start."""
 
         async def refresh(name: str) -> None:
-            if self._directory.host_file(name).exists():
+            if exists(self._directory.host_file(name)):
                 await self._refresh_node(name)
             elif preflight and self._record is not None:
                 await self._check_version(self._record, self._record.node(name))
@@ -167,7 +168,7 @@ class SshBackend:
         if self._record is None or (node := self._record.node(name)).worker:
             return
         path, staging_path = self._directory.join_file(node), self._directory.node(name) / "node.join"
-        if not path.exists() or path.read_text() != text:
+        if not exists(path) or path.read_text() != text:
             replace_file(staging_path, text)
             with suppress(ConfigError):  # never overwrite the copy with a missing or corrupt file
                 join_file.read(staging_path)
@@ -279,7 +280,7 @@ class SshBackend:
             )
             await self._shells[name].stream(command, write)
 
-        if failures := await self._fan_out([name] if self._directory.host_file(name).exists() else [], read):
+        if failures := await self._fan_out([name] if exists(self._directory.host_file(name)) else [], read):
             raise HostsFailed(f"cannot read the log of {name}", failures)
 
     def close(self) -> None:
@@ -292,7 +293,7 @@ class SshBackend:
         changed = set()
 
         async def apply(name: str) -> None:
-            is_deployed = self._directory.host_file(name).exists()
+            is_deployed = exists(self._directory.host_file(name))
             if is_deployed and "changed" in await self._run(name, script, extra_s):
                 changed.add(name)
 

@@ -22,6 +22,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.errors import CliError, attach_filename
 from raftd.base.durability import remove_file
+from raftd.base.paths import exists
 from raftd.security import join_file
 from raftd.security.join_file import JoinFile
 
@@ -70,7 +71,7 @@ def prepare(
 
 def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
     """Raise CliError if any of the join files exists, unless `force` is set."""
-    existing = [str(file) for file in files if file.exists()]
+    existing = [str(file) for file in files if exists(file)]
     if existing and not force:
         raise CliError(
             f"files with cluster keys already exist: {', '.join(existing)}",
@@ -88,7 +89,7 @@ async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, cli
     """Create the workers' invitation and join file, unless a valid one exists."""
     path = directory.invitation_file
     valid_names = {entry.name for entry in await client.admin.invitations() if entry.state == "valid"}
-    if path.exists() and join_file.read(path).name in valid_names:
+    if exists(path) and join_file.read(path).name in valid_names:
         return
     remove_file(path)  # an interruption must not leave the stale token under a valid name
     # An invitation whose file was lost may still have workers, so pick a new name instead of revoking it.
@@ -103,13 +104,13 @@ async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, cli
 def delete_invitation(directory: ClusterDirectory, name: str) -> None:
     """Delete the workers' join file if it holds this revoked invitation. The next start recreates it."""
     path = directory.invitation_file
-    if path.exists() and join_file.read(path).name == name:
+    if exists(path) and join_file.read(path).name == name:
         remove_file(path)
 
 
 def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> None:
     """Update the members and signing certificates in the workers' join file, if it exists."""
-    if not directory.invitation_file.exists():
+    if not exists(directory.invitation_file):
         return
     current = join_file.read(directory.invitation_file)
     certificates = join_file.read(directory.newest_join_file(record)).signing_certificates

@@ -36,6 +36,7 @@ from raftctl.discovery.target import NAME_PATTERN, Target
 from raftctl.errors import CliError, UsageError, hint_for_message
 from raftd.base.bounded_read import read_small
 from raftd.base.durability import make_directories, remove_file
+from raftd.base.paths import exists
 from raftd.errors import ExitCode, RaftdError
 
 TIMEOUT_S = 60.0
@@ -347,7 +348,7 @@ class Launcher:
             BrokenState: the cluster files are corrupt and `purge` is not set.
             HostsFailed: a host is unreachable. The other nodes were stopped and, with `purge`, deleted.
         """
-        if not self.directory.exists():
+        if not self.directory.has_files():
             return False
         async with self._lock():
             try:
@@ -361,7 +362,7 @@ class Launcher:
 
     async def _delete(self, record: ClusterRecord | None, *, purge: bool = False) -> None:
         directory = self.directory
-        if not directory.exists():
+        if not directory.has_files():
             return
         names = directory.ssh_nodes() or directory.processes()
         with self._open_backend(record) as backend:
@@ -570,14 +571,14 @@ def _pick_name(directory: ClusterDirectory, record: ClusterRecord, name: str, wo
         prefix, last_number = ("w", record.worker_numbers_given) if worker else ("n", record.numbers_given)
         # Skip removed nodes whose files were kept.
         names = (f"{prefix}{candidate}" for candidate in itertools.count(last_number + 1))
-        return next(candidate for candidate in names if not directory.node(candidate).exists())
+        return next(candidate for candidate in names if not exists(directory.node(candidate)))
     if name == LEADER:
         raise UsageError(f"node name {name!r} is reserved", "choose another name")
     if not record.uses_ssh and not re.fullmatch(NAME_PATTERN, name):
         raise UsageError(f"invalid node name {name!r}", "up to 40 lower-case letters, digits and dashes")
     if name in record.names:
         raise CliError(f"node {name} already exists", "choose another name", ExitCode.REJECTED)
-    if (path := directory.node(name)).exists():
+    if exists(path := directory.node(name)):
         raise CliError(
             f"the files of a removed node {name} still exist in {path}",
             "choose another name, or delete the files",

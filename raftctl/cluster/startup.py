@@ -19,6 +19,7 @@ from raftctl.cluster.backend import Backend, LaunchStatus
 from raftctl.cluster.start_errors import NodesFailed, NotReady, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord, has_quorum
+from raftd.base.paths import exists
 
 PARTITION_GRACE_S = 2.0
 """How long to wait for nodes behind an injected partition, which may never become ready."""
@@ -103,7 +104,7 @@ class Startup:
         join_files.refresh_invitation(directory, record)
         self._record_failures(host_failures)
         async with AsyncClient(directory.endpoints(record), timeout=self._poller.remaining_s) as client:
-            if workers and not directory.invitation_file.exists():
+            if workers and not exists(directory.invitation_file):
                 await self._wait_for(client, members, Stage.SERVING)
                 await join_files.invite_workers(directory, record, client)
             await self._wait_for(client, members + workers, stage)

@@ -22,6 +22,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.store import open_blob
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError, attach_filename
+from raftd.base.paths import exists, is_dir
 from raftd.errors import ExitCode
 
 app = CommandGroup("Upload, download and manage files.")
@@ -78,9 +79,9 @@ async def get(
             _print_file(spool)
         return
     target = to or Path(blob.rpartition("/")[2])
-    if target.is_dir():
+    if is_dir(target):
         target /= blob.rpartition("/")[2]
-    if target != to and target.exists():  # overwrite only an explicitly named file
+    if target != to and exists(target):  # overwrite only an explicitly named file
         raise CliError(f"{target} already exists", f"--to {target} to overwrite it", ExitCode.REJECTED)
     if target.is_char_device() or target.is_fifo():  # a rename would replace /dev/null itself
         async with open_blob(client, blob) as spool:

@@ -52,6 +52,7 @@ from raftctl.discovery.process import ProcessState, find_by_variable
 from raftctl.discovery.target import state_home
 from raftctl.views.occupancy import describe_fault
 from raftctl.views.status import all_cordoned
+from raftd.base.paths import exists
 from raftd.errors import ExitCode, RaftdError, Remedy
 from raftd.tasks.render import INSTALL, PACKAGE
 
@@ -187,7 +188,7 @@ def check_machine() -> Iterator[Finding]:
     )
     yield _check_renderer()
     directory = state_home()
-    while not directory.exists():
+    while not exists(directory):
         directory = directory.parent
     yield _check_disk_space(directory)
     yield _check_fsync_latency(directory)

@@ -57,6 +57,7 @@ from raftd.base import last_error
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.durability import make_directories, remove_file, sync_directory
 from raftd.base.formats import BASE_FORMAT
+from raftd.base.paths import exists, is_dir, is_symlink, list_names
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode, Remedy
 from raftd.security import join_file
@@ -69,6 +70,9 @@ ERROR: Final = "error.json"
 
 MARKER_VARIABLE: Final = "RAFTCTL_NODE"
 """The environment variable that tags a node and its descendant processes (see `ClusterDirectory.marker`)."""
+
+_LOST_AND_FOUND = "lost+found"
+"""Exists in the root of an otherwise empty file system, and only root may read it."""
 
 _CLUSTER_DIRECTORY = r"[a-z0-9][a-z0-9-]*"
 
@@ -235,14 +239,14 @@ class ClusterDirectory:
 
         Only running members update their files during ``cluster renew-key``, so older files may be stale.
         """
-        files = [path for path in map(self.join_file, record.possible_members) if path.exists()]
+        files = [path for path in map(self.join_file, record.possible_members) if exists(path)]
         if not files:
             raise CorruptState(f"the join files in {self.path} are missing", lost_majority_hint(self.name))
         return max(files, key=lambda path: path.stat().st_mtime_ns)
 
     def has_store(self, name: str) -> bool:
         """Return whether a node has a data directory."""
-        return self.identity_file(name).exists()
+        return exists(self.identity_file(name))
 
     def store_id(self, node: NodeRecord) -> str | None:
         """Return a node's store id, or None if it has not generated one yet."""
@@ -260,9 +264,16 @@ class ClusterDirectory:
     def _record_file(self) -> Path:
         return self.path / "cluster.json"
 
-    def exists(self) -> bool:
+    def has_files(self) -> bool:
         """Return whether the cluster has any files, even corrupt ones. Empty mount points do not count."""
-        return any(not path.is_dir() for path in self.path.rglob("*"))
+        return is_dir(self.path) and _has_files(self.path)
+
+    def _node_names(self) -> list[str]:
+        """Return the nodes that have a directory, whether or not the record lists them."""
+        inaccessible = (_LOST_AND_FOUND, self.backup_link.name)
+        return [
+            name for name in list_names(self.path) if name not in inaccessible and is_dir(self.node(name))
+        ]
 
     def read(self) -> ClusterRecord | None:
         """Load the cluster record, or return None if it is missing. Raises CorruptState if it is invalid."""
@@ -325,7 +336,8 @@ class ClusterDirectory:
             CliError: a data directory is in use. Nothing was deleted.
         """
         self.remote_status.pop(node, None)
-        locks = {path.parts[-3]: path for path in self.path.glob(f"{node or '*'}/data/lock")}
+        names = [node] if node else self._node_names()
+        locks = {name: lock for name in names if exists(lock := self.data(name) / "lock")}
         with contextlib.ExitStack() as stack:
             for name, lock in sorted(locks.items()):
                 if not stack.enter_context(try_lock(lock, fcntl.LOCK_EX)):
@@ -350,7 +362,7 @@ class ClusterDirectory:
 
     def ssh_nodes(self) -> list[str]:
         """Return the nodes that were ever started over SSH. Works even if ``cluster.json`` is corrupt."""
-        return [path.name for path in sorted(self.path.glob("*/")) if self.host_file(path.name).exists()]
+        return [name for name in self._node_names() if exists(self.host_file(name))]
 
     # --- pid.json -----------------------------------------------------------------------------------------------------
 
@@ -421,7 +433,7 @@ class ClusterDirectory:
         directory is unlocked. If another host started it, ``pid.json`` must also be missing, because some network file
         systems do not share locks between hosts.
         """
-        if name in self.remote_status or self.host_file(name).exists():
+        if name in self.remote_status or exists(self.host_file(name)):
             return self.remote_status[name].state if name in self.remote_status else ProcessState.UNKNOWN
         process = self.process(name)
         if process is not None:
@@ -517,7 +529,7 @@ class ClusterDirectory:
 
     def processes(self) -> dict[str, ProcessIdentity]:
         """Return each node's most recent process by name. Works even if ``cluster.json`` is corrupt."""
-        processes = {path.name: self.process(path.name) for path in sorted(self.path.glob("*/"))}
+        processes = {name: self.process(name) for name in self._node_names()}
         return {name: process.identity for name, process in processes.items() if process is not None}
 
     def endpoints(self, record: ClusterRecord) -> Endpoints:
@@ -537,6 +549,14 @@ class ClusterDirectory:
         )
 
 
+def _has_files(path: Path) -> bool:
+    """Return whether a tree contains anything but directories."""
+    children = [path / name for name in list_names(path) if name != _LOST_AND_FOUND]
+    return not all(map(is_dir, children)) or any(
+        _has_files(child) for child in children if not is_symlink(child)
+    )
+
+
 def remove_tree(path: Path, exclude: Collection[Path] = ()) -> tuple[Path, ...]:
     """Recursively delete a directory, except for the files in `exclude` and their parents.
 
@@ -544,7 +564,7 @@ def remove_tree(path: Path, exclude: Collection[Path] = ()) -> tuple[Path, ...]:
     """
     if path in exclude:
         return (path,)
-    if path.is_symlink() or not path.is_dir():
+    if is_symlink(path) or not is_dir(path):
         path.unlink(missing_ok=True)
         return ()
     # A task may have made its directory read-only. If another user owns it, chmod fails, but the deletion below then
@@ -582,11 +602,8 @@ def local_nodes(cluster_name: str) -> tuple[NodeRecord, ...]:
 
 def cluster_names() -> tuple[str, ...]:
     """Return the sorted names of this user's local clusters, including corrupt ones."""
-    try:
-        names = [path.name for path in state_home().iterdir() if ClusterDirectory(path.name).exists()]
-    except (FileNotFoundError, NotADirectoryError):
-        return ()
-    return tuple(sorted(name for name in names if re.fullmatch(_CLUSTER_DIRECTORY, name)))
+    names = (name for name in list_names(state_home()) if re.fullmatch(_CLUSTER_DIRECTORY, name))
+    return tuple(name for name in names if ClusterDirectory(name).has_files())
 
 
 def write_json(path: Path, value: Record) -> None:

@@ -24,6 +24,7 @@ import msgspec
 from raftctl.errors import UsageError
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.durability import make_directories
+from raftd.base.paths import exists
 from raftd.base.replacing import replacing
 
 SETTING_NAMES = ("cluster", "output", "timeout")
@@ -100,7 +101,7 @@ def read_file() -> Mapping[str, Any]:
 def write_setting(name: str, value: str) -> None:
     """Update a setting in the file, preserving comments and other lines. An empty value removes it."""
     path = Path(os.path.realpath(config_file()))  # write through a symlink
-    lines = path.read_text(encoding="utf-8").splitlines() if read_file() or path.exists() else []
+    lines = path.read_text(encoding="utf-8").splitlines() if read_file() or exists(path) else []
     new_lines = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]
     if value:
         first_table = next(

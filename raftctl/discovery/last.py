@@ -19,6 +19,7 @@ from raftctl.discovery.target import state_home
 from raftctl.errors import CliError
 from raftd.base.bounded_read import read_small
 from raftd.base.durability import make_directories
+from raftd.base.paths import exists
 from raftd.base.replacing import replacing
 
 _LEADER_FILE = "_leader"
@@ -35,7 +36,7 @@ def save_submission(cluster: str, task_id: str, request_id: str) -> None:
         file = _session_path(cluster)
         if file is None:
             return
-        if not file.exists():
+        if not exists(file):
             make_directories(file.parent, 0o700)
             _remove_stale(file.parent)
         with replacing(file, durable=False) as stream:  # a reboot ends the session

@@ -17,6 +17,7 @@ from raftd.base.cancellation import cancel_and_wait
 from raftd.base.capacity import gpu_variable
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.filesystem import RealFileSystem
+from raftd.base.paths import exists
 from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import PackStore
@@ -109,7 +110,7 @@ class NodeComponents:
         )
 
     def _check_storage(self) -> None:
-        if not (path := self.config.data_dir / IDENTITY_FILE).exists():
+        if not exists(path := self.config.data_dir / IDENTITY_FILE):
             name, is_worker = self.local.name, self.directory.identity.worker
             hint = "start a new worker in an empty directory" if is_worker else f"raftctl node replace {name}"
             raise StorageError(f"{name} has lost its identity: {path} was deleted", hint)

@@ -29,6 +29,7 @@ import msgspec
 from raftd.base.bounded_read import decode, open_input
 from raftd.base.filesystem import RealFileSystem
 from raftd.base.formats import BASE_FORMAT, check_format
+from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing
 from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
 
@@ -262,7 +263,7 @@ def check_replaceable(path: Path, cluster_id: str, hint: str) -> None:
     if not RealFileSystem().exists(str(path)):
         return
     problem = "is not a backup"
-    if path.is_file():  # reading a pipe would block
+    if is_file(path):  # reading a pipe would block
         try:
             with suppress(StorageError), closing(read_backup(path)) as members:
                 if decode_manifest(path, next(members)).cluster_id == cluster_id:
@@ -280,8 +281,8 @@ def create_backup(path: Path) -> Iterator[BinaryIO]:
     It is readable only by its owner, because it may contain passwords. Call ``finish_backup`` before leaving the block.
     Raises ``OSError``.
     """
-    if path.exists() and not path.is_file():  # the final rename would fail, or replace /dev/null
-        raise OSError(errno.EISDIR if path.is_dir() else errno.EINVAL, "not a regular file", str(path))
+    if exists(path) and not is_file(path):  # the final rename would fail, or replace /dev/null
+        raise OSError(errno.EISDIR if is_dir(path) else errno.EINVAL, "not a regular file", str(path))
     with replacing(path, mode=0o600) as file:
         yield file
 

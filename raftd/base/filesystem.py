@@ -19,6 +19,7 @@ from typing import NamedTuple, Protocol
 
 from raftd.base.durability import sync_fd
 from raftd.base.fd_limits import wait_for_descriptor
+from raftd.base.paths import lexists
 
 _FS_IOC_GETVERSION = 0x8008_7601 if sys.maxsize > 1 << 32 else 0x8004_7601
 _LOCK_WAIT_S = 1.0
@@ -191,12 +192,7 @@ class RealFileSystem:
             return file.read()
 
     def exists(self, path: str) -> bool:
-        # Not ``os.path.lexists``, which reports a file as missing after any error.
-        try:
-            os.lstat(path)
-        except (FileNotFoundError, NotADirectoryError):
-            return False
-        return True
+        return lexists(path)
 
     def listdir(self, path: str) -> list[str]:
         return sorted(wait_for_descriptor(lambda: os.listdir(path)))

@@ -15,6 +15,7 @@ from io import BufferedRandom
 from pathlib import Path
 
 from raftd.base.durability import sync_directory, sync_file
+from raftd.base.paths import exists
 
 _TEMP_PATTERN = r"(?s)\..*\.raft-[0-9a-f]{8}\.part"
 
@@ -67,7 +68,7 @@ def _create_locked(temp_path: Path, mode: int) -> Iterator[int]:
         try:
             with suppress(OSError):  # if locks are unsupported, `remove_abandoned` cannot take one either
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
-            if temp_path.exists():  # retry if it was removed before we locked it
+            if exists(temp_path):  # retry if it was removed before we locked it
                 yield descriptor
                 return
         finally:

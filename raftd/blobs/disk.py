@@ -37,6 +37,7 @@ from typing import BinaryIO
 from raftd.base.digests import Hash
 from raftd.base.durability import sync_directory, sync_fd
 from raftd.base.fd_limits import is_exhausted
+from raftd.base.paths import exists, is_dir
 from raftd.base.stall_detection import record_progress
 from raftd.blobs.download import Download
 from raftd.blobs.ref import (
@@ -315,7 +316,7 @@ class DiskBlobs:
         """Recreate missing directories, and raise ``OSError`` if the disk is full even after eviction."""
         root = self._temp_dir.parent
         for directory in self.directories:
-            if not directory.is_dir():
+            if not is_dir(directory):
                 directory.mkdir(0o700)
                 sync_directory(directory.parent)
         if not self._make_space(min(MIN_FREE_BYTES, shutil.disk_usage(root).total // 10)):
@@ -587,7 +588,7 @@ class DiskBlobs:
             path = self._path_for(digest, info.pinned)
             try:
                 # A valid file may have replaced the corrupt one in the meantime.
-                if path.exists() and path.stat().st_ino != inode:
+                if exists(path) and path.stat().st_ino != inode:
                     return
                 self._update_index(digest, None)
                 self.bad_replica_count += 1

@@ -10,6 +10,7 @@ from signal import Signals
 
 from raftd.base.background import BackgroundTasks
 from raftd.base.cancellation import cancel_and_wait
+from raftd.base.paths import exists
 from raftd.errors import InvalidRequest, NotRunning
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import (
@@ -108,7 +109,7 @@ class Executor:
         """
         self.logs.load()
         work_dir = self.config.node.data_dir / "work"
-        stale_dirs = list(work_dir.iterdir()) if work_dir.exists() else []
+        stale_dirs = list(work_dir.iterdir()) if exists(work_dir) else []
         await self.supervisor.start()
         await asyncio.to_thread(remove_trees, stale_dirs)  # their processes are dead now
         self._attach_task = self._tasks.spawn(self.attach.run(), "attach")

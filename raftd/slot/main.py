@@ -23,6 +23,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raftd.base.measured import Usage
+from raftd.base.paths import is_dir
 from raftd.slot import debugging, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
@@ -159,7 +160,7 @@ class Slot:
         outcome: Outcome = "failed"
         try:
             context = self._link.begin_attempt(request)
-            if not self._run_dir.is_dir():
+            if not is_dir(self._run_dir):
                 self._run_dir.mkdir(0o700, parents=True)
                 os.chdir(self._run_dir)
             threads = self._thread_budget.threads_for(request.slots)

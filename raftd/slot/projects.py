@@ -30,6 +30,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from raftd.base.durability import remove_file, sync_file_systems
+from raftd.base.paths import exists, is_dir, is_file
 from raftd.slot import uv_cache
 from raftd.slot.work_dirs import remove_tree
 from raftd.tasks.context import TaskFailed
@@ -104,12 +105,12 @@ def environment(
     with _lock(cache / f"{digest}.lock", fcntl.LOCK_SH):  # prevents eviction until the task finishes
         with _lock(cache / f"{digest}.build", fcntl.LOCK_EX):
             try:
-                if not marker.exists():
+                if not exists(marker):
                     remove_tree(directory)
                     _build_durably(directory, project, uv, run, uv_cache.locate(env))
                 marker.touch()
             finally:
-                if not marker.exists():
+                if not exists(marker):
                     remove_tree(directory)
                 _prune(cache)
         roots = json.loads((directory / "local").read_bytes())
@@ -126,7 +127,7 @@ def _build_inputs(project: Path) -> set[Path]:
         if name in _MANIFESTS or name.endswith(".whl")
     }
     manifests = [project / "requirements.txt"]
-    for file in filter(os.path.isfile, manifests):  # the list grows during iteration
+    for file in filter(is_file, manifests):  # the list grows during iteration
         data = file.read_bytes()
         text = data.decode(json.detect_encoding(data), "replace")  # PowerShell writes UTF-16
         for line in filter(None, map(_FILE_REF.match, re.sub(r"\\\r?\n", "", text).splitlines())):
@@ -134,7 +135,7 @@ def _build_inputs(project: Path) -> set[Path]:
             inputs.add(path)
             if line[1] and path not in manifests:
                 manifests.append(path)
-    return set(filter(os.path.isfile, inputs))
+    return set(filter(is_file, inputs))
 
 
 def _cache_key(project: Path) -> str:
@@ -153,7 +154,7 @@ def _select_python(project: Path) -> dict[str, str]:
     env = {"PATH": os.pathsep.join((os.path.dirname(interpreter), os.environ.get("PATH", os.defpath)))}
     metadata = _read_toml(project, "uv.lock") or _read_toml(project, "pyproject.toml").get("project", {})
     minimum = re.fullmatch(r">= *3\.(\d+)", str(metadata.get("requires-python", ">=3.0")))
-    if minimum and int(minimum[1]) <= sys.version_info.minor and not (project / ".python-version").exists():
+    if minimum and int(minimum[1]) <= sys.version_info.minor and not exists(project / ".python-version"):
         env["UV_PYTHON"] = interpreter  # on PATH, uv prefers python3 to python3.12
     return env
 
@@ -176,7 +177,7 @@ def _build(directory: Path, project: Path, uv: str, run: Runner) -> None:
     needs_sdk = any(
         _SDK_REQUIREMENT.search(file.read_bytes()) for file in _build_inputs(project) if file.suffix != ".whl"
     )
-    if (project / "uv.lock").exists():
+    if exists(project / "uv.lock"):
         roots = _install_locked(directory, project, uv, run)
     else:
         roots = _install_requirements(directory, project, uv, run, needs_sdk)
@@ -234,12 +235,12 @@ def _install_requirements(directory: Path, project: Path, uv: str, run: Runner, 
 def _local_path(project: Path, path: str) -> str:
     """Return ``path`` relative to the project, or "" if it is not a directory inside it."""
     root, target = project.resolve(), (project / path).resolve()
-    return str(target.relative_to(root)) if target.is_relative_to(root) and target.is_dir() else ""
+    return str(target.relative_to(root)) if target.is_relative_to(root) and is_dir(target) else ""
 
 
 def _read_toml(project: Path, name: str) -> dict[str, Any]:
     try:
-        return tomllib.loads((project / name).read_text("utf-8-sig")) if (project / name).exists() else {}
+        return tomllib.loads((project / name).read_text("utf-8-sig")) if exists(project / name) else {}
     except ValueError as error:
         raise TaskFailed(f"the project's {name} is not valid TOML: {error}") from None
 

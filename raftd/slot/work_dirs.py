@@ -17,6 +17,7 @@ from _thread import allocate_lock
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from raftd.base.paths import is_dir, is_symlink
 from raftd.slot import shared_memory
 
 
@@ -50,7 +51,7 @@ def remove_tree(path: Path) -> None:
 
 
 def _make_writable(directory: str) -> None:
-    if os.path.islink(directory):
+    if is_symlink(directory):
         return
     try:
         os.chmod(directory, 0o700)
@@ -76,7 +77,7 @@ def remove_slot_files(run_dir: Path, token: str) -> None:
     try:
         shared_memory.remove_leaked(run_dir.glob("python-*"))
         for entry in run_dir.iterdir():
-            if entry.is_dir() and not entry.is_symlink():
+            if is_dir(entry) and not is_symlink(entry):
                 remove_tree(entry)
         if token:
             for suffix in (".blob", ".result"):
@@ -114,7 +115,7 @@ class WorkDir:
     def get_or_create(self, name: str) -> Path:
         """Return the directory, creating it as ``name`` on first use or if it was deleted while idle."""
         with self._lock:
-            if self._path is None or not (self._used or os.path.isdir(self._path)):
+            if self._path is None or not (self._used or is_dir(self._path)):
                 path = self._parent / name
                 path.mkdir(0o700)
                 self._path, self._fingerprint = path, _fingerprint(path)

@@ -16,17 +16,20 @@
 from __future__ import annotations
 
 import errno
+import fnmatch
 import glob
 import os
 import re
 import stat
 import time
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, BinaryIO, TypeAlias
 
+from raftd.base.paths import exists, is_dir, is_file, is_symlink, lexists, list_names
 from raftd.base.replacing import replacing
 from raftd.errors import InvalidArguments
 from raftd.scheduler.state.file_names import PROJECT, STDIN, without_index
@@ -143,7 +146,7 @@ def iter_files(
     for parent, entries, _ in _walk(directory, name, skip):
         if not entries and parent != directory:
             yield str(name / parent.relative_to(directory)), parent
-        yield from ((entry, path) for entry, path in entries.items() if os.path.isfile(path))
+        yield from ((entry, path) for entry, path in entries.items() if is_file(path))
 
 
 def list_special_files(directory: Path, name: str = TASK_DIR) -> dict[str, str]:
@@ -166,10 +169,9 @@ def reject_special_file(path: Path) -> None:
 
 def _describe_special(path: Path) -> str:
     """Return a description such as "a named pipe", or "" for a regular file or directory."""
-    try:
-        mode = path.stat().st_mode
-    except OSError:
-        return "a broken symlink" if path.is_symlink() else ""
+    if not exists(path):
+        return "a broken symlink" if is_symlink(path) else ""
+    mode = path.stat().st_mode
     if stat.S_ISREG(mode) or stat.S_ISDIR(mode):
         return ""
     return "a named pipe" if stat.S_ISFIFO(mode) else "a socket" if stat.S_ISSOCK(mode) else "a device"
@@ -198,23 +200,23 @@ def _walk(
     Raises:
         OSError: a directory is unreadable, or symlinks multiply the tree beyond `_MAX_VISITS_PER_LINK`.
     """
-    pending = [(root, "" if name == TASK_DIR else name, _ancestry(root))] if root.is_dir() else []
+    pending = [(root, "" if name == TASK_DIR else name, _ancestry(root))] if is_dir(root) else []
     links, link_visits = set(), 0
     while pending:
         directory, prefix, ancestors = pending.pop()
         entries, cycles = {}, []
-        for entry in list(os.scandir(directory)):
-            path, entry_name = directory / entry.name, prefix + entry.name
+        for entry in os.listdir(directory):
+            path, entry_name = directory / entry, prefix + entry
             if skip and skip(path):
                 continue
-            if not entry.is_file(follow_symlinks=False) and os.path.isdir(path):
-                if entry.is_symlink():
-                    links.add((_file_id(directory), entry.name))
+            if is_dir(path):
+                if is_symlink(path):
+                    links.add((_file_id(directory), entry))
                     link_visits += 1
                 if (file_id := _file_id(path)) in ancestors:
                     cycles.append(entry_name)
                     continue
-                lineage = _ancestry(path) if entry.is_symlink() else {file_id}
+                lineage = _ancestry(path) if is_symlink(path) else {file_id}
                 pending.append((path, f"{entry_name}/", ancestors | lineage))
             entries[entry_name] = path
         if link_visits > _MAX_VISITS_PER_LINK * len(links):
@@ -240,18 +242,31 @@ def expand_pattern(pattern: str, root: Path) -> list[str]:
     """
     recursive = re.fullmatch(r"(?s)(|.*?/)\*\*(?:/+(.*))?", pattern)
     if recursive is None:
-        return sorted(glob.glob(pattern, root_dir=root))
+        return sorted(_glob(pattern, root))
     head, tail = recursive.groups()
     matches: set[str] = set()
-    for base in glob.glob(head, root_dir=root) if head else [""]:
+    for base in _glob(head, root) if head else [""]:
         tree = _walk(root / base, TASK_DIR, lambda path: path.name.startswith("."))
         subtree = {base + name: path for _, entries, _ in tree for name, path in entries.items()}
         if tail is None:
             matches.update([base], subtree)
             continue
-        for directory in (base, *(f"{name}/" for name, path in subtree.items() if os.path.isdir(path))):
+        for directory in (base, *(f"{name}/" for name, path in subtree.items() if is_dir(path))):
             matches.update(expand_pattern(glob.escape(directory) + tail, root))
     return sorted(matches - {""})
+
+
+def _glob(pattern: str, root: Path) -> Iterator[str]:
+    """Like ``glob.glob``, but raise I/O errors. As in a shell, skip forbidden directories such as ``lost+found``."""
+    head, tail = os.path.split(pattern)
+    for parent in _glob(head, root) if glob.has_magic(head) else [head]:
+        with suppress(PermissionError):
+            if glob.has_magic(tail):
+                for name in fnmatch.filter(list_names(root / parent), tail):
+                    if tail.startswith(".") or not name.startswith("."):
+                        yield os.path.join(parent, name)
+            elif pattern and lexists(os.path.join(root, parent, tail)):
+                yield os.path.join(parent, tail)
 
 
 def _blocked_bits(directory_mode: int) -> int:
@@ -298,10 +313,10 @@ def pack(
         for name, path in sorted(files.items()):
             member = tarfile.TarInfo("." if f"{name}/" == root else name.removeprefix(root))
             member.mode = _effective_mode(path, name, files)
-            target = files.get(_link_target(name, os.readlink(path))) if path.is_symlink() else None
+            target = files.get(_link_target(name, os.readlink(path))) if is_symlink(path) else None
             if target and stat.S_ISREG(target.lstat().st_mode):
                 member.type, member.linkname = tarfile.SYMTYPE, os.readlink(path)
-            elif path.is_dir():
+            elif is_dir(path):
                 member.type = tarfile.DIRTYPE
             if directory_times or not member.isdir():
                 time_ns = path.stat(follow_symlinks=not member.issym()).st_mtime_ns
@@ -401,7 +416,7 @@ class _Extractor:
         elif member.isdir():
             self._masks[member.name] = _blocked_bits(mode)
             if path := self._resolve(f"{member.name}/".removeprefix(TASK_DIR)):
-                if not path.is_dir() and (time_ns := _mtime_ns(member)):
+                if not is_dir(path) and (time_ns := _mtime_ns(member)):
                     self._times_ns[path] = time_ns
                 # An existing directory may belong to another user, so restrict the new files instead of changing it.
                 path.mkdir(mode | 0o700, parents=True, exist_ok=True)
@@ -473,7 +488,7 @@ def find_outputs(
             raise TaskFailed(f"no output file matches {pattern!r}; {_describe_contents(directory)}")
         files: dict[str, Path] = {}
         for name, path in matches.items():
-            files |= list_files(path, name) if path in baseline and path.is_dir() else {name: path}
+            files |= list_files(path, name) if path in baseline and is_dir(path) else {name: path}
         changed = {name: path for name, path in files.items() if baseline.get(path) != _file_state(path)}
         if not changed:
             raise TaskFailed(f"the task did not create or modify any file matching {pattern!r}")
@@ -492,14 +507,14 @@ def scan_baseline(patterns: Sequence[str], directory: Path) -> dict[Path, FileSt
 
 
 def _find_matches(pattern: str, directory: Path) -> dict[str, Path]:
-    exact = os.path.lexists(directory / pattern)  # a literal name may contain [ or *
+    exact = lexists(directory / pattern)  # a literal name may contain [ or *
     names = [pattern] if exact else expand_pattern(pattern, directory)
     matches = {}
     for name in sorted(map(os.path.normpath, names)):
         path = directory / name
-        if path.is_file():
+        if is_file(path):
             matches[name] = path
-        elif path.is_dir() and "**" not in pattern:  # "**" already matches the files inside
+        elif is_dir(path) and "**" not in pattern:  # "**" already matches the files inside
             matches[f"{name}/"] = path
     return matches
 
@@ -605,7 +620,7 @@ class TaskFiles(Mapping[str, Path]):
                 f"the task has more than {MAX_FILES} output files",
                 "return a directory that contains them",
             )
-        if source.is_dir():
+        if is_dir(source):
             name = f"{name.removesuffix('/')}/"
             self._store_archive(archive_entries(source, name), name)
         else:

@@ -29,6 +29,7 @@ from traceback import walk_tb
 from types import FunctionType, ModuleType, TracebackType
 from typing import Any, BinaryIO
 
+from raftd.base.paths import is_file
 from raftd.tasks import cloudpickle
 from raftd.tasks.surroundings import SETUP, SETUP_FAILED, MainProgram, Setup, entered, note_main
 
@@ -105,7 +106,7 @@ def _find_copy(file: str, directory: Path | None) -> str:
     """
     parts = Path(file).parts[1:]
     candidates = (directory.joinpath(*parts[start:]) for start in range(len(parts))) if directory else ()
-    return next((str(copy) for copy in candidates if copy.is_file()), file)
+    return next((str(copy) for copy in candidates if is_file(copy)), file)
 
 
 # --- before the first call --------------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from msgspec import Struct, ValidationError, msgpack
 from msgspec.structs import replace
 
 from raftd import __version__
+from raftd.base.paths import exists
 from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE, split_surroundings
 from raftd.tasks.context import NotStarted, TaskFailed
 
@@ -277,7 +278,7 @@ def _write_modules(data: bytes, directory: Path) -> None:
     """Extract a module bundle. Existing files are kept, so an interpreter sees only one version of each."""
     for name, content in msgpack.decode(data, type=dict[bytes, bytes]).items():
         path = directory / os.fsdecode(name)
-        if not path.exists():
+        if not exists(path):
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)
             path.chmod(0o700)  # it may be an executable

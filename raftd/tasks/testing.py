@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from raftd.base.digests import digest_of
+from raftd.base.paths import is_file
 from raftd.tasks.context import TaskCancelled, TaskContext, set_current_context
 from raftd.tasks.kind import Result, TaskKind
 
@@ -100,7 +101,7 @@ class LocalSlot:
     def fetch_blob(self, digest: str) -> Path:
         """Return a stored blob's path."""
         path = self._directory / f"{digest}.blob"
-        if not path.is_file():
+        if not is_file(path):
             raise OSError(f"blob {digest} does not exist")
         return path
 

@@ -497,3 +497,20 @@ def test_the_check_of_the_rules_wants_a_reason_for_each_id(tmp_path: Path) -> No
     assert not is_accepted("key = id(spec)\n")
     assert not is_accepted("# A cache.\nkeys = map(id, specs)\n")
     assert is_accepted("# This only saves time: equal specs give the same result.\nkey = id(spec), task.id\n")
+
+
+@pytest.mark.parametrize(
+    ("source", "is_accepted"),
+    [
+        ("(root / name).exists()", False),
+        ("file.is_dir(follow_symlinks=False)", False),
+        ("filter(Path.is_file, files)", False),
+        ("filter(os.path.isdir, names)", False),
+        ("from os.path import lexists", False),
+        ("exists(file) and fs.exists(file) and member.isdir()", True),
+    ],
+)
+def test_lenient_file_tests_are_banned(tmp_path: Path, source: str, is_accepted: bool) -> None:
+    (tmp_path / "module.py").write_text(source)
+    check = [sys.executable, str(ROOT / "scripts/lib/check_file_tests.py"), str(tmp_path)]
+    assert (subprocess.run(check, capture_output=True, check=False).returncode == 0) == is_accepted

@@ -15,6 +15,7 @@ from raftctl.client.errors import PathRefused
 from raftctl.client.models import Submission, Task, Value
 from raftctl.client.placeholders import fill, from_utf8, placeholder_regex, placeholders
 from raftd.base.digests import digest_of, digest_of_file
+from raftd.base.paths import is_file, is_symlink
 from raftd.tasks.files import TASK_DIR, is_output
 
 
@@ -103,7 +104,7 @@ class Destination:
         relative = Path(self._subdir, name)
         for part in (relative, *relative.parents)[0 if name.endswith("/") else 1 : -1]:
             is_explicit = any(Path(pattern).is_relative_to(part) for pattern in self._outputs or ())
-            if not is_explicit and os.path.islink(self._root / part):
+            if not is_explicit and is_symlink(self._root / part):
                 raise PathRefused(
                     f"{self._task_id} would write {name[:200]!r} through symlink {str(self._root / part)!r}",
                     "another directory, or remove the symlink",
@@ -113,9 +114,9 @@ class Destination:
 
     def keep_if_edited(self, path: Path, digest: str) -> bool:
         """Return whether a local file or symlink exists with a different digest, and if so add it to `kept`."""
-        if path.is_symlink():
+        if is_symlink(path):
             local_digest = digest_of(os.readlink(bytes(path)))
-        elif path.is_file():
+        elif is_file(path):
             with path.open("rb") as file:
                 local_digest = digest_of_file(file)
             if local_digest == digest_of(b""):  # left by a power failure during an earlier download

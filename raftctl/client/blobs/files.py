@@ -19,6 +19,7 @@ from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Selector, Task
 from raftctl.errors import attach_filename
 from raftd.base.durability import sync_file_systems
+from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, name_for_index, without_index
 from raftd.scheduler.state.model import MAX_FILES
@@ -208,7 +209,7 @@ def task_error_context(task_id: str) -> Iterator[None]:
 def _reject_join_files(paths: Iterable[Path]) -> None:
     """Prevent uploads of join files, which `cluster prepare` and `cluster invite` write to the current directory."""
     for path in paths:
-        if path.suffix == ".join" and path.is_file():
+        if path.suffix == ".join" and is_file(path):
             with path.open("rb") as file:
                 if b"\njoin_file = " in file.read(4096):
                     raise errors.InvalidRequest(
@@ -225,7 +226,7 @@ def list_project_files(directory: Path) -> dict[str, Path]:
     except (OSError, subprocess.CalledProcessError):  # git is missing, or this is not a repository
         return dict(iter_files(directory, skip=lambda path: path.name in _EXCLUDED_DIRS))
     names = filter(None, os.fsdecode(stdout).split("\0"))
-    return {name: directory / name for name in names if (directory / name).is_file()}
+    return {name: directory / name for name in names if is_file(directory / name)}
 
 
 def resolve_inputs(paths: _Paths, array: ArrayRange | None = None) -> dict[str, Path]:
@@ -273,7 +274,7 @@ def glob_paths(pattern: str) -> list[str]:
 
 def _expand_glob(text: str) -> list[Path]:
     """Return the matches of a glob pattern such as ``*.csv``, or the path itself if it is literal."""
-    if os.path.exists(text) or not glob.has_magic(text):
+    if exists(text) or not glob.has_magic(text):
         return [Path(text)]
     names = glob_paths(text)
     if not names:
@@ -285,6 +286,6 @@ def _input_name(path: Path) -> str:
     name = os.path.normpath(path)
     if os.path.isabs(name) or name.startswith(".."):
         name = Path(name).resolve().name or "root"
-    if not path.is_dir():
+    if not is_dir(path):
         return check_name(name)
     return TASK_DIR if name == "." else check_name(f"{name}/")

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from raftctl.client.parts import pickle_call
 from raftctl.client.process.identity import new_program_id
+from raftd.base.paths import is_file
 from raftd.tasks.surroundings import Forwarding, MainProgram, Setup, entered
 
 log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
@@ -154,7 +155,7 @@ def _read_main_source() -> bytes:
     main = sys.modules["__main__"]
     file = getattr(main, "__file__", "")
     # A __main__.py usually has no `__name__` guard, so importing it would rerun the program.
-    if os.path.isfile(file) and os.path.basename(file) != "__main__.py":
+    if is_file(file) and os.path.basename(file) != "__main__.py":
         return Path(file).read_bytes()
     log.warning(_NO_MAIN_FILE)
     return b""

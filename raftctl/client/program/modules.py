@@ -18,6 +18,7 @@ from types import ModuleType
 
 from raftctl.client.errors import InvalidRequest
 from raftd.base.digests import digest_of
+from raftd.base.paths import is_dir, is_file
 from raftd.tasks.files import iter_files
 from raftd.tasks.surroundings import (
     OF_PROJECT,
@@ -183,7 +184,7 @@ def _iter_module_files() -> Iterator[tuple[str, Path]]:
     """Yield ``(name, path)`` for each local module file. Names are relative to a ``sys.path`` entry."""
     main = sys.modules["__main__"]
     # A script's name need not be importable. Under `python -` it is "<stdin>", and there is no file.
-    if _get_spec(main) is None and any(map(os.path.isfile, own_places(main))):
+    if _get_spec(main) is None and any(map(is_file, own_places(main))):
         # Remote functions need the script to start `multiprocessing` children.
         yield os.path.basename(str(main.__file__)), Path(str(main.__file__)).absolute()
     modules = own_modules(sys.modules).items()
@@ -194,11 +195,11 @@ def _iter_module_files() -> Iterator[tuple[str, Path]]:
                 locations.setdefault(name, [module_path])
     for name, paths in locations.items():
         for location in map(Path, map(os.path.abspath, paths)):
-            if location.is_file():
+            if is_file(location):
                 yield location.name, location
-            elif location.is_dir():
+            elif is_dir(location):
                 files = iter_files(location, f"{name}/", _is_excluded)
-                yield from ((file, path) for file, path in files if path.is_file())
+                yield from ((file, path) for file, path in files if is_file(path))
 
 
 def _is_excluded(path: Path) -> bool:

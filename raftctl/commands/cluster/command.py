@@ -126,7 +126,7 @@ async def up(
         cluster_name
         and cluster_name.isdecimal()
         and nodes is None
-        and not ClusterDirectory(cluster_name).exists()
+        and not ClusterDirectory(cluster_name).has_files()
     ):
         problem = f"{cluster_name} would be the name of the new cluster"
         raise UsageError(problem, f"raftctl cluster up -n {cluster_name}")
@@ -299,7 +299,7 @@ async def use(
         target = os.path.abspath(os.path.expanduser(cluster_name))  # noqa:ASYNC240  # nothing else runs
         if join_file.read(Path(target)).role == join_file.WORKER:
             raise UsageError(f"{cluster_name} is for workers", "raftctl cluster invite NAME --role submitter")
-    elif not ClusterDirectory(target := resolve_cluster(cluster_name)).exists():
+    elif not ClusterDirectory(target := resolve_cluster(cluster_name)).has_files():
         names = ", ".join(cluster_names()) or "none yet"
         raise CliError(f"local cluster {target!r} not found", f"one of: {names}", ExitCode.NOT_FOUND)
     defaults.write_setting("cluster", target)

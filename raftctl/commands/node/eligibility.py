@@ -20,6 +20,7 @@ from raftctl.commands.node.names import Node, Nodes, check_leader_alias
 from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.errors import CliError, UsageError
 from raftd.base.durability import remove_file
+from raftd.base.paths import exists
 from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL, parse_gpus
 
 DRAIN_POLL_S = 0.25
@@ -182,7 +183,7 @@ async def drain_for_restart(
     # If this command is killed, the marker tells the next run that the drain was ours rather than an operator's.
     marker = directory.node(name) / "drained-for-restart"
     rows = (await client.status(recent_count=0)).nodes
-    ready_states = ("ready", "draining") if marker.exists() else ("ready",)
+    ready_states = ("ready", "draining") if exists(marker) else ("ready",)
     was_ready = any(row.name == name and row.eligibility in ready_states for row in rows)
     try:
         if was_ready:

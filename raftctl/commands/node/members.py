@@ -36,6 +36,7 @@ from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.discovery.find import locate
 from raftctl.errors import CliError, UsageError
 from raftd.base.addresses import DEFAULT_PORT
+from raftd.base.paths import exists
 from raftd.errors import ExitCode
 from raftd.security import join_file
 
@@ -324,7 +325,7 @@ def _find_old_address(members: Membership, name: str) -> str | None:
     if (member := members.member(name)) is not None:
         return member.address
     path = Path(f"{name}.join")
-    return join_file.read(path).address if path.exists() else None
+    return join_file.read(path).address if exists(path) else None
 
 
 async def _release_name(
@@ -455,7 +456,7 @@ def _write_join_file(
         raise UsageError(problem, "a member's join file")
     peers = tuple(peer for peer in format_members(members) if not peer.startswith(f"{name}="))
     content = template.for_new_member(name, address, peers or format_members(members))
-    existing = join_file.read(path) if path.exists() else None
+    existing = join_file.read(path) if exists(path) else None
     if existing is not None and msgspec.structs.replace(existing, members=content.members) == content:
         return path
     if existing is not None:

@@ -19,6 +19,7 @@ from raftctl.commands.pool.loop import PoolLoop
 from raftctl.commands.submit.option_values import parse_pair
 from raftctl.discovery.target import NAME_PATTERN
 from raftctl.errors import UsageError
+from raftd.base.paths import exists
 from raftd.scheduler.state.resources import MAX_GPUS, MEMORY_LABEL, check_labels, parse_memory_mib
 from raftd.security import join_file
 
@@ -132,7 +133,7 @@ def _parse_labels(args: list[str]) -> dict[str, str]:
 def _resolve_join_file(text: str) -> str:
     """Return the absolute path of the workers' join file, which may exist only on the compute nodes."""
     path = Path(text).absolute()
-    if path.exists() and (role := join_file.read(path).role) != join_file.WORKER:
+    if exists(path) and (role := join_file.read(path).role) != join_file.WORKER:
         raise UsageError(
             f"{text} is not for workers: its role is {role}", "raftctl cluster invite workers --role worker"
         )

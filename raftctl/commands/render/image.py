@@ -19,6 +19,7 @@ from typing import Any, Final
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task
 from raftctl.errors import CliError, UsageError
+from raftd.base.paths import is_dir
 from raftd.base.replacing import replacing
 from raftd.tasks.render import INSTALL, PACKAGE
 from raftd.tasks.render.frame import MAX_TILE_COUNT, TileRect
@@ -166,9 +167,9 @@ def check_output(path: Path) -> None:
         raise CliError(f"images require {PACKAGE}, which is not installed", INSTALL)
     if path.suffix.lower() not in (".png", ".exr"):
         raise UsageError(f"{path.name}: an image must end in .png or .exr")
-    if not path.absolute().parent.is_dir():
+    if not is_dir(path.absolute().parent):
         raise UsageError(f"{path.parent}: no such directory")
-    if path.is_dir():
+    if is_dir(path):
         raise UsageError(f"{path} is a directory")
 
 

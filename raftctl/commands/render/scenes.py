@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from raftctl.cli.input_files import read_file
+from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
 from raftd.tasks.render import bundle
 from raftd.tasks.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML_BYTES, filename_attribute
@@ -184,9 +185,9 @@ class _Packer:
 
     def _resolve(self, element: ET.Element, attribute: str, document: Path, paths: _SearchPath) -> Path:
         name = self._get(element, attribute)
-        kind, exists = ("directory", Path.is_dir) if element.tag == "path" else ("file", Path.is_file)
+        kind, matches = ("directory", is_dir) if element.tag == "path" else ("file", is_file)
         for directory in (*paths, self._scene.parent, Path(), document.parent):
-            if exists(directory / name):
+            if matches(directory / name):
                 return directory / name
         raise BundleError(f"{document}: {kind} not found: {name}")
 

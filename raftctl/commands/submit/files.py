@@ -33,6 +33,7 @@ from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError, attach_filename
+from raftd.base.paths import exists, is_dir, is_file, lexists
 from raftd.scheduler.state.file_names import INLINE_BYTES, PROJECT, STDIN
 from raftd.tasks.files import check_pattern, list_special_files
 
@@ -93,7 +94,7 @@ async def attach_files(
 
 
 def _check_file_options(submission: Submission, task_options: TaskOptions) -> None:
-    if task_options.inputs and os.path.exists(submission.kind) and "shell" in submission.args:
+    if task_options.inputs and exists(submission.kind) and "shell" in submission.args:
         raise UsageError(
             f"{submission.kind} is a file, not a task kind; --in takes one file or a quoted glob",
             "--in '*.csv', with quotes",
@@ -124,7 +125,7 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
             continue
         for position, filename in enumerate(_expand_template(name, submission)):
             path = os.path.join(directory, filename)
-            if filename in _STREAMS or path.endswith("/") or (is_local and os.path.isdir(path)):
+            if filename in _STREAMS or path.endswith("/") or (is_local and is_dir(path)):
                 raise UsageError(f"{option} {sanitize(filename)} is not a file", f"{option} 'logs/{{}}.log'")
             if not os.path.isabs(path):
                 raise UsageError(
@@ -185,7 +186,7 @@ def _find_existing_ancestor(path: str) -> str:
 
 def _is_local(text: str) -> bool:
     """Return whether an ``--in`` value refers to local files. A file shadows a task of the same name."""
-    return bool(os.path.lexists(text) or _PATH_LIKE.fullmatch(text) or glob.glob(text))
+    return bool(lexists(text) or _PATH_LIKE.fullmatch(text) or glob.glob(text))
 
 
 async def _split_inputs(resolver: DependencyResolver, inputs: Iterable[str]) -> tuple[list[str], list[str]]:
@@ -212,7 +213,7 @@ def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
     `name` is a file, a pipe, or ``-`` for raftctl's own stdin.
     """
     path = Path(name)
-    if name != "-" and path.is_file() and path.stat().st_size > INLINE_BYTES:
+    if name != "-" and is_file(path) and path.stat().st_size > INLINE_BYTES:
         yield path
         return
     label = "standard input" if name == "-" else sanitize(name)
@@ -256,7 +257,7 @@ def _copy_stream(source: Iterable[bytes], target: IO[bytes], label: str, *, is_d
 def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> None:
     """Warn about pipes, sockets, devices and broken symlinks in input directories, which are not uploaded."""
     for path in inputs.values():
-        skipped = list_special_files(path) if path.is_dir() else {}
+        skipped = list_special_files(path) if is_dir(path) else {}
         for name, label in islice(skipped.items(), _MAX_LISTED_FILES):
             notify(options, f"note: {sanitize(str(path / name))} was skipped: it is {label}")
         if (omitted := len(skipped) - _MAX_LISTED_FILES) > 0:

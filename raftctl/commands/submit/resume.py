@@ -49,6 +49,7 @@ from raftctl.commands.waiting.progress import watch_for_pause
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.discovery import last
 from raftctl.errors import CliError
+from raftd.base.paths import exists
 from raftd.errors import BlobNotFound, RequestIdConflict
 from raftd.scheduler.state.file_names import files_for
 from raftd.tasks.files import input_files
@@ -217,7 +218,7 @@ def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -
         path = Path(directory, from_utf8(task.stdout))
         if writer != task.task_id:  # the later task may have left a partial file
             lost[task.task_id] = f"wrote {task.stdout}, which now belongs to {writer}"
-        elif shared_root and path.is_relative_to(shared_root) and not path.exists():
+        elif shared_root and path.is_relative_to(shared_root) and not exists(path):
             lost[task.task_id] = f"wrote {task.stdout}, which is missing"
     return lost
 

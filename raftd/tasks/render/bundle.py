@@ -24,6 +24,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO, Final
 
+from raftd.base.paths import is_file
 from raftd.errors import InvalidRequest, RaftdError
 
 ROOT_NAME: Final = "scene.xml"
@@ -309,7 +310,7 @@ def _resolve_inside(root: Path, document: Path, name: str) -> Path:
     target = (root / name).resolve()
     if not target.is_relative_to(root):
         raise InvalidRequest(f"{document.name} references a file outside the bundle: {name!r}")
-    if not target.is_file():
+    if not is_file(target):
         raise InvalidRequest(f"{document.name} references a file that is not in the bundle: {name!r}")
     return target
 

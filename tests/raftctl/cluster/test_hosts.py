@@ -97,7 +97,7 @@ def test_each_host_that_fails_its_check_gets_a_line_and_nothing_is_started(
         ("old", "--raftd"),
         ("none", "--raftd"),
     ]
-    assert not directory.exists()
+    assert not directory.has_files()
     assert not (hosts / "starts").exists()
 
 

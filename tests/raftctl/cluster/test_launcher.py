@@ -74,10 +74,10 @@ def test_nothing_is_left_of_a_new_cluster_after_ctrl_c_or_a_timeout(
 ) -> None:
     said = interrupt("cluster up -n 1", signal.SIGINT, lambda: directory.live_process("n1"))
     assert said == "interrupted; to continue: raftctl cluster up -n 1\n"
-    assert not directory.exists()
+    assert not directory.has_files()
     said = raftctl("cluster up -n 1 --timeout 1ms", ExitCode.WAIT_TIMED_OUT).err
     assert said.endswith("n1 is not responding\ntry: run the same command again, with a longer --timeout\n")
-    assert not directory.exists()
+    assert not directory.has_files()
 
 
 @pytest.mark.ci

@@ -68,7 +68,7 @@ def test_wrong_arguments_are_refused(raftctl: Raftctl, directory: ClusterDirecto
     said = raftctl("cluster up 5", ExitCode.USAGE).err
     assert said == "error: 5 would be the name of the new cluster\ntry: raftctl cluster up -n 5\n"
     assert raftctl("cluster down --all -o json").value == {"deleted": []}
-    assert not directory.exists()
+    assert not directory.has_files()
 
 
 @pytest.mark.usefixtures("stopped")
@@ -122,7 +122,7 @@ def test_a_cluster_of_the_old_version_can_only_be_listed_stopped_and_deleted(
     raftctl("cluster stop")
     assert not is_alive(node)
     raftctl("cluster down")
-    assert not directory.exists()
+    assert not directory.has_files()
 
 
 def test_a_copy_of_a_cluster_does_not_control_the_original(

@@ -23,6 +23,7 @@ from raftd.errors import ExitCode
 from raftd.security import join_file
 from raftd.security.certificates import create_signer
 from tests.raftctl.discovery.samples import RECORD
+from tests.support.read_errors import fail_stat
 
 COMPLETE = replace(RECORD, complete=True)
 
@@ -33,6 +34,15 @@ def test_a_cluster_reads_back_as_it_was_written(directory: ClusterDirectory) -> 
     assert directory.read() == RECORD
     directory.write(COMPLETE)
     assert directory.require() == replace(RECORD, complete=True)
+
+
+def test_unreadable_store_is_not_reported_as_lost(
+    directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory.create(COMPLETE)
+    fail_stat(monkeypatch, "identity.json")
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        directory.recovery_hint("n1")  # must not suggest replacing the node
 
 
 def test_a_record_with_wrong_keys_or_values_is_refused(directory: ClusterDirectory) -> None:
@@ -187,7 +197,7 @@ def test_a_mount_point_is_emptied_but_not_deleted(
     monkeypatch.setattr(os, "rmdir", rmdir)
     assert directory.remove() == (mounted,)
     assert list(directory.path.rglob("*")) == [directory.node("n1"), mounted]
-    assert not directory.exists()
+    assert not directory.has_files()
     assert cluster_files.cluster_names() == ()
     directory.create(RECORD)
     assert directory.read() == RECORD

@@ -86,6 +86,14 @@ def test_an_unreadable_directory_is_an_error(tmp_path: Path, monkeypatch: pytest
         ".h/**",
         "a**",
         "no/**/x",
+        "*",
+        "*/",
+        ".*/x",
+        "*/*/?",
+        "a/b[[]1]/*",
+        "*/x/",
+        "a/../*/x",
+        "x/*",
     ],
 )
 def test_patterns_match_like_glob(tmp_path: Path, pattern: str) -> None:

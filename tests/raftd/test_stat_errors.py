@@ -1,0 +1,72 @@
+"""A file whose metadata is unreadable is never mistaken for a missing one."""
+
+import errno
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftd.storage.identity import IDENTITY_FILE
+from raftd.tasks.files import archive_entries, expand_pattern, find_outputs, list_files
+from tests.raftd.app.members import bootstrap_config, running
+from tests.support.read_errors import fail_stat, io_error
+from tests.support.waiting import eventually
+
+EIO = os.strerror(errno.EIO)
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> Path:
+    for name in ("good/a.csv", "good/bad.csv", "bad/a.csv"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    return tmp_path
+
+
+async def test_unreadable_identity_fails_the_probe_without_stopping_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = bootstrap_config(tmp_path, 1)
+    monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.05)
+    async with running(config) as (server, _):
+        with monkeypatch.context() as fault:
+            fail_stat(fault, IDENTITY_FILE)
+            await eventually(lambda: EIO in server.executor.slots.fault, 30, "the node reports the error")
+        await eventually(lambda: not server.executor.slots.fault, 30, "the node recovers")
+
+
+@pytest.mark.parametrize(
+    ("unreadable", "collect"),
+    [
+        ("bad.csv", list_files),
+        ("bad", list_files),
+        ("bad", lambda root: archive_entries(root, "out/")),
+        ("bad.csv", lambda root: find_outputs(["good/*.csv"], root, {})),
+        ("bad/a.csv", lambda root: find_outputs(["*/a.csv"], root, {})),
+        ("bad", lambda root: find_outputs(["**/a.csv"], root, {})),
+    ],
+)
+def test_unreadable_file_is_not_omitted_from_inputs_or_outputs(
+    tree: Path, monkeypatch: pytest.MonkeyPatch, unreadable: str, collect: Callable[[Path], object]
+) -> None:
+    fail_stat(monkeypatch, unreadable)
+    with pytest.raises(OSError, match=EIO):
+        collect(tree)
+
+
+def test_pattern_does_not_skip_a_directory_that_cannot_be_listed(
+    tree: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scandir = os.scandir
+
+    def failing_scandir(path: Any) -> object:
+        if Path(path).name == "bad":
+            raise io_error()
+        return scandir(path)
+
+    with monkeypatch.context() as fault:
+        fault.setattr(os, "scandir", failing_scandir)
+        with pytest.raises(OSError, match=EIO):
+            expand_pattern("*/*.csv", tree)
