@@ -208,16 +208,11 @@ def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:
 def encode_graph(graph: m.Graph) -> pb.Graph:
     """Validate and encode a task graph, which must have a request id. Raises InvalidRequest for an invalid field."""
     validate_name(graph.name)
-    try:
-        message = _GRAPH.to_message(graph)
-        for task, encoded in zip(graph.tasks, message.tasks, strict=True):
-            validate_submission(task.submission)
-            _add_resources(task.submission, encoded.submission)
-        return message
-    except _ENCODING_ERRORS:
-        for task in graph.tasks:
-            encode_submission(task.submission)
-        raise
+    submissions = [encode_submission(task.submission) for task in graph.tasks]
+    message = _GRAPH.to_message(graph)
+    for task, submission in zip(message.tasks, submissions, strict=True):
+        task.submission.CopyFrom(submission)
+    return message
 
 
 def encode_state(state: m.TaskState | str) -> pb.TaskState.ValueType:

@@ -274,6 +274,8 @@ def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command()
         other = given.get(name)
         changed = replace(plain, **{name: other or different_value(hints[name], getattr(plain, name))})
         assert to_command(plain) != to_command(changed), f"a submission omits {name}"
+        [in_graph] = wire.encode_graph(models.Graph((models.GraphTask(changed),))).tasks
+        assert in_graph.submission == wire.encode_submission(changed), f"a graph omits {name}"
 
 
 # --- the steps -------------------------------------------------------------------------------------------------------

@@ -65,8 +65,11 @@ class _RawGraph(Struct):
     request_id: _RequestId = ""
 
 
-_PASSTHROUGH_KEYS = {name for name in Submission.__struct_fields__ if not name.endswith("_ms")}
-_PASSTHROUGH_KEYS -= {"payload", "complete_output", *_RawTask.__struct_fields__}
+_PASSTHROUGH_KEYS = set(Submission.__struct_fields__) - {
+    "payload",
+    "complete_output",
+    *_RawTask.__struct_fields__,
+}
 
 
 async def load_submissions(
