@@ -205,13 +205,13 @@ def _walk(
     while pending:
         directory, prefix, ancestors = pending.pop()
         entries, cycles = {}, []
-        for entry in os.listdir(directory):
-            path, entry_name = directory / entry, prefix + entry
+        for entry in list(os.scandir(directory)):
+            path, entry_name = directory / entry.name, prefix + entry.name
             if skip and skip(path):
                 continue
             if is_dir(path):
                 if is_symlink(path):
-                    links.add((_file_id(directory), entry))
+                    links.add((_file_id(directory), entry.name))
                     link_visits += 1
                 if (file_id := _file_id(path)) in ancestors:
                     cycles.append(entry_name)

@@ -48,6 +48,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
 from raftd.scheduler.state.wall_clock import Dates
+from tests.raftd.codec.formats import previous_format
 from tests.raftd.scheduler.invariants import state_hash
 from tests.raftd.scheduler.world import SchedulerWorld
 
@@ -235,12 +236,13 @@ def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: st
     assert getattr(records()[record], name) == value, f"a change of state loses {record.__name__}.{name}"
 
 
+@previous_format()
 def test_every_number_of_the_state_is_in_snapshots() -> None:
     for name in State.__slots__:
         state = State()
         before = b"".join(encode_snapshot(state.freeze()))
         if isinstance(getattr(state, name), int):
-            value = FORMAT if name == "format" else 7
+            value = FORMAT - 1 if name == "format" else 7
             setattr(state, name, value)
             slices = b"".join(encode_snapshot(state.freeze()))
             assert slices != before, f"a snapshot loses {name}"

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raftd import __version__
 from raftd.app import bootstrap, cli, process
 from raftd.base import capacity
 from raftd.base.config import SETTINGS, NodeConfig
@@ -258,7 +259,7 @@ def test_a_damaged_directory_exits_3_and_names_the_file(raftd: Raftd, tmp_path: 
 
 
 def test_version_and_help_are_printed(raftd: Raftd) -> None:
-    assert raftd("version")[1].startswith("raftd 0.")
+    assert raftd("version")[1] == f"raftd {__version__}\n"
     for option, count in (("--help", 12), ("--help-all", len(SETTINGS))):
         code, out, _ = raftd("run", option)
         shown = [

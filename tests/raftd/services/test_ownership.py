@@ -291,8 +291,8 @@ CHECKED_FIELDS: dict[Any, int] = {
     pb.Job: 25,
     pb.JobRow: 11,
     pb.ExecutingRow: 11,
-    pb.StatusResponse: 26,
-    pb.ExplainResponse: 6,
+    pb.StatusResponse: 27,
+    pb.ExplainResponse: 7,
     pb.Change: 7,
     pb.ListAttemptsResponse: 12,
 }

@@ -314,7 +314,7 @@ def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
     fields.update(format=99, version="12.3.4")
     fields["checksum"] = f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
     path.write_text(json.dumps(fields))
-    with pytest.raises(UnknownFormat, match=r"identity.json has format 99 of raftd 12\.3\.4; raftd 0"):
+    with pytest.raises(UnknownFormat, match=r"identity.json has format 99 of raftd 12\.3\.4; raftd \d"):
         open_directory(tmp_path / "n1")
 
 

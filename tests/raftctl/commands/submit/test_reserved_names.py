@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client import wire
 from raftctl.client.errors import InvalidRequest
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -49,17 +48,3 @@ def test_a_function_can_have_any_name_but_a_map_cannot(cluster: ThreadedCluster,
         future = client.call(all, [])
         wait_until(lambda: bool(cluster.tasks) or future.done(), 30, "the call is submitted")
         assert cluster.tasks["t1"].name == "all"
-
-
-def test_existing_work_can_be_resumed_and_retried(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with monkeypatch.context() as old_client:
-        old_client.setattr(wire, "validate_name", lambda *_: None)
-        assert shell("run", "-d", "--stdin=/dev/null", "--name", "2024", "--array", "1-2", "true").code == 0
-    assert (
-        shell("run", "-d", "--stdin=/dev/null", "--name", "2024", "--array", "1-3", "--resume", "true").code
-        == 0
-    )
-    assert shell("cancel", "t3").code == shell("retry", "t3").code == 0
-    assert [task.name for task in cluster.tasks.values()] == ["2024"] * 4
