@@ -295,10 +295,15 @@ class _OutputPipe:
             self._loop.add_reader(self.fd, self._on_readable)
 
     def _read(self, size: int) -> None:
-        """Read exactly ``size`` bytes, which must already be buffered."""
+        """Read ``size`` buffered bytes, or fewer if the task has consumed some, as ``cat /dev/stdout`` does."""
         output = self._handler.current_output(self._link, self.pipes) if size else None
         while size > 0:
-            data = os.read(self.fd, min(size, _MAX_READ_BYTES))
+            try:
+                data = os.read(self.fd, min(size, _MAX_READ_BYTES))
+            except BlockingIOError:
+                return
+            if not data:
+                return
             size -= len(data)
             if output is not None:
                 output.write(self._stream, data)

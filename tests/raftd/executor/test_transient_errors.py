@@ -4,12 +4,15 @@ import os
 import resource
 from pathlib import Path
 
+import pytest
+
+from raftd.base.background import halt_on_errors
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_link import BlobTransfers
 from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import Continue, encode
-from raftd.slot.syscalls import boottime_ms, is_running, process_id
+from raftd.slot.syscalls import boottime_ms, is_running, process_id, unread_bytes
 from tests.raftd.executor.fakes import FakeStore, Rig, assignment
 
 
@@ -43,3 +46,18 @@ def test_cleanup_survives_a_broken_directory(tmp_path: Path) -> None:
     output.end()
     assert not store.finished_after(0)
     BlobTransfers(FakeStore(tmp_path), 0).remove_file(bytes(store.directory / "result"))
+
+
+async def test_task_that_reads_its_own_output_pipe_succeeds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count_and_consume(fd: int) -> int:
+        """Act like a ``cat /dev/stdout`` that runs between raftd's size query and its read."""
+        return len(os.read(fd, unread_bytes(fd)))
+
+    monkeypatch.setattr("raftd.slot.syscalls.unread_bytes", count_and_consume)
+    errors: list[BaseException] = []
+    with halt_on_errors(errors.append):
+        async with Rig(tmp_path) as rig:
+            end = await rig.run(assignment(1, "shell", "sh", "-c", "echo text; sleep 0.1"))
+    assert (end.outcome, errors) == (AttemptOutcome.SUCCEEDED, [])
