@@ -77,6 +77,9 @@ SIGTERM_WAIT_MS = 1_000
 TERM_MARGIN_MS = 250
 """Added to the grace period so that a task that exits at the last moment can still be reported."""
 
+ACKNOWLEDGE_MARGIN_MS = 10_000
+"""How long an idle slot may take to acknowledge a stop signal, beyond its interpreter's grace period for exiting."""
+
 KILL_TIMEOUT_MS = 10_000
 """An attempt that survives SIGKILL for this long is considered blocked in the kernel."""
 
@@ -579,6 +582,7 @@ class SlotCore:
             # Do not send SIGTERM to a successor that has started.
             if slot.process is SlotProcessState.READY and self._is_latest(attempt):
                 slot.process = SlotProcessState.SIGNALLED
+                slot.signal_count += 1
                 self._port.stop(attempt)
             self._start_grace(attempt, grace_ms, f"within the grace period of {grace_ms / 1000:g} s")
         else:
@@ -596,6 +600,17 @@ class SlotCore:
                 attempt.killed_after_grace = True
                 attempt.stop_reason = f"{attempt.stop_reason}; {message}" if attempt.stop_reason else message
             self._kill(attempt)
+
+    def _expect_acknowledgement(self, slot: SlotState) -> None:
+        """Kill a signalled, idle slot unless it acknowledges in time. Its interpreter may never release the queue."""
+        signal_count = slot.signal_count
+
+        def expire() -> None:
+            if slot.process is SlotProcessState.SIGNALLED and slot.signal_count == signal_count:
+                slot.process = SlotProcessState.DYING
+                self._port.kill(slot.index)
+
+        self._port.call_later(self._grace_ms + ACKNOWLEDGE_MARGIN_MS, expire)
 
     def _is_latest(self, attempt: AttemptState) -> bool:
         """Return whether this is the slot's last started attempt. Exact only after the queue was drained."""
@@ -666,6 +681,8 @@ class SlotCore:
         if previous is Phase.SENT:
             slot.sent.remove(attempt)
             self._mark_next_started(slot)
+            if slot.process is SlotProcessState.SIGNALLED and not slot.sent:
+                self._expect_acknowledgement(slot)
         elif previous is Phase.UNSENT:
             slot.unsent.remove(attempt)
         else:

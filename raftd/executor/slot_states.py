@@ -165,6 +165,7 @@ class SlotState(Struct, eq=False):
         has_lease: whether the process may outlive the node lease. The extension belongs to the current attempt, so no
             other attempt is sent while it applies.
         cancel_timer: cancels an added slot's idle timer.
+        signal_count: the number of stop signals sent, which identifies the latest one.
     """
 
     index: int
@@ -176,6 +177,7 @@ class SlotState(Struct, eq=False):
     send_threshold: int = 0
     has_lease: bool = False
     cancel_timer: Callable[[], None] | None = None
+    signal_count: int = 0
 
     @property
     def is_up(self) -> bool:

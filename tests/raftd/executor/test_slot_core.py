@@ -6,7 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import StaleToken, TooManyWaiting
-from raftd.executor.slot_core import IDLE_TIMEOUT_MS, RESUME_DEBOUNCE_MS, SIGTERM_WAIT_MS, TERM_MARGIN_MS
+from raftd.executor.slot_core import (
+    ACKNOWLEDGE_MARGIN_MS,
+    IDLE_TIMEOUT_MS,
+    RESUME_DEBOUNCE_MS,
+    SIGTERM_WAIT_MS,
+    TERM_MARGIN_MS,
+)
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
 from tests.raftd.executor.fakes import assignment, token
@@ -332,6 +338,23 @@ def test_signalled_slot_gets_no_attempt_until_it_acknowledges(cause: str) -> Non
     assert (world.calls, world.queue(), world.core.slots_ready) == (["stop 1"], [], 1)
     world.acknowledge_stop()
     assert world.queue() == [2, 3]
+
+
+def test_slot_is_killed_only_if_its_latest_acknowledgement_is_overdue() -> None:
+    world = SlotWorld()
+    world.assign(1, 2)
+    for task_id in (1, 2):
+        world.begin()
+        world.end()
+        world.stop(task_id, StopReason.CANCELLED)
+        world.read()
+        world.wait(GRACE_MS + ACKNOWLEDGE_MARGIN_MS - 1)
+        if task_id == 1:
+            world.renew()
+            world.acknowledge_stop()
+    assert world.calls == ["stop 1", "stop 2"]
+    world.wait(1)
+    assert world.calls[2:] == ["kill slot 0"]
 
 
 def test_exceeded_limit_does_not_signal_a_started_successor() -> None:
