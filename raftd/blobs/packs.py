@@ -26,7 +26,7 @@ import re
 import struct
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from zlib import crc32
 
 from msgspec import Struct
@@ -261,8 +261,12 @@ class PackStore:
                     continue
                 del self._packs[pack.pack_id]
             for path in (self._index_path(pack.pack_id), self._path(pack.pack_id)):
-                with suppress(FileNotFoundError):
+                try:
                     self._fs.unlink(path)
+                except FileNotFoundError:
+                    continue
+                except OSError as error:
+                    log.warning("cannot delete %s; will retry after the next startup: %s", path, error)
 
     def _live_batches(self, pack_id: int) -> Iterator[list[str]]:
         """Yield the digests of a pack's live blobs, in batches of about ``COPY_BATCH_BYTES``."""
@@ -289,9 +293,9 @@ class PackStore:
             offsets.append(len(data))
             data += blob
         data += bytes(-len(data) % SECTOR_BYTES)
-        if self._fs.available_bytes(self._directory) < len(data) + headroom_bytes:
-            raise DiskFull(f"no space for {len(blobs)} small blobs", hint=DISK_FULL_HINT)
         try:
+            if self._fs.available_bytes(self._directory) < len(data) + headroom_bytes:
+                raise DiskFull(f"no space for {len(blobs)} small blobs", hint=DISK_FULL_HINT)
             is_new = self._file is None
             file = self._file or self._create_pack()
             file.pwrite(data, self._offset)

@@ -51,11 +51,10 @@ def remove_tree(path: Path) -> None:
 
 
 def _make_writable(directory: str) -> None:
-    if is_symlink(directory):
-        return
     try:
-        os.chmod(directory, 0o700)
-    except OSError:  # owned by another user
+        if not is_symlink(directory):
+            os.chmod(directory, 0o700)
+    except OSError:  # unreadable, or owned by another user
         return
 
 

@@ -3,11 +3,17 @@
 import errno
 import os
 from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftd.base.digests import digest_of
+from raftd.base.filesystem import RealFileSystem
+from raftd.blobs.packs import PackStore
+from raftd.errors import StorageError
+from raftd.slot.work_dirs import remove_tree
 from raftd.storage.identity import IDENTITY_FILE
 from raftd.tasks.files import archive_entries, expand_pattern, find_outputs, list_files
 from tests.raftd.app.members import bootstrap_config, running
@@ -15,6 +21,10 @@ from tests.support.read_errors import fail_stat, io_error
 from tests.support.waiting import eventually
 
 EIO = os.strerror(errno.EIO)
+
+
+def raise_io_error(*_: object, **__: object) -> None:
+    raise io_error()
 
 
 @pytest.fixture
@@ -70,3 +80,27 @@ def test_pattern_does_not_skip_a_directory_that_cannot_be_listed(
         fault.setattr(os, "scandir", failing_scandir)
         with pytest.raises(OSError, match=EIO):
             expand_pattern("*/*.csv", tree)
+
+
+def test_tree_removal_skips_an_unreadable_directory(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as fault:
+        fail_stat(fault, "bad")
+        fault.setattr(os, "rmdir", raise_io_error)
+        remove_tree(tree)
+    assert not os.listdir(tree / "good")
+
+
+@pytest.mark.parametrize("function", ["statvfs", "unlink"])
+def test_disk_error_during_compaction_is_not_fatal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str
+) -> None:
+    live, garbage = {digest_of(b"live"): b"live"}, {digest_of(bytes(999)): bytes(999)}
+    with closing(PackStore(RealFileSystem(), str(tmp_path))) as packs:
+        packs.put(live | garbage, headroom_bytes=0)
+        packs.delete_unchanged(item for item in packs.entries() if item[0] in garbage)
+        with monkeypatch.context() as fault:
+            fault.setattr(os, function, raise_io_error)
+            with suppress(StorageError):  # the garbage collector retries, whereas OSError stops the node
+                packs.compact()
+        packs.compact()
+        assert packs.read(live) == live
