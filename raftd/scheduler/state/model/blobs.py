@@ -1,6 +1,5 @@
 """Blob references, replica locations and names."""
 
-# Annotations are evaluated eagerly here: msgspec would look up `Annotated` in `BlobRef.__module__`, the package.
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
