@@ -509,6 +509,7 @@ class CallDriver:
         """Cancel and return all background tasks except the current one."""
         tasks = (self._cancel_task, *self._tasks)
         self._cancel_task = None
+        self._checked_labels.clear()  # the next accepted call restarts the checks
         stopped = [
             task
             for task in tasks

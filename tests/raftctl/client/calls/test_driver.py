@@ -817,6 +817,22 @@ async def test_bug_in_the_background_fails_pending_calls(
         assert await client.call(add, 1, 2) == 3
 
 
+async def test_health_warnings_resume_after_a_fatal_error(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("raftctl.client.calls.driver.HEALTH_POLL_S", 0.01)
+    async with make_client(cluster) as client:
+        first = client.call(add, 1, 2)
+        await eventually(lambda: first.task_id, DEADLINE_S, "the call is accepted")
+        with monkeypatch.context() as patch:
+            patch.setattr(call_core.CallCore, "send", lambda *_: 1 / 0)
+            with pytest.raises(ZeroDivisionError):
+                await client.call(add, 1, 2)
+        cluster.nodes["n1"].override_response("Explain", unreadable_on=["n1"], summary="injected outage")
+        client.call(add, 1, 2)
+        await eventually(lambda: "injected outage" in caplog.text, DEADLINE_S, "the client warns")
+
+
 async def test_an_idle_stream_is_closed(
     cluster: ThreadedCluster, slots: FunctionRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
