@@ -22,7 +22,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.store import open_blob
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError, attach_filename
-from raftd.base.paths import exists, is_dir
+from raftd.base.durability import sync_in_place
+from raftd.base.paths import exists, is_dir, is_symlink
 from raftd.errors import ExitCode
 
 app = CommandGroup("Upload, download and manage files.")
@@ -83,10 +84,13 @@ async def get(
         target /= blob.rpartition("/")[2]
     if target != to and exists(target):  # overwrite only an explicitly named file
         raise CliError(f"{target} already exists", f"--to {target} to overwrite it", ExitCode.REJECTED)
-    if target.is_char_device() or target.is_fifo():  # a rename would replace /dev/null itself
+    # A rename would replace /dev/null, or the symlink /dev/stdout, itself.
+    if target == to and (is_symlink(target) or target.is_char_device() or target.is_fifo()):
         async with open_blob(client, blob) as spool:
             with interrupts.interruptible(), attach_filename(target), target.open("wb") as stream:
                 shutil.copyfileobj(spool, stream)
+                stream.flush()
+                sync_in_place(stream.fileno(), target)
         return
     ref = await client.blob_get_file(blob, target)
     output.notify(options, f"{sanitize(str(target))}: {ref.size_bytes} bytes")

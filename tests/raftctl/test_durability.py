@@ -83,6 +83,16 @@ def test_download_writes_into_a_fifo(shell: Shell, syncs: SyncRecorder, command:
         assert reader.read() == b"data"
 
 
+@pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --to"])
+def test_download_writes_through_a_named_symlink(shell: Shell, syncs: SyncRecorder, command: str) -> None:
+    """``/dev/stdout`` is such a symlink if the output is redirected to a file."""
+    Path("file").touch()
+    Path("link").symlink_to("file")
+    assert shell(*command.split(), "link").code == ExitCode.OK
+    assert Path("file").read_bytes() == b"data"
+    assert Path("file").absolute() not in syncs.unsynced()
+
+
 def test_empty_download_is_not_mistaken_for_an_edit(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert not Destination("t1", tmp_path).keep_if_edited(tmp_path / "file", DIGEST)
