@@ -602,8 +602,12 @@ def local_nodes(cluster_name: str) -> tuple[NodeRecord, ...]:
 
 def cluster_names() -> tuple[str, ...]:
     """Return the sorted names of this user's local clusters, including corrupt ones."""
-    names = (name for name in list_names(state_home()) if re.fullmatch(_CLUSTER_DIRECTORY, name))
-    return tuple(name for name in names if ClusterDirectory(name).has_files())
+    names = []
+    for name in list_names(state_home()):
+        with contextlib.suppress(PermissionError):  # another user's cluster, for example after `sudo -E`
+            if re.fullmatch(_CLUSTER_DIRECTORY, name) and ClusterDirectory(name).has_files():
+                names.append(name)
+    return tuple(names)
 
 
 def write_json(path: Path, value: Record) -> None:

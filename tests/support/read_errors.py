@@ -32,13 +32,13 @@ class FlakyFile(FileIO):
         return self.read(length)
 
 
-def fail_stat(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def fail_stat(monkeypatch: pytest.MonkeyPatch, name: str, code: int = errno.EIO) -> None:
     """Make ``stat`` and ``lstat`` fail for every file with this name."""
 
     def failing(real: Callable[..., os.stat_result]) -> Callable[..., os.stat_result]:
         def stat(path: object, **options: object) -> os.stat_result:
             if str(path).endswith(f"/{name}"):
-                raise io_error()
+                raise OSError(code, os.strerror(code))
             return real(path, **options)
 
         return stat

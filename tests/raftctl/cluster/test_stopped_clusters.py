@@ -1,5 +1,6 @@
 """``raftctl cluster`` cases that start no raftd: invalid arguments, locks and unrelated processes."""
 
+import errno
 import fcntl
 import json
 import os
@@ -24,6 +25,7 @@ from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
 from tests.raftctl.harness.shell import Raftctl
 from tests.support.old_versions import fingerprint_tree
+from tests.support.read_errors import fail_stat
 
 Start = Callable[..., ProcessIdentity]
 
@@ -314,3 +316,13 @@ def test_a_renamed_host_is_recognized_by_its_machine_id(
     id_file.write_text(new_id)
     assert states(raftctl) == [expected]
     pid_file.unlink()  # lets the fixture delete the cluster
+
+
+@pytest.mark.usefixtures("stopped")
+def test_another_users_cluster_is_ignored(
+    raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.copytree(directory.path, directory.path.with_name("other"))
+    with monkeypatch.context() as fault:
+        fail_stat(fault, "other/cluster.json", errno.EACCES)
+        assert states(raftctl) == ["stopped"]
