@@ -25,24 +25,14 @@ _KEYWORDS = ("!", "if", "then", "elif", "else", "while", "until", "do", "time")
 _DECLARATIONS = ("export", "local", "declare", "typeset", "readonly", "let", "eval")
 _READERS = ("read", "readarray", "mapfile", "getopts")
 _SOURCE = (".", "source")
-_WRAPPERS = (
-    "env",
-    "exec",
-    "nice",
-    "nohup",
-    "time",
-    "timeout",
-    "stdbuf",
-    "taskset",
-    "srun",
-    "mpirun",
-    "mpiexec",
-)
+_WRAPPER = r"""(?x) env | exec | nice | nohup | time | timeout | stdbuf | taskset | srun | mpirun | mpiexec
+    | uv | poetry | pixi | conda | (micro)?mamba | apptainer | singularity"""
 _INTERPRETER = r"python[\d.]*|Rscript|perl|ruby|julia"
 _ASSIGNMENT = r"(\w+)(\[.*\])?\+?="
 
 _FOREIGN_BINDING = r"""(?x)
-      (\b|-v) NAME \s* ( [-+.]?=(?![=~] | \S*\$\{?NAME\b) | \+\+ | \sin\b )  # awk -v f=1, Hydra's f=1, but not f=$f
+      ((?<!-)\b|-v) NAME \s*                                                 # awk -v f=1 and Hydra's f=1,
+        ( [-+.]?=(?![=~] | \S*\$\{?NAME\b) | \+\+ | \sin\b )                 # but not --f=1 or f=$f
     | \b (my|our|for|foreach|as) \s* [([]? (\$\w+,\s*)* \$NAME\b             # Perl, PHP and jq
     | \$NAME (,\s*\$\w+)* \)\s*= | \bsort\s*\{[^}]*\$(?=[ab]\b)NAME\b        # Perl
     | \+\+\$?NAME\b | \$NAME \s* (\|\||//)=                                  # awk and Perl
@@ -198,7 +188,9 @@ def _find_script_candidates(argv: Sequence[str], *, search_path: bool) -> Iterat
             interpreter = name
         elif interpreter:
             yield arg, interpreter
-        elif index == 0 or os.path.basename(argv[0]) in _WRAPPERS:
+        elif index == 0 or re.fullmatch(_WRAPPER, os.path.basename(argv[0])):
+            if arg.endswith(".py"):  # `uv run` needs neither a slash nor a shebang
+                yield arg, "python"
             if "/" in arg:
                 yield arg, ""
             elif search_path and (path := shutil.which(arg)):

@@ -39,6 +39,7 @@ if ((i == 1)); then :; fi
 echo f={f} >$f.txt
 echo read f; find . -type f -name $f
 train --f={f} f=$f
+train --f={f} --out '$f.txt'
 f={f} mv {f} $f.new
 env f={f} mv {f} $f.new
 f=$(basename $f); echo $f
@@ -160,6 +161,9 @@ def scripts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         "bash -eo pipefail job.sh",
         "env A=1 timeout 5 ./job.sh",
         "uv run python3 -u job.py",
+        "uv run job.py",
+        "conda run -n lab ./job.sh",
+        "apptainer exec lab.sif ./job.sh",
         "sh outer.sh",
         "sh -c '. ./job.sh'",
         "sh -c 'cd bin && ./job'",
