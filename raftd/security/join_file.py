@@ -5,7 +5,7 @@
 
     # Member m1 of cluster farm. This file contains secrets.
     # To use it: raftd run --join-file m1.join
-    join_file = 6
+    join_file = 8
     signing_checksum = "..."
     role = "member"
     name = "m1"
@@ -315,7 +315,7 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
     try:
         content = decode(msgspec.json.encode(document), JoinFile)
         _check_fields(content)
-        if checksum not in (None, _checksum(content)):
+        if checksum != _checksum(content):
             raise ValueError("key or certificate checksum mismatch")
         if verify:
             from raftd.security.certificates import check_pem  # slow to import

@@ -46,6 +46,7 @@ from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.sample_archive import BLOB, MANIFEST, STATE, VALID_ARCHIVE, build_archive
 
 MEMBER = join_file.prepare("farm", ["m1:7411"])[0]
+JOIN_TEXT = join_file._encode("m1.join", MEMBER).encode()
 FIRST = b'{"now": 1, "type": "everything"}\n'
 LATER = b'{"now": 2, "type": "state"}\n'
 BRACKETS = b"[" * 100_000
@@ -69,12 +70,6 @@ class Reader:
     read: Callable[[Path], object]
     pack: Callable[[bytes], bytes] = bytes
     in_node: bool = False
-
-
-def join_text(*, checksum: bool = True) -> bytes:
-    """Return the join file of a member. Earlier versions wrote no checksum."""
-    lines = join_file._encode("m1.join", MEMBER).splitlines(keepends=True)
-    return "".join(line for line in lines if checksum or join_file.CHECKSUM_KEY not in line).encode()
 
 
 def node_settings(joined: Path | None = None, file: Path | None = None) -> config.NodeConfig:
@@ -158,10 +153,10 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
     cuts = b'[["n1", "n2"]]'
     return {
         **data_directory_readers(),
-        "join file of a node": Reader("m1.join", join_text(checksum=False), node_settings, in_node=True),
+        "join file of a node": Reader("m1.join", JOIN_TEXT, node_settings, in_node=True),
         "join file of a client": Reader(
             "m1.join",
-            join_text(),
+            JOIN_TEXT,
             lambda path: TlsConfig(find_endpoints(address=f"@{path}").certificates.encode()),
         ),
         "settings of a node": Reader("raftd.toml", toml, lambda path: node_settings(file=path), in_node=True),

@@ -12,7 +12,7 @@ from raftd.base.config import NodeConfig, load
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.errors import ConfigError, UnknownFormat
 from raftd.security.certificates import Signer, create_key, issue, public_key
-from raftd.security.join_file import JoinFile, prepare, read, write
+from raftd.security.join_file import CHECKSUM_KEY, JoinFile, prepare, read, write
 from raftd.security.tls import CertificateSubject
 
 NOW = datetime.now(UTC)
@@ -186,3 +186,8 @@ def test_a_person_cannot_start_a_node(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="is for a user, not for a node: its role is viewer") as caught:
         settings(write_invitation(tmp_path, "viewer", "m1:7411"))
     assert "raftctl --join-file" in caught.value.hint
+
+
+def test_checksum_is_required(file: Path) -> None:
+    text = file.read_text().replace(CHECKSUM_KEY, f"# {CHECKSUM_KEY}")
+    assert "checksum" in config_error(file, text).message.replace(str(file), "")
