@@ -240,7 +240,7 @@ async def test_a_node_that_sends_wrong_bytes_is_replaced_by_another_one(tmp_path
 
 
 async def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:
-    """A node keeps a cached copy in a file, and earlier versions did so with replicas."""
+    """A node keeps a cached copy in a file."""
     cluster = BlobCluster(tmp_path)
     ref = cluster.network.nodes["n2"].disk.put(b"old")
     cluster.directory.set_holders(ref, "n2")

@@ -100,7 +100,7 @@ async def test_the_warning_is_not_lost_with_a_call_that_the_node_gives_back(tmp_
             assert b"old is 2" in end.result
 
 
-async def test_an_import_inside_a_call_is_reported_once_and_hidden_from_old_clients(tmp_path: Path) -> None:
+async def test_an_import_inside_a_call_is_reported_once(tmp_path: Path) -> None:
     install(tmp_path / "site-packages", inner="inner.py")
     runtime = Surroundings(with_node_env=True, main=MAIN_TRACKER.refresh())
     variables = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
