@@ -29,7 +29,7 @@ from raftd.storage.key_files import read_certificate, read_trusted
 from tests.compatibility.generate.cluster_files import write_cluster_files
 from tests.compatibility.releases import Release, release_fixture
 
-release = release_fixture(write_cluster_files, level=pytest.mark.ci)
+release = release_fixture(write_cluster_files, level=pytest.mark.nightly)
 
 
 @pytest.fixture

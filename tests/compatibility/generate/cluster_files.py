@@ -58,4 +58,6 @@ def write_cluster_files(release: Release) -> None:
 
 
 def anonymize(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    return member.replace(uid=0, gid=0, uname="", gname="", deep=False)
+    member.uid = member.gid = 0
+    member.uname = member.gname = ""
+    return member
