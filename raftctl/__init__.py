@@ -20,7 +20,7 @@ __all__ = [
     "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused",
     "PayloadTooLarge", "PeerProgress", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate",
     "RaftdError", "ReadInfo", "Refused", "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable",
-    "ReusedTask", "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError",
+    "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError",
     "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult", "TaskState",
     "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat",
     "UnknownKind", "UnknownName", "Usage", "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass",
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from raftctl.client.models import (
         Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition, Demand,
         Dependency, ExecutingRow, Explanation, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask, Job, JobRow,
-        LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, ReusedTask, Schedule, Selector,
+        LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Schedule, Selector,
         Status, Submission, Task, TaskResult, TaskState, Usage, Value, WaitingClass, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (

@@ -458,13 +458,6 @@ class AsyncClient(Caller, FileTransfers):
         job_id = await selectors.resolve_job(self, job_id, stale=stale)
         return (await self._read_job(job_id, stale=stale))[0]
 
-    async def reused_tasks(self, job_id: m.Selector, *, stale: bool = False) -> dict[str, int | None]:
-        """Map the earlier tasks that a resumed or retried job reuses to their array indexes in that job."""
-        job_id = await selectors.resolve_job(self, job_id, stale=stale)
-        request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_reused=True)
-        response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
-        return {task.task_id: task.index if task.HasField("index") else None for task in response.reused}
-
     async def current_task_ids(self, job_id: m.Selector, *, stale: bool = False) -> tuple[str, ...]:
         """Return a job's task ids in index order, including reused tasks and substituting the newest retries.
 

@@ -23,20 +23,18 @@ from raftctl.client.process.user import current_user
 from raftd.errors import TaskNotFound
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from raftd.scheduler.state.model import (
-    MAX_REUSED,
     ArraySpec,
     Backoff,
     BlobRef,
     FencingToken,
-    ReusedTask,
     Value,
 )
 
 __all__ = [
-    "MAX_REUSED", "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat",
+    "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat",
     "Change", "Condition", "Dependency", "ExecutingRow", "Explanation", "FencingToken", "FreeNodeRow", "Graph",
     "GraphEdge", "GraphTask", "Job", "JobRow", "LogChunk", "NodeRow", "NodeVerdict", "OutputStream", "Purged", "Quorum",
-    "ReadInfo", "ReusedTask", "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value",
+    "ReadInfo", "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value",
     "WatchBatch", "WhoAmI",
 ]  # fmt: skip
 
@@ -448,7 +446,6 @@ class Task(ReadResult):
         replaced_by: the retry that replaces this unsuccessful task.
         paused: whether new attempts are held until `resume`. A paused schedule skips its runs.
         shell: the shell and options that replace ``sh`` in `args`, on nodes that have it.
-        surroundings_digest: for your own named programs, a digest of the working directory and `Submission.env`.
         read: the response's freshness; None inside a `Change`.
     """
 
@@ -498,7 +495,6 @@ class Task(ReadResult):
     stderr: str = ""
     replaced_by: str | None = None
     paused: bool = False
-    surroundings_digest: str = ""
     read: ReadInfo | None = None
     shell: tuple[str, ...] = ()
 

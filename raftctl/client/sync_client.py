@@ -209,7 +209,6 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
     task = _blocking(AsyncClient.task)
     tasks = _blocking_iter(AsyncClient.tasks)
     job = _blocking(AsyncClient.job)
-    reused_tasks = _blocking(AsyncClient.reused_tasks)
     jobs = _blocking_iter(AsyncClient.jobs)
     explain = _blocking(AsyncClient.explain)
     demand = _blocking(AsyncClient.demand)

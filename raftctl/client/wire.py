@@ -45,7 +45,6 @@ _SUBMISSION = ProtoMapper(
         "request_age_ms",
         "program",
         "needs",
-        "surroundings_digest",
         "refuse_other_python",
         *(f"{name}_ms" for name in m.SUBMISSION_DURATIONS),
     ],

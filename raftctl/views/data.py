@@ -82,7 +82,7 @@ def dump_task(task: m.Task) -> Data:
     """Serialize a task and its attempts."""
     result = dump_result(task.result)
     return {
-        **dump_fields(task, waiting_for="after", read="", surroundings_digest="", shell=""),
+        **dump_fields(task, waiting_for="after", read="", shell=""),
         "result": {**result, "tail": True} if result and task.stdout_tail else result,
         "name": task.name or None,
         "values": {value.name or "{}": value.text for value in task.values} or None,

@@ -508,7 +508,6 @@ class Submission(_message.Message):
     REPLACE_FIELD_NUMBER: _builtins.int
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
-    SURROUNDINGS_DIGEST_FIELD_NUMBER: _builtins.int
     REFUSE_OTHER_PYTHON_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """A client-chosen idempotency key, scoped to the name in the caller's token. Resending the same id returns the
@@ -559,10 +558,6 @@ class Submission(_message.Message):
     stdout: _builtins.str
     """Files on the node that receive the complete output. Relative paths are resolved against the task's directory."""
     stderr: _builtins.str
-    surroundings_digest: _builtins.str
-    """Colon-separated digests of the task's directory and user-set variables. Opaque to the cluster; `raftctl run
-    --resume` compares it.
-    """
     refuse_other_python: _builtins.bool
     """For python tasks outside graphs: reject the task if the nodes have only other Python versions, instead of waiting
     for a matching node.
@@ -637,12 +632,11 @@ class Submission(_message.Message):
         replace: _builtins.bool = ...,
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
-        surroundings_digest: _builtins.str = ...,
         refuse_other_python: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "needs", b"needs", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "surroundings_digest", b"surroundings_digest", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -1730,7 +1724,6 @@ class Task(_message.Message):
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
     REPLACED_BY_FIELD_NUMBER: _builtins.int
-    SURROUNDINGS_DIGEST_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     SHELL_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
@@ -1779,8 +1772,6 @@ class Task(_message.Message):
     stderr: _builtins.str
     replaced_by: _builtins.str
     """if it did not succeed: the retry that replaces it"""
-    surroundings_digest: _builtins.str
-    """as in Submission; only for its owner, and not in Watch"""
     paused: _builtins.bool
     """it starts no new attempt; a schedule skips its runs"""
     @_builtins.property
@@ -1879,13 +1870,12 @@ class Task(_message.Message):
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
         replaced_by: _builtins.str = ...,
-        surroundings_digest: _builtins.str = ...,
         paused: _builtins.bool = ...,
         shell: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "surroundings_digest", b"surroundings_digest", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

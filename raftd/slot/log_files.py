@@ -51,7 +51,7 @@ class LogFiles:
 def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
     """Create or truncate an attempt's log files, creating directories as needed.
 
-    On exit, copy any remaining output and sync the files, because ``--resume`` trusts those of a successful task.
+    On exit, copy any remaining output and sync the files, so that a successful task's logs are durable.
 
     Args:
         directory: the program's working directory, or None if it is temporary.

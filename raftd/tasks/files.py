@@ -301,7 +301,7 @@ def pack(
         archive: the file to create.
         root: the directory that entry names are relative to. Its own entry is ``.``.
         directory_times: whether to record directory mtimes. Inputs omit them, since an editor's temporary file would
-            change the digest and make ``--resume`` rerun every task.
+            change the digest and force another upload.
 
     Raises:
         OSError: reading a file or writing the archive failed.
@@ -338,12 +338,7 @@ def unpack(archive: Path, directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
 
 
-def unpack_to(
-    archive: BinaryIO,
-    resolve: Callable[[str], Path | None],
-    title: str,
-    keep: Callable[[Path, str], bool] | None = None,
-) -> None:
+def unpack_to(archive: BinaryIO, resolve: Callable[[str], Path | None], title: str) -> None:
     """Extract an archive, overwriting existing files.
 
     Files and new directories keep their mtimes, and their modes as far as ``replacing`` allows. Each file is written
@@ -353,7 +348,6 @@ def unpack_to(
         resolve: maps an entry name to its destination, or to None to skip it. Directory names end in ``/``, and the
             root's name is empty. It may raise.
         title: the archive's name in error messages.
-        keep: given a destination and the digest of the new contents or link target, returns whether to leave it as is.
 
     Raises:
         OSError: the archive is corrupt or has an entry that ``pack`` would not produce, or a write failed.
@@ -362,7 +356,7 @@ def unpack_to(
 
     remaining_bytes = archive.seek(0, os.SEEK_END)
     archive.seek(0)
-    extractor = _Extractor(resolve, title, keep)
+    extractor = _Extractor(resolve, title)
     try:
         with tarfile.open(fileobj=archive, mode="r:") as tar:
             end = 0
@@ -390,10 +384,8 @@ def unpack_to(
 class _Extractor:
     """Extracts one archive's entries. See ``unpack_to`` for the arguments."""
 
-    def __init__(
-        self, resolve: Callable[[str], Path | None], title: str, keep: Callable[[Path, str], bool] | None
-    ) -> None:
-        self._resolve, self._title, self._keep = resolve, title, keep
+    def __init__(self, resolve: Callable[[str], Path | None], title: str) -> None:
+        self._resolve, self._title = resolve, title
         self._selected: dict[str, bool] = {}  # regular file name -> whether it has a destination
         self._masks: dict[str, int] = {}  # directory name -> mode bits to clear on its entries
         self._links: list[tarfile.TarInfo] = []
@@ -402,9 +394,6 @@ class _Extractor:
     def entry_error(self, member: tarfile.TarInfo) -> OSError:
         """Return the error for an entry that ``pack`` would not produce."""
         return OSError(f"{self._title} has a forbidden entry: {member.name[:80]!r}")
-
-    def _keeps_existing(self, tar: tarfile.TarFile, member: tarfile.TarInfo, path: Path) -> bool:
-        return self._keep is not None and self._keep(path, _entry_digest(tar, member))
 
     def add(self, tar: tarfile.TarFile, member: tarfile.TarInfo) -> None:
         """Extract a file or directory. Symlinks are deferred to ``finish``."""
@@ -422,7 +411,7 @@ class _Extractor:
                 path.mkdir(mode | 0o700, parents=True, exist_ok=True)
                 self._masks[member.name] &= ~_blocked_bits(path.stat().st_mode)
         elif member.isreg() and (source := tar.extractfile(member)):
-            if (path := self._resolve(member.name)) and not self._keeps_existing(tar, member, path):
+            if path := self._resolve(member.name):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 # Task directories do not outlive a reboot, and a download syncs all its files together.
                 with source, replacing(path, mode=mode, modified_ns=_mtime_ns(member), durable=False) as file:
@@ -438,11 +427,7 @@ class _Extractor:
             if target not in self._selected or link.name in self._selected:
                 raise self.entry_error(link)
             # If its target was skipped, the link could point to one of the user's own files.
-            if (
-                self._selected[target]
-                and (path := self._resolve(link.name))
-                and not self._keeps_existing(tar, link, path)
-            ):
+            if self._selected[target] and (path := self._resolve(link.name)):
                 path.unlink(missing_ok=True)
                 path.symlink_to(link.linkname)
                 self._times_ns[path] = _mtime_ns(link)
@@ -454,13 +439,6 @@ def _mtime_ns(member: tarfile.TarInfo) -> int:
     """Return an entry's exact mtime. ``member.mtime`` is a float and loses precision."""
     seconds, _, fraction = member.pax_headers.get("mtime", str(member.mtime)).partition(".")
     return int(f"{seconds}{fraction[:9]:0<9}")
-
-
-def _entry_digest(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
-    from raftd.base.digests import digest_of, digest_of_file  # lazy: slots do not need it
-
-    source = tar.extractfile(member) if member.isreg() else None
-    return digest_of_file(source) if source else digest_of(os.fsencode(member.linkname))
 
 
 # --- on the node ------------------------------------------------------------------------------------------------------

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client.blobs.destination import Destination
 from raftd.base.digests import digest_of
 from raftd.errors import ExitCode
 from raftd.tasks.files import list_files, pack
@@ -91,8 +90,3 @@ def test_download_writes_through_a_named_symlink(shell: Shell, syncs: SyncRecord
     assert shell(*command.split(), "link").code == ExitCode.OK
     assert Path("file").read_bytes() == b"data"
     assert Path("file").absolute() not in syncs.unsynced()
-
-
-def test_empty_download_is_not_mistaken_for_an_edit(tmp_path: Path) -> None:
-    (tmp_path / "file").touch()
-    assert not Destination("t1", tmp_path).keep_if_edited(tmp_path / "file", DIGEST)

@@ -153,25 +153,6 @@ def test_the_sdk_writes_only_what_the_record_announces(cluster: ThreadedCluster,
     assert not files_in(home)
 
 
-def test_resume_writes_only_what_its_own_command_line_names(
-    shell: Shell, cluster: ThreadedCluster, home: Path
-) -> None:
-    Path("Makefile").write_text("mine")
-    Path("theirs.csv").write_text("n,dir\nb,elsewhere\na,elsewhere\n")
-    Path("mine.csv").write_text("n,dir\na,one\nb,two\n")
-    command = ("--name", "train", "--out", "{n}.txt", "train", "{n}")
-    shell("run", "-d", "--each-row", "theirs.csv", "--out", "Makefile", *command)
-    cluster.end("t1", files={"b.txt": b"b", "Makefile": b"theirs"})
-    cluster.end("t2", files={"./": archive("a.txt", "b.txt", {"name": "new", "type": tarfile.DIRTYPE})})
-
-    ran = shell("run", "--resume", "--each-row", "mine.csv", *command)
-    assert (ran.code, "Makefile" in ran.err, "wrote 2 files" in ran.err) == (0, True, True), ran.err
-    assert (Path("Makefile").read_text(), Path("b.txt").read_text()) == ("mine", "b")
-    assert not Path("new").exists()
-    assert shell("run", "--resume", "--each-row", "mine.csv", "--into", "out/{dir}-{}", *command).code == 0
-    assert files_in(Path("out")) == {"one-0/a.txt", "two-1/b.txt"}
-
-
 def test_run_fails_unless_it_gets_exactly_what_it_has_named(
     shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:

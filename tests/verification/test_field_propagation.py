@@ -65,7 +65,6 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
         "payload delay_ms complete_output": f"log digest {STORAGE_STEPS} packed",
         "schedule_id scheduled_date_ms paused": f"log {STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "surroundings_digest": f"log {STORAGE_STEPS} packed api sdk",
         "program payload_ref received": f"log {STORAGE_STEPS} packed",
     },
     Task: {

@@ -14,8 +14,7 @@ from raftctl.base.identifiers import parse_id
 from raftctl.client.errors import PathRefused
 from raftctl.client.models import Submission, Task, Value
 from raftctl.client.placeholders import fill, from_utf8, placeholder_regex, placeholders
-from raftd.base.digests import digest_of, digest_of_file
-from raftd.base.paths import is_file, is_symlink
+from raftd.base.paths import is_symlink
 from raftd.tasks.files import TASK_DIR, is_output
 
 
@@ -32,8 +31,6 @@ class Destination:
         directory: the target directory, subject to validation by `resolve_path`.
         skipped: the names that matched none of `outputs`.
         missing: the patterns that have not matched any name.
-        preserve_edits: whether to keep local files that differ from the task's.
-        kept: the local files preserved that way.
         defer_sync: whether the caller syncs `written_dirs`, so that many downloads can share one sync.
         written_dirs: the directories that the download wrote to.
     """
@@ -51,8 +48,6 @@ class Destination:
         self.directory = root / subdir
         self.skipped: set[str] = set()
         self.missing = list(outputs or ())
-        self.preserve_edits = False
-        self.kept: list[Path] = []
         self.defer_sync = False
         self.written_dirs: set[Path] = set()
 
@@ -111,21 +106,6 @@ class Destination:
                 )
         self.missing = [pattern for pattern in self.missing if not is_output(name, [pattern])]
         return self._root / relative
-
-    def keep_if_edited(self, path: Path, digest: str) -> bool:
-        """Return whether a local file or symlink exists with a different digest, and if so add it to `kept`."""
-        if is_symlink(path):
-            local_digest = digest_of(os.readlink(bytes(path)))
-        elif is_file(path):
-            with path.open("rb") as file:
-                local_digest = digest_of_file(file)
-            if local_digest == digest_of(b""):  # left by a power failure during an earlier download
-                return False
-        else:
-            return False
-        if local_digest != digest:
-            self.kept.append(path)
-        return local_digest != digest
 
 
 def _is_unsafe_path(text: str) -> bool:

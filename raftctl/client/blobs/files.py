@@ -159,26 +159,18 @@ class FileTransfers(BlobStore, ABC):
             return path
 
         targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
-        keep = destination.keep_if_edited if destination.preserve_edits else None
         # Extract archives first, so that they cannot overwrite a file whose digest is in the task record.
         for name in sorted(targets, key=lambda name: not name.endswith("/")):
             with task_error_context(task.task_id):
-                await self._download(task, name, targets[name], prepare, keep)
+                await self._download(task, name, targets[name], prepare)
         if not destination.defer_sync:
             await asyncio.to_thread(sync_file_systems, destination.written_dirs)
         return list(targets.values())
 
     async def _download(
-        self,
-        task: Task,
-        name: str,
-        target: Path,
-        prepare: Callable[[str], Path | None],
-        keep: Callable[[Path, str], bool] | None,
+        self, task: Task, name: str, target: Path, prepare: Callable[[str], Path | None]
     ) -> None:
         ref = task.output_files[name]
-        if keep and not name.endswith("/") and await asyncio.to_thread(keep, target, ref.digest):
-            return
         await self.blob_stat(ref.digest)  # for its error, which explains why a blob is missing
         await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
         if not name.endswith("/"):
@@ -191,7 +183,7 @@ class FileTransfers(BlobStore, ABC):
                 await self._receive(ref, archive)
                 archive.flush()
             prefix, label = name.removeprefix(TASK_DIR), f"directory {name!r} of {task.task_id}"
-            await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label, keep)
+            await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label)
 
 
 @contextmanager

@@ -70,7 +70,6 @@ class PackedEnv(Record):
         blobs: the blob contents by digest, which must be uploaded before submitting.
         program: the program id; empty for this process's own.
         by_name: whether interpreters import the main file, so that its definitions can be pickled by reference.
-        directory: the working directory, if one is sent.
     """
 
     env: Mapping[str, str] = field(default_factory=dict)
@@ -78,7 +77,6 @@ class PackedEnv(Record):
     blobs: Mapping[str, bytes] = field(default_factory=dict)
     program: str = ""
     by_name: bool = False
-    directory: str = ""
 
     def add_to(self, message: pb.Submission) -> None:
         """Add the variables, files and program id to a submission message."""
@@ -172,15 +170,6 @@ def _needs_private_directory(submission: Submission) -> bool:
     files = submission.files
     stages_inputs = submission.kind == "shell" and bool(input_files(files) or submission.inputs)
     return stages_inputs or bool(submission.outputs) or PROJECT in files
-
-
-def runtime_env_digest(submission: Submission, directory: str) -> str:
-    """Compute `Task.surroundings_digest` for a submission with this working directory."""
-    directory = "" if _needs_private_directory(submission) else directory and os.path.realpath(directory)
-    # The shell is inherited, so it is not part of the digest.
-    env = sorted(item for item in submission.env.items() if item[0] != SHELL_VARIABLE)
-    salt = submission.name
-    return ":".join(digest_of(ascii((salt, item)).encode())[:16] if item else "" for item in (directory, env))
 
 
 def _inherited_variables(inherit: Sequence[str], *, inherit_all: bool) -> dict[bytes, bytes]:
@@ -299,8 +288,6 @@ class RuntimeEnv:
             blobs.update(packed.blobs)
             for position, env in members.items():
                 packed.add_to(messages[position])
-                if common.kind == "shell" and (submission := submissions[position]).name:
-                    messages[position].surroundings_digest = runtime_env_digest(submission, packed.directory)
                 shell = os.path.basename(submissions[position].env.get(SHELL_VARIABLE, "")) if env else ""
                 if shell in USER_SHELLS and common.kind == "shell":
                     messages[position].program += f":{shell}"  # see `SHELL_VARIABLE`
@@ -317,12 +304,6 @@ class RuntimeEnv:
         """
         spec = self._get_variant(_extract_options(submission)).capture()
         return "" if _needs_private_directory(submission) else spec.cwd
-
-    def shared_root(self, directory: str) -> str:
-        """Return the root of the tree that this process shares with a task in `directory`; empty if there is none."""
-        if self.is_local:
-            return "/"
-        return directory if directory and is_network_device(os.stat(directory).st_dev) else ""
 
     def _get_variant(self, options: _Options) -> RuntimeEnv:
         variant = self._variants.get(options)
@@ -407,7 +388,7 @@ class RuntimeEnv:
         if modules:
             files[f"blob:{spec.modules}"] = spec.modules
             blobs[spec.modules] = modules
-        return PackedEnv({**names, SURROUNDINGS_VARIABLE: key}, files, blobs, directory=spec.cwd)
+        return PackedEnv({**names, SURROUNDINGS_VARIABLE: key}, files, blobs)
 
     def capture(self) -> Surroundings:
         """Capture the working directory and environment variables, without modules."""

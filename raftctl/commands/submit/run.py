@@ -3,7 +3,6 @@
 import os
 import shlex
 import sys
-from collections.abc import Iterable
 from typing import Annotated, Any
 
 import typer
@@ -20,7 +19,6 @@ from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill
 from raftctl.client.wire import validate_submission
 from raftctl.commands.submit.common_mistakes import warn_detached, warn_interactive, warn_literal_placeholder
-from raftctl.commands.submit.resume import fetch_history, format_plan, plan_resume, resume
 from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.send import submit_and_wait, submit_detached
 from raftctl.commands.submit.shell_values import build_shell_argv, format_shell_line
@@ -48,15 +46,6 @@ Args = Annotated[
 ]
 Into = Annotated[str, path_option("--into", "DIR", "Download --out files to DIR (default: .).")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the commands without submitting them.")]
-Resume = Annotated[
-    bool,
-    typer.Option(
-        "--resume",
-        help="Skip tasks that succeeded or are queued or running with the same --name, command, directory, "
-        "--env, --in, --stdout and --stderr. Other files, stdin, --after and resources are not compared. Finished "
-        "tasks are evicted after tasks_kept_ms.",
-    ),
-]
 KeepOrder = Annotated[bool, typer.Option("--keep-order", "-k", help="Print task output in input order.")]
 Tag = Annotated[bool, typer.Option("--tag", help="Prefix each output line with the task's values.")]
 Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
@@ -95,7 +84,6 @@ async def run(
     *,
     detach: Detach = False,
     into: Into = "",
-    resumes: Resume = False,
     dry_run: DryRun = False,
     keep_order: KeepOrder = False,
     tag: Tag = False,
@@ -121,8 +109,6 @@ async def run(
         raise UsageError("-d cannot be used with --wait or --follow", "omit -d to wait for the program")
     if not program:
         raise UsageError("missing argument PROGRAM", "raftctl run python train.py")
-    if resumes and (not task_options.name or task_options.request_id or task_options.cron):
-        raise UsageError("--resume requires --name, without --request-id or --cron", "--resume --name sweep")
     if into and (detach or not task_options.outputs):
         raise UsageError(
             "--into requires --out and cannot be used with -d",
@@ -134,7 +120,7 @@ async def run(
     stdin_is_free = task_options.stdin is None and "-" not in task_options.value_files
     takes_stdin = stdin_is_free and not dry_run and not sys.stdin.isatty()
     stdin = "-" if takes_stdin else task_options.stdin
-    task_options = replace(task_options, stdin=stdin, into=into, upload_files=resumes or not dry_run)
+    task_options = replace(task_options, stdin=stdin, into=into, upload_files=not dry_run)
     submission = await _build_program_submission(options, client, task_options, program, args or [])
     if (keep_order or tag) and (detach or submission.array is None):
         raise UsageError(
@@ -143,16 +129,9 @@ async def run(
         )
     downloader = None if detach else Downloader(options, client, into, submission)
     printer = ArrayPrinter(options, client, downloader, keep_order=keep_order, tag=tag)
-    line = program if looks_unsplit(program) else ""
-    if resumes and dry_run:
-        plan = plan_resume(submission, line, await fetch_history(client, submission))
-        notify(options, format_plan(plan))
-        _print_commands(options, submission, line, plan.missing)
-    elif resumes:
-        await resume(options, client, submission, line, printer)
-    elif dry_run:
+    if dry_run:
         validate_submission(submission)
-        _print_commands(options, submission, line, submission.array.indexes if submission.array else [None])
+        _print_commands(options, submission, program if looks_unsplit(program) else "")
     else:
         await _run(submission, printer, stdin, takes_stdin=takes_stdin)
 
@@ -179,12 +158,10 @@ async def _run(
         raise typer.Exit(await AttachedProgram(options, client).run(submission, printer.downloader))
 
 
-def _print_commands(
-    options: GlobalOptions, submission: Submission, line: str, indexes: Iterable[int | None]
-) -> None:
+def _print_commands(options: GlobalOptions, submission: Submission, line: str) -> None:
     """Print the command line for each array index. `line` is the user's quoted shell command, if any."""
     lines = []
-    for index in indexes:
+    for index in submission.array.indexes if submission.array else [None]:
         values = submission.array.values_at(index or 0) if submission.array else ()
         argv = (fill(arg, index, values) for arg in submission.args)
         command = format_shell_line(line, index, values) if line else shlex.join(argv)

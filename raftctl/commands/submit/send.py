@@ -24,9 +24,6 @@ from raftd.errors import ExitCode
 Workload = Submission | Graph | list[Submission]
 """Everything that one command submits. A list comes from ``--file`` and may be partially accepted."""
 
-RESUME_ID_PREFIX = "resume-"
-"""Marks request ids derived by ``--resume``. Such commands are rerun without ``--request-id``."""
-
 
 async def submit_detached(
     options: GlobalOptions, client: AsyncClient, workload: Workload, request_id: str = ""
@@ -121,8 +118,7 @@ async def send(
     """
     submissions = workload if isinstance(workload, list) else [workload]
     request_id = request_id or submissions[0].request_id
-    is_resume = request_id.startswith(RESUME_ID_PREFIX)
-    hint = "run it again" if is_resume else f"run it again with --request-id {request_id}"
+    hint = f"run it again with --request-id {request_id}"
     is_batch = isinstance(workload, list)
     replies: list[Accepted | Exception] = []
 
@@ -153,9 +149,9 @@ async def send(
     finally:  # print before the next await, or Ctrl-C could lose the ids
         accepted = [reply for reply in replies if isinstance(reply, Accepted)]
         if isinstance(workload, list) and (show_ids or len(accepted) < len(workload)):
-            print_ids(options, accepted, as_list=True)
+            _print_ids(options, accepted, as_list=True)
         elif accepted and show_ids:
-            print_ids(options, accepted, as_list=False)
+            _print_ids(options, accepted, as_list=False)
     if rejections := [reply for reply in replies if isinstance(reply, Exception)]:
         raise _rejection_error(options, workload, rejections)
     return accepted
@@ -172,7 +168,7 @@ def _rejection_error(options: GlobalOptions, workload: Workload, rejections: lis
     return first
 
 
-def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool) -> None:
+def _print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool) -> None:
     """Print the assigned ids. With `as_list`, JSON output is a list even for a single submission."""
     ids = _accepted_ids(accepted)
     values = [views.data.dump_accepted(reply) for reply in accepted] if options.for_scripts else [None]

@@ -55,7 +55,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
         UsageError: the shell could execute a value, or a value needs quoting inside unsupported syntax.
     """
     if array is None:
-        return _build_argv(line, array, {})
+        return "sh", "-c", line
     expansions = _collect_values(line, array)
     if expansions and (syntax := _EVAL_SYNTAX.search(placeholder_regex(tuple(expansions)).sub("$?", line))):
         for placeholder, values in expansions.items():
@@ -70,7 +70,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
         for placeholder, variable in _assign_variables(line, array).items()
         if _needs_variable(line, placeholder, expansions[placeholder])
     }
-    argv = _build_argv(line, array, variables)
+    argv = _build_argv(NOUNSET_PREFIX + line, variables)
     # The node expands all remaining placeholders, and a crafted column name could match a variable reference.
     inlined = expansions.keys() - variables.keys()
     if collisions := find_placeholders(argv[-1:], array.names).keys() - inlined:
@@ -100,28 +100,13 @@ def _needs_variable(line: str, placeholder: str, values: Sequence[str]) -> bool:
     return any(shlex.quote(value) != value or value[0] == "=" or value in delimiters for value in values)
 
 
-def build_comparable_argv(line: str, array: ArrayRange | None, prior_argv: Sequence[str]) -> tuple[str, ...]:
-    """Like `build_shell_argv`, but use the same variables as a prior task, so that the two can be compared.
-
-    Adding one value with a space changes the argv of every task in the array, but not its behaviour.
-    """
-    assigned = {arg.partition("=")[0] for arg in prior_argv}
-    try:
-        variables = {key: name for key, name in _assign_variables(line, array).items() if name in assigned}
-        return _build_argv(line, array, variables)
-    except UsageError:  # the prior task must have had a different command line
-        return _build_argv(line, array, {})
-
-
-def _assign_variables(line: str, array: ArrayRange | None) -> dict[str, str]:
+def _assign_variables(line: str, array: ArrayRange) -> dict[str, str]:
     """Map each placeholder in the line to an environment variable name."""
-    placeholders = find_placeholders([line], array.names if array is not None else ())
+    placeholders = find_placeholders([line], array.names)
     return {placeholder: f"RAFTCTL_VALUE_{index}" for index, placeholder in enumerate(placeholders, 1)}
 
 
-def _build_argv(line: str, array: ArrayRange | None, variables: Mapping[str, str]) -> tuple[str, ...]:
-    if array is not None:
-        line = NOUNSET_PREFIX + line
+def _build_argv(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
     if not variables:
         return "sh", "-c", line
     assignments = [f"{variable}={placeholder}" for placeholder, variable in variables.items()]

@@ -14,7 +14,7 @@ from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
 
 _MAX_COUNT = (1 << 32) - 1
-# --dry-run, --resume and --in use memory per task before the cluster can reject the array.
+# --dry-run and --in use memory per task before the cluster can reject the array.
 _MAX_TASKS = 10_000_000
 
 

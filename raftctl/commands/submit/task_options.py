@@ -19,7 +19,7 @@ _Command = Callable[..., Coroutine[Any, Any, None]]
 _HELP_GROUPS = {
     "Arguments": "program kind args",
     "Common options": "--detach --wait --follow --name --retries --dry-run",
-    "Job arrays": "--each --each-row --each-line --null --array --file --max-running --max-failures --resume "
+    "Job arrays": "--each --each-row --each-line --null --array --file --max-running --max-failures "
     "--literal-braces",
     "Files and output": "--in --out --into --stdin --stdout --stderr --keep-order --tag",
     "Resources": "--cpus --mem --gpus --require --limit",

@@ -6,7 +6,6 @@ import tempfile
 from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import partial
 
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
@@ -30,8 +29,6 @@ class ArrayPrinter:
     Attributes:
         keep_order: print in index order instead of completion order.
         tag: prefix each line with the task's values, or else its index.
-        reused_ids: unfinished tasks of earlier submissions to print too, for ``--resume``.
-        indexes: array indexes by task id, if the ids are not in index order.
     """
 
     options: GlobalOptions
@@ -39,22 +36,20 @@ class ArrayPrinter:
     downloader: Downloader | None = None
     keep_order: bool = False
     tag: bool = False
-    reused_ids: Sequence[str] = ()
-    indexes: dict[str, int | None] = field(default_factory=dict)
     _incomplete_ids: list[str] = field(default_factory=list)
     _reasons: Counter[tuple[TaskState, str]] = field(default_factory=Counter)
 
-    async def run(self, task_ids: Sequence[str], job_id: str = "") -> list[Task]:
-        """Print tasks as they finish, and return them. `job_id` is the job that contains all `task_ids`, if any."""
+    async def run(self, task_ids: Sequence[str], job_id: str) -> list[Task]:
+        """Print a job's tasks as they finish, and return them."""
         finished = asyncio.Queue[Task | None]()
-        order = sorted([*task_ids, *self.reused_ids], key=lambda task_id: self.indexes.get(task_id) or 0)
+        order = deque(task_ids if self.keep_order else ())
         with tempfile.TemporaryFile() as file:
             async with task_group() as group:
                 spool = Spool(self.client, file, group)
-                group.create_task(self._print_all(spool, finished, deque(order if self.keep_order else ())))
-                wait = partial(self.client.wait, on_update=spool.update, on_ended=finished.put_nowait)
-                reused = group.create_task(wait(self.reused_ids))
-                tasks = await wait(task_ids, job_id=job_id) + await reused
+                group.create_task(self._print_all(spool, finished, order))
+                tasks = await self.client.wait(
+                    task_ids, job_id=job_id, on_update=spool.update, on_ended=finished.put_nowait
+                )
                 finished.put_nowait(None)
         return tasks
 

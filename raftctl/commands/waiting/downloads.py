@@ -4,11 +4,8 @@ import asyncio
 import os
 import shlex
 from collections import Counter
-from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-
-from msgspec.structs import replace
 
 from raftctl import views
 from raftctl.base.text import pluralize, sanitize
@@ -28,10 +25,6 @@ class Downloader:
     Args:
         into: the target directory. ``{}`` expands to the task's array index or value, or else to its id.
         submission: this command's submission, if any. Only its output patterns and array values are then used.
-
-    Attributes:
-        reused_indexes: the array index in `submission` for each reused task id.
-        succeeded_ids: the reused tasks that had already succeeded. The user may have edited their files since.
     """
 
     def __init__(
@@ -43,20 +36,16 @@ class Downloader:
         self._submission = submission
         array = submission.array if submission and into else None
         self._indexes = frozenset(array.indexes if array else [None])
-        self.reused_indexes: Mapping[str, int | None] = {}
-        self.succeeded_ids: set[str] = set()
-        self._edited_paths: set[Path] = set()
         self._writers: dict[Path, str] = {}
         self._written_dirs: set[Path] = set()
         self._saved_tasks: list[Task] = []
-        self._skip_notes: list[str] = []
         self._failures: list[CliError] = []
         self._deleted_files_task_id = ""
 
     def _resolve_destination(self, task: Task) -> Destination:
         if self._submission is None:
             return Destination.from_record(self._into, task)
-        index = self.reused_indexes.get(task.task_id, task.array_index)
+        index = task.array_index
         if index not in self._indexes:
             raise CliError(f"{task.task_id} has index {index}, which this command did not submit")
         return Destination.from_submission(self._into, self._submission, index, task.task_id)
@@ -81,27 +70,14 @@ class Downloader:
         """Download a successful task's files and return their paths. They are not durable until `sync`."""
         destination = self._resolve_destination(task)
         claim = partial(self._claim_path, task, destination.directory)
-        destination.preserve_edits = task.task_id in self.succeeded_ids
         destination.defer_sync = True
         paths = await self._client.download_files(task, destination, check=claim)
         self._written_dirs |= destination.written_dirs
-        self._edited_paths.update(destination.kept)
-        for path in destination.kept:
-            text = f"kept {sanitize(str(path))}, which differs from the result of {task.task_id}"
-            output.notify(self._options, f"note: {text}; to replace it, delete it and rerun the command")
         if skipped := destination.skipped:
-            text = f"{task.task_id} returned {sanitize(min(skipped))}, which matches no --out"
-            if task.task_id not in self.reused_indexes:
-                raise CliError(text)
-            self._skip_notes.append(text)  # the earlier command may have had an additional --out
+            raise CliError(f"{task.task_id} returned {sanitize(min(skipped))}, which matches no --out")
         if destination.missing:
             raise CliError(f"{task.task_id} returned nothing for --out {sanitize(destination.missing[0])}")
-        files = {
-            name: ref
-            for name, ref in task.output_files.items()
-            if name not in skipped and destination.directory / name not in self._edited_paths
-        }
-        self._saved_tasks.append(replace(task, output_files=files))
+        self._saved_tasks.append(task)
         return paths
 
     async def fetch(self, task: Task) -> None:
@@ -146,9 +122,6 @@ class Downloader:
         if task_id := self._deleted_files_task_id:
             text = f"the new files of {task_id} were deleted with its temporary directory"
             output.notify(self._options, f"note: {text}; to keep them, rerun it with --out NAME")
-        if self._skip_notes:
-            tasks = pluralize(len(self._skip_notes), "earlier task")
-            output.notify(self._options, f"note: some files of {tasks} were skipped: {self._skip_notes[0]}")
         if self._failures:
             first, tasks = self._failures[0], pluralize(len(self._failures), "task")
             raise CliError(f"files of {tasks} were not written: {first.message}", first.hint)
@@ -157,7 +130,6 @@ class Downloader:
         """Describe how many files were written, and where."""
         location = "this directory" if self._into == os.curdir else sanitize(self._into)
         # Count paths rather than blobs, because an archive holds many files.
-        counts = Counter(task_id for path, task_id in self._writers.items() if path not in self._edited_paths)
+        counts = Counter(self._writers.values())
         count = sum(counts[task.task_id] for task in self._saved_tasks)
-        saved = [] if self._edited_paths and not count else self._saved_tasks
-        return f"wrote {views.tasks.summarize_files(saved, count)} to {location}"
+        return f"wrote {views.tasks.summarize_files(self._saved_tasks, count)} to {location}"

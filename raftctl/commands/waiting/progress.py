@@ -47,7 +47,7 @@ async def show_progress(
     """Display the progress line, below any `header`, during the block. The caller keeps `finished` up to date."""
     with output.live_line(options) as show:
         if show is None:
-            async with background_task(watch_for_pause(options, client, ids, finished)):
+            async with background_task(_watch_for_pause(options, client, ids, finished)):
                 yield
             return
         is_single = len(ids) == 1 and not is_job(ids[0])
@@ -56,7 +56,7 @@ async def show_progress(
             yield
 
 
-async def watch_for_pause(
+async def _watch_for_pause(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> None:
     """Warn once if the work is paused, since the command would otherwise appear to hang."""

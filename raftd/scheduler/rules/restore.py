@@ -93,9 +93,6 @@ def redact_environments(frozen: FrozenState) -> FrozenState:
         files = dict(spec.files)
         digests.add(files.pop(SURROUNDINGS, None))
         env = dict.fromkeys(dict(spec.env), "") | {SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}
-        directory, _, variables = spec.surroundings_digest.partition(":")
-        if variables:  # the digest would allow offline password guessing
-            spec = replace(spec, surroundings_digest=f"{directory}:{NOT_IN_BACKUP}")
         return replace(spec, env=tuple(sorted(env.items())), files=tuple(files.items()))
 
     redacted = _map_specs(frozen, redact)

@@ -41,7 +41,7 @@ CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL|FD) :_?MAGIC :MARK :(ALL|SOME)_CALLS_FAILED :DISK_ERROR
     :ALL_UNHEALTHY :PACKED_BLOB_BYTES :DUMP_SIGNAL debugging:HEADER locations:([A-Z_]+|encode_item)
     :SCENE_PIN :UNWRAPPED client.map_input:_SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
-    render.image:HEADER render.scenes:ROOT_NAME submit.send:RESUME_ID_PREFIX dashboard.attempts:COLUMNS
+    render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS
     discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
     backup.archive:(ABOUT|BLOBS|CHECKSUM|MISSING|ONE_MACHINE|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:HANDLER_FAILED

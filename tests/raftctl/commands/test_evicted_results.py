@@ -25,7 +25,7 @@ def job(shell: Shell, cluster: ThreadedCluster) -> None:
         cluster.end(task_id, files={f"{task_id}.txt": b""})
 
 
-@pytest.mark.parametrize("command", ["submit noop", "run -d -q", "run -d --name sweep --resume"])
+@pytest.mark.parametrize("command", ["submit noop", "run -d -q"])
 @pytest.mark.parametrize("count", [2, 3])
 def test_a_detached_job_above_the_count_limit_gets_a_warning(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, command: str, count: int

@@ -121,16 +121,13 @@ async def test_a_check_waits_for_a_short_repair(
 
 
 @pytest.mark.parametrize("is_file", [False, True])
-def test_a_task_with_a_lost_result_runs_again(shell: Shell, cluster: ThreadedCluster, is_file: bool) -> None:
-    words = ("run", "-d", "--resume", "--name", "work", "--out", "out", "true")
-    shell(*words)
+def test_lost_result_is_reported_until_purged(shell: Shell, cluster: ThreadedCluster, is_file: bool) -> None:
+    shell("run", "-d", "--out", "out", "true")
     cluster.end("t1", blob=None if is_file else DATA, files={"out": DATA if is_file else b"intact"})
-    assert "1 done" in shell(*words).err
     lose_blob(cluster)
     refused = shell("run", "-d", "--in", "t1:out", "true") if is_file else shell("result", "t1")
     assert "is lost" in refused.err
     assert "raftctl blob put" in refused.err
-    assert "0 done, 1 to run" in shell(*words).err
     shell("task", "purge", "t1")
     shell("blob", "remove", DIGEST)
     assert shell("doctor").code == 0

@@ -133,7 +133,7 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
 
     async def spec_with(secret: str) -> TaskSpec:
         if form == "record":
-            return TaskSpec("noop", env=(("PASSWORD", secret),), surroundings_digest=f"here:{secret}")
+            return TaskSpec("noop", env=(("PASSWORD", secret),))
         files = ((SURROUNDINGS, await source.store(secret.encode(), ("n1",))),)
         return TaskSpec("noop", env=((SURROUNDINGS_VARIABLE, f"key-of-{secret}"),), files=files)
 

@@ -323,11 +323,3 @@ async def test_a_submission_that_waits_does_not_outlive_its_invitation(cluster: 
             withdrawn.set()
             assert await error_code(submitting) == "unauthenticated"
         assert not cluster.tasks
-
-
-async def test_only_the_owner_sees_the_digest_of_the_environment(cluster: ThreadedCluster) -> None:
-    async with connections_to(cluster) as connect:
-        await submit(connect("anna"), surroundings_digest=SECRET)
-        for who in ROLES:
-            listed = await connect(who).List(pb.ListRequest())
-            assert (SECRET in str(listed)) == (who == "anna")

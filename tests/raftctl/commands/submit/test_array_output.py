@@ -237,18 +237,6 @@ def test_short_silent_tasks_cost_no_output_rpcs(
     assert shell("run", "-d", *args, "different").code != 0
 
 
-def test_keep_order_merges_resumed_and_new_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("run", "-d", "--name", "x", "--each", "v=b", "echo", "{v}")
-    running = start_command(
-        shell, cluster, "run", "-k", "--resume", "--name", "x", "--each", "v=a,b,c", "echo", "{v}"
-    )
-    for task_id, stdout in (("t3", b"c"), ("t1", b"b"), ("t2", b"a")):
-        cluster.write(task_id, stdout)
-        cluster.end(task_id)
-    ran = running.result()
-    assert (ran.code, ran.out) == (0, "abc")
-
-
 @pytest.mark.parametrize("args", ["-k true", "--tag -d --array 1-2 echo {}"])
 def test_output_options_require_a_foreground_array(shell: Shell, cluster: ThreadedCluster, args: str) -> None:
     assert "requires a job array" in shell("run", *args.split()).err

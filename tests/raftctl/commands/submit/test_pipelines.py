@@ -1,4 +1,4 @@
-"""Pipeline options of ``run``: CSV input, output file downloads, output redirection and ``--resume``."""
+"""Pipeline options of ``run``: CSV input, output file downloads and output redirection."""
 
 from __future__ import annotations
 
@@ -13,9 +13,6 @@ import pytest
 
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import ArrayRange, Submission
-from raftctl.commands.submit.resume import resume
-from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.downloads import Downloader
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -185,7 +182,6 @@ def test_bad_input_is_refused_with_its_line_or_name(
         ("", ("--out", "x", "--into", "t.csv/below", "true"), "t.csv"),
         ("", ("--stdout", "log", "--cwd", "private", "true"), "--cwd"),
         ("", ("--stderr", "log", "--cwd", ".", "--array", "1-2", "true"), "several tasks"),
-        ("", ("--resume", "true"), "--name"),
         ("1,x\n2,y\n", ("--each-row", "t.csv", "echo", "{1}"), "line 1"),
         ("a,b\n1,2\n", ("--out", "x", "--into", "{c}", *rows), "{c}"),
         ("a,b\n1,2\nt.csv,3\n", ("--out", "x", "--into", "{a}/below", *rows), "t.csv"),
@@ -224,52 +220,6 @@ def test_run_does_not_print_what_goes_to_a_file(shell: Shell, cluster: ThreadedC
         assert played.result() == file
         assert (ran.code, ran.out, ran.err) == (0, "", "err\n")
         assert shell("logs", task_id).out == "out\n"
-
-
-def test_resume_submits_only_what_is_missing_and_fetches_all_files(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
-    Path("data").write_text("old")
-    options = ("--name", "sweep", "--in", "data", "--out", "{x}.txt")
-    shell("run", "-d", *options, "--each", "x=a,b,c", "work >{x}.txt")
-    cluster.end("t1", files={"a.txt": b""})
-    cluster.end("t2", pb.TASK_STATE_FAILED)
-
-    # The new value changes the indexes of the others, and its blank changes the arguments of all tasks.
-    words = ("--resume", *options, "--each", "x=n w,a,b,c", "work >{x}.txt")
-    assert shell("run", "--dry-run", *words).out == "work >'n w'.txt\nwork >b.txt\n"
-    running = BackgroundCommand(shell, "run", *words)
-    cluster.end("t4", files={"n w.txt": b""})
-    cluster.end("t5", files={"b.txt": b""})
-    cluster.end("t3", files={"c.txt": b""})
-    ran = running.result()
-    assert (ran.code, ran.err.splitlines()[0]) == (0, "1 done, 1 in progress, 2 to run")
-    assert sorted(path.stem for path in Path().glob("*.txt")) == ["a", "b", "c", "n w"]
-    assert [task.array_index for task in cluster.tasks.values()] == [0, 1, 2, 0, 2]
-    assert shell("run", *words).err.startswith("4 done, 0 to run\n")
-
-    assert "different command line" in shell("run", "--dry-run", *words[:-1], "other >{x}.txt").err
-    Path("data").write_text("new")
-    assert "data differs" in shell("run", "--dry-run", *words).err
-
-
-def test_resume_runs_again_what_was_purged(shell: Shell, cluster: ThreadedCluster) -> None:
-    for task_id in ("t1", "t2"):
-        assert shell("run", "-d", "-q", "--resume", "--name", "one", "true").out == f"{task_id}\n"
-        cluster.end(task_id)
-        assert shell("task", "purge", task_id).code == 0
-
-
-@pytest.mark.parametrize("other", ["ab", "bc"])
-async def test_two_resumes_at_once_submit_each_value_once(cluster: ThreadedCluster, other: str) -> None:
-    async def one(values: str) -> None:
-        submission = Submission("shell", ("{}",), name="sweep", array=ArrayRange.each(list(values)))
-        async with AsyncClient(cluster.endpoints) as client:
-            options = GlobalOptions(quiet=True)
-            await resume(options, client, submission, "", ArrayPrinter(options, client))
-
-    await asyncio.gather(one("ab"), one(other))
-    assert sorted(commands(cluster)) == sorted({*"ab", *other})
 
 
 def test_rows_that_overwrite_one_file_get_a_note(shell: Shell) -> None:

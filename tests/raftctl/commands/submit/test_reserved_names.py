@@ -17,7 +17,7 @@ from tests.support.waiting import wait_until
 
 @pytest.mark.parametrize("name", ["1", "t3", "j2", "1-5", "2024-01", "last", "all", "1,t2", "9" * 20])
 def test_selectors_are_rejected(shell: Shell, cluster: ThreadedCluster, tmp_path: Path, name: str) -> None:
-    for options in ([], ["--dry-run"], ["--resume"], ["--array", "1-2"], ["--cron", "0 0 * * *"]):
+    for options in ([], ["--dry-run"], ["--array", "1-2"], ["--cron", "0 0 * * *"]):
         assert (
             shell("run", "-d", "--stdin=/dev/null", "--name", name, *options, "true").code == ExitCode.USAGE
         )

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.models import ArrayRange
-from raftctl.commands.submit.shell_values import build_comparable_argv, build_shell_argv
+from raftctl.commands.submit.shell_values import build_shell_argv
 from raftctl.errors import UsageError
 from raftd.scheduler.state.model import Value
 from raftd.scheduler.state.placeholders import fill
@@ -150,15 +150,6 @@ def test_a_harmless_value_does_not_join_the_syntax_beside_it() -> None:
 
 def test_a_number_sign_in_an_expansion_begins_no_comment() -> None:
     assert run_in_shell("sh", "x='a #b'; echo ${x%% #*} '{}'", "b  c") == "a b  c\n"
-
-
-def test_an_earlier_task_with_variables_does_not_make_resume_refuse_a_command_line() -> None:
-    earlier = build_shell_argv("cat {}", ArrayRange.each(["a b"]))
-    assert build_comparable_argv("echo `cat {}`", ArrayRange.each(["a"]), earlier) == (
-        "sh",
-        "-c",
-        "set -u; echo `cat {}`",
-    )
 
 
 @pytest.mark.parametrize(

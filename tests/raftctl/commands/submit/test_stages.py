@@ -10,12 +10,9 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.commands import Cancel
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
-from tests.raftctl.harness.slots import FakeSlotPool
+from tests.raftctl.harness.shell import Shell
 from tests.support.doc_examples import Command, File, recipe
-from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -83,76 +80,3 @@ def test_last_includes_what_a_retry_has_brought_back(shell: Shell, cluster: Thre
     cluster.end("t3")
     cluster.end("t4", pb.TASK_STATE_FAILED)
     assert shell("wait", "last").code == ExitCode.TASK_FAILED
-
-
-def test_a_pipeline_with_resume_can_be_typed_again(shell: Shell, cluster: ThreadedCluster) -> None:
-    def pipeline(samples: str) -> list[str]:
-        known, options = len(cluster.tasks), ("--each", f"s={samples}", "--out", "*")
-        for words in (
-            ("map", *options, "map", "{s}"),
-            ("sort", *options, "--after-each", "map", "--in", "map:{s}.out", "sort", "{s}"),
-            ("merge", "--in", "sort:*.out", "merge"),
-        ):
-            ran = shell("run", "-d", "--resume", "--name", *words)
-            assert ran.code == 0, ran.err
-        return [" ".join(task.args) for task in cluster.tasks.values()][known:]
-
-    def succeed(**samples: str) -> None:
-        for task_id, sample in samples.items():
-            cluster.end(task_id, files={f"{sample}.out": task_id.encode()})
-
-    pipeline("a,b,c")
-    succeed(t1="a", t4="a", t3="c")
-    cluster.end("t2", pb.TASK_STATE_FAILED)
-    cluster.end("t6", pb.TASK_STATE_FAILED)
-    assert pipeline("new,a,b,c") == ["map new", "map b", "sort new", "sort b", "sort c", "merge"]
-    assert list(cluster.tasks["t12"].inputs) == ["t3:c.out"]
-    succeed(t8="new", t10="new", t12="c")
-    cluster.end("t9", pb.TASK_STATE_FAILED)
-    assert shell("retry", "t9", "-q").out.split() == ["t14", "t15", "t16"]
-    assert pipeline("new,a,b,c") == []
-    succeed(t14="b", t15="b")
-    assert shell("result", "sort", "--into", "all").code == 0
-    assert sorted(path.read_text() for path in Path("all").iterdir()) == ["t10", "t12", "t15", "t4"]
-
-
-def test_the_name_of_a_resumed_job_includes_the_tasks_that_were_on_their_way(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
-    for array in ("1-2", "1-3"):
-        shell("run", "-d", "--resume", "--name", "sweep", "--array", array, "tool", "{}")
-    cluster.end("t1")
-    cluster.end("t3")
-    cluster.end("t2", pb.TASK_STATE_FAILED)
-    assert shell("wait", "sweep").code == ExitCode.TASK_FAILED
-
-
-def test_if_all_is_done_resume_sets_last_and_checks_the_name(shell: Shell, cluster: ThreadedCluster) -> None:
-    def resume(values: str) -> str:
-        return shell("run", "-d", "--resume", "--name", "map", "--each", f"s={values}", "tool", "{s}").err
-
-    for first in (1, 4):
-        shell("run", "-d", "--name", "map", "--each", "s=a,b,c", "tool", "{s}")
-        for number in range(first, first + 3):
-            cluster.end(f"t{number}")
-    assert "note" not in resume("a,b,c")
-    assert "still means" in resume("c,b,a")
-    assert "still means" in resume("a,c")
-    shell("run", "-d", "other")
-    resume("a,b,c")
-    assert shell("result", "last", "-o", "json").value == shell("result", "j2", "-o", "json").value
-
-
-def test_resume_does_not_count_on_a_task_that_is_being_cancelled(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(FakeSlotPool, "stop", lambda *_: None)  # the program ignores SIGTERM
-    words = ("run", "-d", "--resume", "--name", "one", "tool")
-    shell(*words)
-    cluster.start("t1")
-    cluster.propose(Cancel(task_id=1))
-    asked = cluster.rpc_count("Get")
-    again = BackgroundCommand(shell, *words)
-    wait_until(lambda: cluster.rpc_count("Get") > asked, 10, "the command waits for t1")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    assert (again.result().code, list(cluster.tasks)) == (0, ["t1", "t2"])

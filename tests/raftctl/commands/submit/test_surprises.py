@@ -7,17 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.cli import output
 from raftctl.client.models import Backoff
 from raftctl.commands.submit.option_values import parse_backoff
+from raftctl.errors import CliError
 from raftd.errors import ExitCode
-from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
-from tests.support.waiting import wait_until
-
-RESUME = ("--resume", "--name", "x", "--array", "1-1", "echo", "{}")
+from tests.raftctl.harness.shell import Shell
 
 
 @pytest.fixture(autouse=True)
@@ -72,27 +68,6 @@ def test_backoff_accepts_fractions() -> None:
     assert parse_backoff("exp:0.5s..1.5s") == Backoff(500, 1500)
 
 
-def test_resume_points_to_skipped_output(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("run", "-d", *RESUME)
-    cluster.end("t1", inline=b"1\n")
-    assert "raftctl result x" in shell("run", *RESUME).err
-
-
-def test_resume_reports_a_pause(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    notes: list[str] = []
-    cluster.hold()
-    shell("run", "-d", *RESUME)
-    shell("pause", "j1")
-    monkeypatch.setattr(output, "suggest", lambda _, text: notes.append(text))
-    command = BackgroundCommand(shell, "run", *RESUME)
-    wait_until(lambda: notes, 30, "a note")
-    cluster.propose(Cancel(job_id=1))
-    command.result()
-    assert "raftctl resume j1" in notes[0]
-
-
 @pytest.mark.cluster(output_limit_bytes=20_000)
 @pytest.mark.parametrize(("size", "is_kept"), [(STDOUT_RESULT_BYTES, True), (9_000, True), (90_000, False)])
 def test_result_is_complete_or_fails(
@@ -123,3 +98,22 @@ def test_the_shell_does_not_affect_deduplication(
         monkeypatch.setenv("SHELL", login)
         assert shell("run", "-d", "--request-id", "once", "date | cat").code == 0
     assert list(cluster.tasks) == ["t1"]
+
+
+@pytest.mark.parametrize(
+    ("error", "cancel_count"), [(TimeoutError(), 0), (CliError("disk full"), 0), (BrokenPipeError(), 1)]
+)
+def test_the_only_error_that_cancels_the_job_is_a_broken_pipe(
+    shell: Shell,
+    cluster: ThreadedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    error: Exception,
+    cancel_count: int,
+) -> None:
+    async def fail(*_: object) -> None:
+        raise error
+
+    monkeypatch.setattr("raftctl.commands.waiting.array_printer.ArrayPrinter.run", fail)
+    assert shell("run", "--timeout=60s", "--array", "1-2", "echo", "{}").code
+    assert "t2" in cluster.tasks
+    assert cluster.rpc_count("Cancel") == cancel_count
