@@ -10,7 +10,7 @@ DEFAULT_PORT = 7411
 MAX_PORT = 65_535
 
 MAX_TEXT_CHARS = 256
-"""The address and label length limit of ``raftd.scheduler.rules.nodes``. It is also enforced at startup, or the node
+"""The address and label length limit of ``raftd.scheduler.rules.guards``. It is also enforced at startup, or the node
 would start only to be rejected by every leader.
 """
 

@@ -25,7 +25,7 @@ from raftd.errors import ConfigError
 ENVIRONMENT_PREFIX = "RAFTD_"
 
 MAX_LABELS = 64
-"""The label count limit of ``raftd.scheduler.rules.nodes``. Like ``MAX_TEXT_CHARS``, it is also enforced at startup."""
+"""The label limit of ``raftd.scheduler.rules.guards``. Like ``MAX_TEXT_CHARS``, it is also enforced at startup."""
 
 MAX_SLOTS = 1024
 

@@ -36,7 +36,6 @@ from raftd.raft.membership import InvalidConfChange
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import ReadState
 from raftd.raft.types import ReadContext
-from raftd.scheduler.rules.membership import validate_changes
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.rules.submit_batching import submission_count
 from raftd.scheduler.state.commands import (
@@ -57,6 +56,7 @@ from raftd.scheduler.state.commands import (
     Vacate,
 )
 from raftd.scheduler.state.replies import Reply
+from raftd.scheduler.validation.membership import validate_changes
 
 MAX_BATCH_BYTES = 768 * 1024
 """The batch size limit, chosen so that an entry fits in a 1 MiB message. A single proposal may exceed it."""

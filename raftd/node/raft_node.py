@@ -12,8 +12,10 @@ from raftd.node.proposals import Proposal, ProposedChange, Waiter
 from raftd.node.protocols import MemberClient
 from raftd.raft import types as raft
 from raftd.raft.ready import Status
+from raftd.scheduler.rules.submit_batching import merge_replies, split_submits
 from raftd.scheduler.state.commands import Command, MembershipChange, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.replies import Reply
+from raftd.scheduler.validation.commands import validate_command
 
 MAX_TAIL_BYTES = 4 * 1024 * 1024
 """Caps ``RaftNode.last_entries``, so that inspecting the log cannot stall the node."""
@@ -69,7 +71,10 @@ class RaftNode:
     async def propose(
         self, commands: Sequence[Command], *, timeout: float, size_bytes: int = 512, can_wait: bool = False
     ) -> tuple[Reply, ...]:
-        """Commit and apply commands, and return one reply per command.
+        """Validate, commit and apply commands, and return one reply per command.
+
+        All outside input reaches the log through here. An invalid command or merged submission is rejected without
+        being appended, and does not affect the others.
 
         Args:
             commands: applied in order, in a single entry.
@@ -85,6 +90,17 @@ class RaftNode:
             DeadlinePassed: the timeout expired before the entry was appended.
         """
         self._require_leader()
+        if not any(map(validate_command, commands)):
+            return await self._commit(commands, timeout, size_bytes, can_wait)
+        parts = split_submits(commands)
+        rejections = list(map(validate_command, parts))
+        valid = [part for part, rejection in zip(parts, rejections, strict=True) if rejection is None]
+        replies = iter(await self._commit(valid, timeout, size_bytes, can_wait) if valid else ())
+        return merge_replies(commands, [rejection or next(replies) for rejection in rejections])
+
+    async def _commit(
+        self, commands: Sequence[Command], timeout: float, size_bytes: int, can_wait: bool
+    ) -> tuple[Reply, ...]:
         if self.loop.disk_full and any(isinstance(item, Submit | SubmitGraph | Retry) for item in commands):
             raise DiskFull("the leader's disk is full", hint="free disk space on the leader")
         done: asyncio.Future[tuple[Reply, ...]] = self._event_loop.create_future()

@@ -5,6 +5,7 @@ or performs I/O. Each subpackage imports only those listed before it. import-lin
 
 - ``state``: records, commands, tables and indexes.
 - ``rules``: how each command is applied. Runs on every replica and must be deterministic.
+- ``validation``: which commands may be proposed. Runs only on the leader, so it is not part of the format.
 - ``planning``: which commands the leader proposes. Different leaders may plan differently.
 - ``reads``: read-only queries.
 

@@ -25,11 +25,13 @@ from raftd.errors import (
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session
 from raftd.leader.leases import NodeLeases
 from raftd.node.member_context import MemberContext
-from raftd.scheduler.rules.nodes import MAX_KINDS, MAX_NAME_CHARS, still_leaving_error, validate_registration
+from raftd.scheduler.rules.guards import MAX_KINDS, MAX_NAME_CHARS
+from raftd.scheduler.rules.nodes import still_leaving_error
 from raftd.scheduler.state.attach import Hello
 from raftd.scheduler.state.commands import Command, ForgetNode, RegisterNode
 from raftd.scheduler.state.model import MAX_LABELS, MAX_SLOTS, Health, Node, NodeRole
 from raftd.scheduler.state.replies import Rejection
+from raftd.scheduler.validation.commands import validate_command
 from raftd.security.attempt_tokens import SECRET_BYTES
 
 TIME_LIMIT_DRIFT_MS = 1_000
@@ -203,7 +205,7 @@ def _validate_fields(hello: Hello) -> None:
     texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
     if (
         hello.role not in _ROLES
-        or validate_registration(register_command(hello)) is not None
+        or validate_command(register_command(hello)) is not None
         or len(hello.secret) > SECRET_BYTES
         or len(hello.version) > MAX_NAME_CHARS
         or not all(text.isprintable() for text in texts)

@@ -22,12 +22,11 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.file_names import without_index
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.members import FIRST_EPOCH
-from raftd.scheduler.state.model import MAX_FILES, BlobName, BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobName, BlobRecord, BlobRef
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, Named, Recorded, Rejection, Reply
 
 MAX_BLOB_BYTES = 1 << 50
-MAX_NAME_CHARS = 255
 MAX_NAMES = 1_000_000
 
 LOST_BLOB_HINT = "rerun the task that produced it, or upload it again: raftctl blob put FILE"
@@ -46,6 +45,13 @@ def is_valid_ref(ref: BlobRef) -> bool:
     return in_range and is_valid_digest(ref.digest) and 0 <= ref.size_bytes <= MAX_BLOB_BYTES
 
 
+def guard_ref(ref: BlobRef) -> Rejection | None:
+    """Reject a reference that cannot be indexed or sent."""
+    if is_valid_ref(ref):
+        return None
+    return Rejection("invalid_request", f"invalid blob reference {ref.digest[:80]!r}")
+
+
 def find_blob(state: State, digest: str) -> BlobRecord | None:
     """Look up a blob record. Unlike ``State.blob``, this tolerates a malformed digest."""
     return state.blob(digest) if is_valid_digest(digest) else None
@@ -54,8 +60,8 @@ def find_blob(state: State, digest: str) -> BlobRecord | None:
 def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
     """Record new replicas of a blob, or pin a blob that an attempt is about to store."""
     state, ref = ctx.state, command.ref
-    if not is_valid_ref(ref):
-        return Rejection("invalid_request", f"invalid blob reference {ref.digest[:80]!r}")
+    if rejection := guard_ref(ref):
+        return rejection
     record = state.blob(ref.digest)
     if record is not None and record.ref != ref:
         return Rejection(
@@ -189,8 +195,6 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
     Bindings are immutable: a removed name can be bound again, but only to the same blob.
     """
     state, name = ctx.state, command.name
-    if not 0 < len(name) <= MAX_NAME_CHARS:
-        return Rejection("invalid_request", f"a blob name must have 1 to {MAX_NAME_CHARS} characters")
     record = find_blob(state, command.digest)
     if record is None:
         return _not_found(command.digest)
@@ -213,19 +217,17 @@ def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
     """Remove a name. The blob is garbage-collected once nothing else references it."""
     binding = ctx.state.blob_names.get(command.name)
     if binding is None or binding.removed:
-        return Rejection("blob_not_found", f"blob name {command.name[:MAX_NAME_CHARS]!r} not found")
+        return Rejection("blob_not_found", f"blob name {command.name[:255]!r} not found")
     ctx.state.put_blob_name(replace(binding, removed=True))
     return Affected(1, None)
 
 
 def validate_files(state: State, files: Sequence[tuple[str, str]]) -> Rejection | None:
-    """Check the number of input files, and that each has at least one replica."""
-    if len(files) > MAX_FILES:
-        return Rejection("invalid_request", f"the task has {len(files)} files (limit: {MAX_FILES})")
+    """Check that each input file has at least one replica."""
     for name, digest in files:
         if (record := find_blob(state, digest)) is None or not record.holders:
             return (_lost_error if record else _not_found)(
-                digest, f" for the input file {without_index(name)[:MAX_NAME_CHARS]!r}"
+                digest, f" for the input file {without_index(name)[:255]!r}"
             )
     return None
 

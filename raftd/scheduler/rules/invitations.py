@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import finish_pending
+from raftd.scheduler.rules.guards import MAX_NAME_CHARS
 from raftd.scheduler.rules.nodes import dismiss_worker
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Invite, Uninvite
@@ -13,7 +14,6 @@ from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, ClusterChange, NodeUpdated, Rejection, Reply, Uninvited
 
 MAX_INVITATIONS = 1_000
-MAX_NAME_CHARS = 64
 
 
 def current_invitations(state: State, now_ms: int) -> tuple[Invitation, ...]:
@@ -25,8 +25,6 @@ def current_invitations(state: State, now_ms: int) -> tuple[Invitation, ...]:
 def invite(ctx: ApplyContext, command: Invite) -> Reply:
     """Add an invitation, and prune those that are neither valid nor in use."""
     current = current_invitations(ctx.state, ctx.now_ms)
-    if not 0 < len(command.name) <= MAX_NAME_CHARS or command.duration_ms > MAX_DURATION_MS:
-        return Rejection("invalid_request", "invalid invitation name or duration")
     if any(inv.name == command.name and inv.is_valid(ctx.now_ms) for inv in current):
         return Rejection(
             "name_taken",
@@ -39,7 +37,7 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
         )
     if Invitation.derive_id(command.token_digest) in [inv.id for inv in current]:
         return Rejection("name_taken", "another invitation has the same token", "run the command again")
-    expiry_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
+    expiry_ms = ctx.now_ms + min(command.duration_ms, MAX_DURATION_MS) if command.duration_ms else 0
     invitation = Invitation(command.name, command.role, command.token_digest, expiry_ms)
     ctx.state.invitations = (*current, invitation)
     if invitation.role in SUBMITTING_ROLES:

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from raftd.errors import InvalidRequest
-from raftd.scheduler.rules.blob_records import is_valid_ref
-from raftd.scheduler.state import stored_strings
+from raftd.scheduler.rules.blob_records import guard_ref
+from raftd.scheduler.rules.guards import guard_array
 from raftd.scheduler.state.file_names import MAP_INPUT
 from raftd.scheduler.state.model import (
-    MAX_DURATION_MS,
-    MAX_GRACE_MS,
-    MAX_KIND_CHARS,
-    MAX_LABELS,
-    MAX_SLOTS,
     ArraySpec,
     Settings,
     TaskSpec,
@@ -24,21 +17,13 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.placeholders import has_placeholder, placeholders
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
-from raftd.scheduler.state.resources import check_max_running, check_needs
 from raftd.scheduler.state.sizes import input_sizes, values_bytes
 
 T = TypeVar("T")
 
-MAX_PRIORITY = (1 << 31) - 1
-MAX_RETRIES = 1_000_000
-MAX_ARRAY_INDEX = 1 << 53
-MAX_PARAMETERS = 32
 MAX_ITEMS = 10_000_000
 """Maximum number of arguments, variables and outputs across an array's materialized tasks; a file or input counts as
 ten. This bounds entries that read the spec once per task, such as those that cancel or retry the array."""
-MAX_LISTED_BYTES = 1_024
-"""Maximum combined size of a task's name, owner and required labels. A list response carries these for thousands of
-tasks or jobs across all owners, and must fit in one message."""
 MAX_LIMIT_NAMES = 1_000
 """Maximum number of distinct named limits among unfinished tasks. Every plan visits all of them."""
 
@@ -46,55 +31,11 @@ QUOTA_DIVISOR = 4
 """Each owner's quota is a quarter of ``MAX_LIMIT_NAMES`` and ``MAX_SCHEDULES``, so that nobody can exhaust them."""
 
 
-def validate_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
-    """Check a spec against the static limits and the settings, without consulting the rest of the state."""
-    if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
-        return Rejection("invalid_request", f"a kind name must have 1 to {MAX_KIND_CHARS} characters")
-    rejection = validate_sizes((spec,), settings) or validate_priority(spec.priority)
-    if rejection is not None:
-        return rejection
-    if spec.received or spec.schedule_id is not None or spec.scheduled_date_ms or spec.paused:
-        return Rejection("invalid_request", "schedule, pause and received-file fields are read-only")
-    if not 0 <= spec.retries <= MAX_RETRIES:
-        return Rejection("invalid_request", f"invalid retries {spec.retries}: expected 0 to {MAX_RETRIES}")
-    durations_ms = [spec.run_timeout_ms, spec.queue_timeout_ms, spec.delay_ms]
-    if spec.backoff is not None:
-        durations_ms += spec.backoff.first_ms, spec.backoff.max_ms
-    if min(durations_ms) < 0 or max(durations_ms) > MAX_DURATION_MS:
-        return Rejection("invalid_request", "timeouts, delays and backoffs must be 0 to ten years")
-    if not 1 <= spec.slots <= MAX_SLOTS:
-        return Rejection("invalid_request", f"invalid slots {spec.slots}: expected 1 to {MAX_SLOTS}")
-    if len(spec.require) > MAX_LABELS or not all(name for name, _ in spec.require):
-        return Rejection(
-            "invalid_request", f"a task can require at most {MAX_LABELS} labels, with non-empty names"
-        )
-    if encoded_bytes(spec.name, spec.owner, spec.require) > MAX_LISTED_BYTES:
-        return Rejection(
-            "payload_too_large",
-            f"task name, owner and required labels exceed {MAX_LISTED_BYTES} bytes in total",
-            "a shorter --name",
-        )
-    if (spec.stdout or spec.stderr) and spec.kind != "shell":
-        return Rejection("invalid_request", f"--stdout and --stderr cannot be used with {spec.kind} tasks")
-    if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
-        return Rejection("invalid_request", "the grace period must be 0 to 10 minutes", "--grace 2m")
-    if spec.needs is None:
-        return None
-    prefix = stored_strings.MAX_RUNNING_LIMIT_PREFIX
-    if any(name.startswith(prefix) for name, _ in spec.needs.limits):  # it could block another owner's job
-        return Rejection(
-            "invalid_request",
-            f"limits named {prefix}... are reserved for --max-running",
-            "choose another name",
-        )
-    return validate_with(check_needs, spec.needs)
-
-
 def validate_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection | None:
     """Check each spec's payload reference, payload size and encoded size."""
     for spec in specs:
-        if spec.payload_ref is not None and not is_valid_ref(spec.payload_ref):
-            return Rejection("invalid_request", "invalid payload blob reference")
+        if spec.payload_ref is not None and (rejection := guard_ref(spec.payload_ref)):
+            return rejection
         if len(spec.payload) > settings.max_payload_bytes:
             return Rejection(
                 "payload_too_large",
@@ -109,24 +50,6 @@ def validate_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection |
                 "pass large inputs in a file, or allow up to 1 MiB: raftctl settings max_args_bytes=1048576",
             )
     return None
-
-
-def validate_with(check: Callable[[T], None], value: T) -> Rejection | None:
-    """Run a validator shared with clients, converting ``InvalidRequest`` to a rejection."""
-    try:
-        check(value)
-    except InvalidRequest as error:
-        return Rejection("invalid_request", error.message, error.hint)
-    return None
-
-
-def validate_priority(priority: int) -> Rejection | None:
-    """Check that a priority is in range."""
-    if -MAX_PRIORITY <= priority <= MAX_PRIORITY:
-        return None
-    return Rejection(
-        "invalid_request", f"invalid priority {priority}: expected -{MAX_PRIORITY} to {MAX_PRIORITY}"
-    )
 
 
 def validate_kind(state: State, kind: str) -> Rejection | None:
@@ -274,13 +197,6 @@ def _size_error(settings: Settings, name: str, new_bytes: int, used_bytes: int) 
     )
 
 
-def validate_max_failures(max_failures: int) -> Rejection | None:
-    """Check that ``max_failures`` is in range."""
-    if 0 <= max_failures <= MAX_ARRAY_INDEX:
-        return None
-    return Rejection("invalid_request", f"max_failures must be 0 to {MAX_ARRAY_INDEX}, not {max_failures}")
-
-
 def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Check an array's size, indexes, parameters and limits."""
     if array.size > settings.tasks_kept and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
@@ -295,18 +211,7 @@ def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
             f"the job array has {array.size} tasks (queue limit: {settings.max_queue})",
             "submit it in batches, or raise max_queue: raftctl settings --help",
         )
-    indexes = (array.last_index, *array.further_indexes)
-    ascending = all(lower < upper for lower, upper in pairwise(indexes))
-    if not 0 <= array.first_index <= array.last_index <= indexes[-1] <= MAX_ARRAY_INDEX or not ascending:
-        return Rejection(
-            "invalid_request",
-            f"array indexes must be ascending, from 0 to {MAX_ARRAY_INDEX}",
-            "FIRST-LAST, such as 0-63",
-        )
-    if rejection := validate_with(check_max_running, array.max_running):
-        return rejection
-    rejection = validate_max_failures(array.max_failures) or _validate_parameters(array)
-    rejection = rejection or _validate_expansion(array, spec, settings)
+    rejection = guard_array(array) or _validate_expansion(array, spec, settings)
     return rejection or _validate_items(min(array.size, settings.max_array), spec)
 
 
@@ -321,26 +226,6 @@ def _validate_items(count: int, spec: TaskSpec) -> Rejection | None:
         f"array is limited to {MAX_ITEMS // items} tasks",
         "submit it in batches, or pass a directory or pattern instead of many files",
     )
-
-
-def _validate_parameters(array: ArraySpec) -> Rejection | None:
-    if not array.parameters:
-        return None
-    if len(array.parameters) > MAX_PARAMETERS or any(len(name) > MAX_KIND_CHARS for name in array.names):
-        return Rejection(
-            "invalid_request",
-            f"a job array is limited to {MAX_PARAMETERS} parameters, with names of up to {MAX_KIND_CHARS} characters",
-        )
-    count = array.combination_count
-    is_complete = (array.first_index, array.size) == (0, count)
-    in_range = array.index_at(array.size - 1) < count if array.partial else is_complete
-    if len(set(array.names)) < len(array.parameters) or not in_range:
-        return Rejection(
-            "invalid_request",
-            f"the job array has {array.size} indexes for {count} combinations, or a duplicate name",
-            "build it with ArrayRange.each",
-        )
-    return None
 
 
 def _validate_expansion(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:

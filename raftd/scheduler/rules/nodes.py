@@ -12,7 +12,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.blob_records import remove_holder
-from raftd.scheduler.rules.limits import validate_with
+from raftd.scheduler.rules.guards import MAX_TEXT_CHARS, guard_registration
 from raftd.scheduler.rules.occupy_vacate import end_attempt
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.attach import MAX_WAITING
@@ -26,9 +26,7 @@ from raftd.scheduler.state.commands import (
     SetWaiting,
 )
 from raftd.scheduler.state.model import (
-    MAX_KIND_CHARS,
     MAX_LABELS,
-    MAX_SLOTS,
     MAX_TIME_MS,
     AttemptOutcome,
     Dismissal,
@@ -49,7 +47,6 @@ from raftd.scheduler.state.replies import (
     Reply,
     WaitingChanged,
 )
-from raftd.scheduler.state.resources import check_labels
 
 OUT_OF_MEMORY_WINDOW_MS = 60_000
 """A node loss within this window after an out-of-memory report from its host is attributed to that event. The window
@@ -58,19 +55,15 @@ covers the lease plus the time the host spends thrashing."""
 LOST_WORKER_TTL_MS = 3_600_000
 """How long a lost temporary worker stays listed. It may only be partitioned, and reconnect."""
 
-MAX_NAME_CHARS = 64
-MAX_KINDS = 256
 MAX_KNOWN_KINDS = 1_024
 """Beyond this, kinds that no node offers are pruned. A worker could otherwise add new ones on every start."""
-MAX_TEXT_CHARS = 256
-MAX_U64 = (1 << 64) - 1
 
 
 def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     """Register an executor, superseding any earlier incarnation and ending its attempts."""
     state = ctx.state
     rejection = (
-        validate_registration(command) or _validate_identity(state, command) or _validate_worker(ctx, command)
+        guard_registration(command) or _validate_identity(state, command) or _validate_worker(ctx, command)
     )
     if rejection is not None:
         return rejection
@@ -217,17 +210,6 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
     node = ctx.state.nodes.get(command.name)
     if node is None:
         return _not_found(ctx.state, command.name)
-    names = [name for name, _ in command.set]
-    if len({*names, *command.remove}) < len(names) + len(command.remove):
-        return Rejection("invalid_request", "duplicate label", "set or remove each label only once")
-    texts = [text for label in command.set for text in label]
-    if not all(names) or any(len(text) > MAX_TEXT_CHARS for text in texts):
-        return Rejection(
-            "invalid_request",
-            f"a label requires a name; name and value are limited to {MAX_TEXT_CHARS} characters each",
-        )
-    if rejection := validate_with(check_labels, command.set):
-        return rejection
     labels = {**dict(node.operator_labels), **dict(command.set)}
     for name in command.remove:
         labels.pop(name, None)
@@ -342,28 +324,6 @@ def _end_attempts(
         else:
             end_attempt(ctx, task, AttemptOutcome.LOST, reason, times_ms=(0, ended_ms))
     return len(task_ids)
-
-
-def validate_registration(command: RegisterNode) -> Rejection | None:
-    """Check that a registration's fields are well-formed and within their limits."""
-    texts = (command.address, *(text for label in command.labels for text in label))
-    well_formed = (
-        0 < len(command.name) <= MAX_NAME_CHARS
-        and 0 <= command.slots <= MAX_SLOTS
-        and 0 < command.store_id <= MAX_U64
-        and 0 < command.incarnation <= MAX_U64
-        and len(command.kinds) <= MAX_KINDS
-        and all(0 < len(kind) <= MAX_KIND_CHARS for kind in command.kinds)
-        and len(command.labels) <= MAX_LABELS
-        and all(len(text) <= MAX_TEXT_CHARS for text in texts)
-    )
-    if well_formed:
-        return None
-    return Rejection(
-        "invalid_request",
-        f"registration of {command.name[:MAX_NAME_CHARS]!r} has an empty or oversized value",
-        f"at most {MAX_SLOTS} slots, {MAX_KINDS} kinds, {MAX_LABELS} labels",
-    )
 
 
 def _validate_identity(state: State, command: RegisterNode) -> Rejection | None:

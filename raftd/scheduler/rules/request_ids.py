@@ -34,8 +34,6 @@ from raftd.scheduler.state.replies import Accepted, Rejection
 IdempotentCommand: TypeAlias = Submit | Variant | SubmitGraph | Retry
 """Commands and merged submissions that carry a request id."""
 
-MAX_REQUEST_ID_CHARS = 128
-
 OWNER_SEPARATOR = "\x1f"
 """An authenticated submitter's request ids are prefixed with its name and this separator, so that one owner cannot
 claim another's ids."""
@@ -107,27 +105,24 @@ def _digest(*parts: object) -> bytes:
 
 
 def deduplicate(ctx: ApplyContext, command: IdempotentCommand) -> Accepted | Rejection | None:
-    """Replay the reply to a duplicate, or reject a conflicting, expired or malformed id. Return None for a new one."""
+    """Replay the reply to a duplicate, or reject a conflicting or expired id. Return None for a new one."""
     settings = ctx.state.settings
-    request_id = strip_owner(command.request_id)
     record = ctx.state.requests.get(command.request_id)
     if record is not None:
         if record.digest != command.digest:
             return Rejection(
                 "request_id_conflict",
-                f"request id {request_id!r} was used for another request",
+                f"request id {strip_owner(command.request_id)!r} was used for another request",
                 "use a new request id, or resend the original request",
             )
         return Accepted(record.first_task_id, record.count, record.job_id, True, record.revived_count)
     if command.created_ms and ctx.now_ms - command.created_ms > settings.request_retention_ms:
         return Rejection(
             "request_expired",
-            f"request id {request_id!r} is too old to deduplicate (retention: "
+            f"request id {strip_owner(command.request_id)!r} is too old to deduplicate (retention: "
             f"{settings.request_retention_ms} ms); it may already have been accepted",
             "check whether the task exists; if not, submit it with a new request id",
         )
-    if not 0 < len(request_id) <= MAX_REQUEST_ID_CHARS:
-        return Rejection("invalid_request", f"a request id must have 1 to {MAX_REQUEST_ID_CHARS} characters")
     return None
 
 

@@ -132,13 +132,8 @@ MAX_PURGED = 2_000
 """Maximum number of records that one ``Purge`` deletes, and of ids that it may list."""
 
 
-def purge(ctx: ApplyContext, command: Purge) -> Reply:
-    """Delete finished tasks, selected by id or by finish time.
-
-    Unfinished tasks are skipped and reported in the reply. To bound the apply time, at most ``MAX_PURGED`` records are
-    deleted; the client repeats the command if that limit was reached.
-    """
-    state = ctx.state
+def guard_purge(command: Purge) -> Rejection | None:
+    """Bound the number of ids that one entry looks up."""
     id_count = len(command.task_ids) + len(command.job_ids)
     if id_count > MAX_PURGED:
         return Rejection(
@@ -146,12 +141,19 @@ def purge(ctx: ApplyContext, command: Purge) -> Reply:
             f"too many ids: {id_count} (limit: {MAX_PURGED})",
             "split it into several requests",
         )
-    if bool(id_count) == bool(command.ended_before_ms):
-        return Rejection("invalid_request", "purge requires either ids or a time")
-    non_terminal = [task_state for task_state in command.states if not task_state.terminal]
-    if non_terminal:
-        return Rejection("invalid_request", f"cannot purge {non_terminal[0].name.lower()} tasks")
-    if not id_count:
+    return None
+
+
+def purge(ctx: ApplyContext, command: Purge) -> Reply:
+    """Delete finished tasks, selected by id or by finish time.
+
+    Unfinished tasks are skipped and reported in the reply. To bound the apply time, at most ``MAX_PURGED`` records are
+    deleted; the client repeats the command if that limit was reached.
+    """
+    state = ctx.state
+    if rejection := guard_purge(command):
+        return rejection
+    if not command.task_ids and not command.job_ids:
         return Purged(_purge_by_age(state, command.ended_before_ms, command.states))
     return _purge_by_id(state, command)
 

@@ -32,28 +32,10 @@ _MAX_FIRE_HISTORY = 10
 
 
 def validate_schedule(state: State, command: Submit) -> Rejection | None:
-    """Check a submission's schedule options, name uniqueness and the schedule quotas."""
+    """Check that a new schedule's name is unique, and that it fits the quotas."""
     spec = command.spec
-    if bool(spec.cron) != (command.schedule is not None) or (spec.zone and not spec.cron):
-        return Rejection("invalid_request", "--timezone requires --cron", "add --cron '30 2 * * *'")
-    if command.replaces and not (spec.cron and spec.name):
-        return Rejection(
-            "invalid_request", "--replace requires --cron and --name", "--name backup --cron '30 2 * * *'"
-        )
-    if (schedule := command.schedule) is None:
+    if command.schedule is None:
         return None
-    if min(schedule.last_date_ms, schedule.next_date_ms, schedule.run_date_ms) < 0:
-        return Rejection("invalid_request", "schedule time is before 1970")
-    for conflict, option, alternative in (
-        (command.array, "a job array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
-        (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
-        (spec.delay_ms, "--delay", "--cron '30 2 * * *' 'sleep 10; PROGRAM'"),
-        (spec.client or spec.complete_output, "a waiting client", "--cron '30 2 * * *' PROGRAM"),
-    ):
-        if conflict:
-            return Rejection(
-                "invalid_request", f"--cron cannot be used with {option}", f"raftctl run -d {alternative}"
-            )
     if existing := find_schedule(state, spec):
         message = f"schedule {spec.name!r} already exists: t{existing[0].id}"
         return (

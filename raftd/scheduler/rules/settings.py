@@ -76,9 +76,7 @@ def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
     current = state.settings
     values: dict[str, Any] = {}
     for name, value in command.changes:
-        rejection = _validate_setting(current, name, value)
-        if rejection is None and name in values:
-            rejection = Rejection("invalid_request", f"duplicate setting {name}")
+        rejection = guard_setting(name, value) or _validate_direction(current, name, value)
         if rejection is not None:
             return rejection
         values[name] = Placement(value) if name == "placement" else value
@@ -96,7 +94,8 @@ def use_format(ctx: ApplyContext, command: UseFormat) -> Reply:
     return SettingsUpdated()
 
 
-def _validate_setting(settings: Settings, name: str, value: int) -> Rejection | None:
+def guard_setting(name: str, value: int) -> Rejection | None:
+    """Check that a setting exists and is in range. The rules rely on these ranges to bound their work."""
     bounds = SETTING_RANGES.get(name)
     if bounds is None:
         hint = f"one of {', '.join(SETTING_RANGES)}"
@@ -105,6 +104,11 @@ def _validate_setting(settings: Settings, name: str, value: int) -> Rejection | 
         return Rejection(
             "invalid_request", f"invalid {name} {value}: expected {bounds.minimum} to {bounds.maximum}"
         )
+    return None
+
+
+def _validate_direction(settings: Settings, name: str, value: int) -> Rejection | None:
+    bounds = SETTING_RANGES[name]
     current: int = getattr(settings, name)
     if bounds.up_only and value < current:
         return Rejection("rejected", f"{name} is {current} and can only be raised: {bounds.up_only}")

@@ -14,21 +14,23 @@ from raftd.scheduler.rules.dependencies import (
     Resolution,
     merge_duplicates,
     resolve_task,
-    validate_conditions,
     validate_edges,
 )
+from raftd.scheduler.rules.guards import (
+    guard_graph,
+    guard_schedule,
+    guard_spec,
+    with_position,
+)
 from raftd.scheduler.rules.limits import (
-    MAX_LISTED_BYTES,
     array_bytes,
     validate_array,
     validate_fan_in,
     validate_kind,
-    validate_max_failures,
     validate_named_limits,
     validate_queue,
     validate_queue_bytes,
     validate_sizes,
-    validate_spec,
 )
 from raftd.scheduler.rules.request_ids import deduplicate, record_request
 from raftd.scheduler.rules.retries import validate_retry
@@ -46,7 +48,6 @@ from raftd.scheduler.rules.task_creation import (
 from raftd.scheduler.rules.upstream_files import (
     UpstreamFiles,
     input_sources,
-    validate_graph_sources,
     validate_inputs,
     with_edges,
     with_task_ids,
@@ -76,7 +77,6 @@ def submit(ctx: ApplyContext, command: Submit) -> Reply:
 
 
 def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Rejection]:
-    # The leader skips validation for known request ids, so deduplicate before looking at the content.
     if not command.variants and (cached := deduplicate(ctx, command)) is not None:
         return [cached]
     specs = expand_specs(command)
@@ -158,7 +158,8 @@ def _resolve_submit(
 
 def _validate_task(state: State, spec: TaskSpec) -> Rejection | None:
     return (
-        validate_spec(spec, state.settings)
+        guard_spec(spec)
+        or validate_sizes((spec,), state.settings)
         or validate_kind(state, spec.kind)
         or validate_files(state, spec.files)
     )
@@ -166,7 +167,7 @@ def _validate_task(state: State, spec: TaskSpec) -> Rejection | None:
 
 def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> Rejection | None:
     spec, settings = command.spec, state.settings
-    rejection = _validate_task(state, spec) or validate_schedule(state, command)
+    rejection = _validate_task(state, spec) or guard_schedule(command) or validate_schedule(state, command)
     if rejection is None and command.array is not None:
         rejection = validate_array(command.array, spec, settings) or validate_reused(
             state, command.array, spec.owner
@@ -193,12 +194,8 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
     )
 
 
-_MAX_CYCLE_SHOWN = 8
-"""Maximum number of tasks listed in a cycle error."""
-
-
 def submit_graph(ctx: ApplyContext, command: SubmitGraph) -> Reply:
-    """Create a task graph as one job. It must be acyclic and pass the same checks as in ``submit``."""
+    """Create a task graph as one job. Its tasks must pass the same checks as in ``submit``."""
     result = deduplicate(ctx, command)
     if result is not None:
         return result
@@ -207,39 +204,6 @@ def submit_graph(ctx: ApplyContext, command: SubmitGraph) -> Reply:
     if isinstance(resolutions, Rejection):
         return resolutions
     return _create_graph(ctx, command, resolutions)
-
-
-def find_cycle(edges: Sequence[Sequence[int]]) -> tuple[int, ...]:
-    """Return the positions that form a cycle, or an empty tuple if the graph is acyclic.
-
-    Each returned position depends on the next, and the last on the first.
-
-    Args:
-        edges: for each position, the positions it depends on.
-    """
-    in_degree = [len(upstreams) for upstreams in edges]
-    dependents: list[list[int]] = [[] for _ in edges]
-    for position, upstreams in enumerate(edges):
-        for upstream in upstreams:
-            dependents[upstream].append(position)
-    ready = [position for position, count in enumerate(in_degree) if not count]
-    for position in ready:
-        for dependent in dependents[position]:
-            in_degree[dependent] -= 1
-            if not in_degree[dependent]:
-                ready.append(dependent)
-    current = next((position for position, count in enumerate(in_degree) if count), None)
-    if current is None:
-        return ()
-    # Every position left over by the topological sort depends on another such position, so following those edges must
-    # eventually revisit one.
-    seen: dict[int, int] = {}
-    path: list[int] = []
-    while current not in seen:
-        seen[current] = len(path)
-        path.append(current)
-        current = next(upstream for upstream in edges[current] if in_degree[upstream])
-    return tuple(path[seen[current] :])
 
 
 def _resolve_graph(ctx: ApplyContext, command: SubmitGraph) -> list[Resolution] | Rejection:
@@ -255,24 +219,13 @@ def _validate_graph(state: State, command: SubmitGraph) -> Rejection | None:
             f"a graph must have 1 to {settings.max_graph} tasks, not {len(tasks)}",
             "submit it in batches: tasks can depend on those of an earlier graph",
         )
-    if len(command.name.encode()) > MAX_LISTED_BYTES:
-        return Rejection("payload_too_large", f"the name exceeds {MAX_LISTED_BYTES} bytes", "a shorter name")
-    if len({task.spec.owner for task in tasks}) > 1:
-        return Rejection("invalid_request", "all tasks of a graph must have the same owner")
-    rejection = validate_max_failures(command.max_failures)
-    if rejection is None:
-        rejection = _validate_graph_tasks(state, tasks)
+    rejection = guard_graph(command) or _validate_graph_tasks(state, tasks)
     if rejection is None:
         edges = sum(map(_count_dependencies, tasks))
         rejection = validate_edges(state, edges) or validate_queue(state, len(tasks))
         specs = [task.spec for task in tasks]
         rejection = rejection or validate_queue_bytes(state, specs) or validate_named_limits(state, specs)
-    if rejection is not None:
-        return rejection
-    cycle = find_cycle([[edge.position for edge in task.after] for task in tasks])
-    if cycle:
-        return Rejection("invalid_request", _describe_cycle(tasks, cycle), "remove one of these dependencies")
-    return None
+    return rejection
 
 
 def _count_dependencies(task: GraphTask) -> int:
@@ -281,35 +234,12 @@ def _count_dependencies(task: GraphTask) -> int:
 
 def _validate_graph_tasks(state: State, tasks: Sequence[GraphTask]) -> Rejection | None:
     for position, task in enumerate(tasks):
-        if task.spec.cron or task.spec.zone:
-            return Rejection(
-                "invalid_request",
-                "a graph cannot contain a schedule",
-                "raftctl run -d --cron '30 2 * * *' raftctl submit --file GRAPH",
-            )
-        rejection = _validate_task(state, task.spec) or validate_inputs(
-            task.spec, state.settings, in_graph=True
+        rejection = _validate_task(state, task.spec) or validate_fan_in(
+            _count_dependencies(task), state.settings
         )
-        if rejection is None:
-            rejection = validate_fan_in(_count_dependencies(task), state.settings)
-        if rejection is None and task.after:
-            max_position = max([edge.position for edge in task.after])
-            if not 0 <= min([edge.position for edge in task.after]) <= max_position < len(tasks):
-                rejection = Rejection(
-                    "invalid_request",
-                    f"dependency is not in the graph: expected a position from 0 to {len(tasks) - 1}",
-                )
-            rejection = rejection or validate_conditions(
-                [Dependency(edge.position, False, edge.condition) for edge in task.after]
-            )
-            rejection = rejection or validate_graph_sources(task.spec, tasks)
         if rejection is not None:
-            return _with_position(position, rejection)
+            return with_position(position, rejection)
     return None
-
-
-def _with_position(position: int, rejection: Rejection) -> Rejection:
-    return replace(rejection, message=f"task {position} of the graph: {rejection.message}")
 
 
 def _resolve_external(state: State, tasks: Sequence[GraphTask]) -> list[Resolution] | Rejection:
@@ -319,7 +249,7 @@ def _resolve_external(state: State, tasks: Sequence[GraphTask]) -> list[Resoluti
     for position, task in enumerate(tasks):
         resolution = resolve_task(state, task.after_others, task.spec, file_cache=file_cache)
         if isinstance(resolution, Rejection):
-            return _with_position(position, resolution)
+            return with_position(position, resolution)
         resolutions.append(resolution)
     return resolutions
 
@@ -352,20 +282,6 @@ def _create_graph(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence
             finish_pending(ctx, record, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
         ctx.finished += resolution.finished
     return record_request(ctx, command, first_id, count, job_id)
-
-
-def _describe_cycle(tasks: Sequence[GraphTask], cycle: Sequence[int]) -> str:
-    start = cycle.index(min(cycle))
-    rotated = [*cycle[start:], *cycle[:start]]
-    labels = [_task_label(tasks, position) for position in rotated[:_MAX_CYCLE_SHOWN]]
-    overflow = len(rotated) - len(labels)
-    end = f"{overflow} more, and so on" if overflow else _task_label(tasks, rotated[0])
-    return f"dependency cycle (each task depends on the next): {', '.join(labels)}, {end}"
-
-
-def _task_label(tasks: Sequence[GraphTask], position: int) -> str:
-    name = tasks[position].spec.name
-    return f"{position} ({name[:32]!r})" if name else str(position)
 
 
 def accepts_all(state: State, command: Submit) -> bool:

@@ -7,14 +7,14 @@ sequence, each with its own request id, reply and task, so the leader is free to
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import groupby
+from itertools import groupby, islice
 from typing import cast
 
 from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import Command, Submit, Variant
 from raftd.scheduler.state.model import TaskSpec
-from raftd.scheduler.state.replies import Merged, Reply
+from raftd.scheduler.state.replies import Accepted, Merged, Rejection, Reply
 
 
 def can_merge(command: Submit) -> bool:
@@ -59,6 +59,14 @@ def expand_specs(command: Submit) -> list[TaskSpec]:
     ]
 
 
+def split_submits(commands: Iterable[Command]) -> list[Command]:
+    """Undo ``merge_submits``."""
+    parts: list[Command] = []
+    for command in commands:
+        parts += unmerge(command) if isinstance(command, Submit) else [command]
+    return parts
+
+
 def unmerge(command: Submit) -> list[Submit]:
     """Split a merged command into its individual submissions."""
     first = replace(command, variants=())
@@ -76,3 +84,13 @@ def submission_count(command: Command) -> int:
 def split_replies(replies: Iterable[Reply]) -> list[Reply]:
     """Flatten merged replies into one reply per command originally passed to ``merge_submits``."""
     return [item for reply in replies for item in (reply.replies if isinstance(reply, Merged) else (reply,))]
+
+
+def merge_replies(commands: Iterable[Command], replies: Iterable[Reply]) -> tuple[Reply, ...]:
+    """Undo ``split_replies``: group the replies to ``split_submits(commands)`` into one per command."""
+    remaining = iter(replies)
+    groups = [tuple(islice(remaining, submission_count(command))) for command in commands]
+    return tuple(
+        Merged(cast("tuple[Accepted | Rejection, ...]", group)) if len(group) > 1 else group[0]
+        for group in groups
+    )

@@ -21,7 +21,7 @@ from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.raft.ready import Status
 from raftd.rpc.grpc_status import Context, local_context, remaining_s, rpc_handler
 from raftd.rpc.principal import current_principal
-from raftd.scheduler.rules.nodes import MAX_NAME_CHARS
+from raftd.scheduler.rules.guards import MAX_NAME_CHARS
 from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.state.commands import (
     DeclareDead,

@@ -43,6 +43,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, Reply
+from raftd.scheduler.validation.commands import validate_command
 from raftd.services import ownership
 from raftd.services.member_service import MemberService, ServingMember, on_leader
 from raftd.services.scheduler.validation import (
@@ -277,13 +278,13 @@ class SubmissionHandler(MemberService):
         if not rejected:
             return await self._propose_batches(requests, size, timeout)
         await self._member.node.catch_up(timeout=timeout)
-        rejected = await self._validate(requests, rejected)
+        rejected = await self._dry_run(requests, rejected)
         proposed = [request for position, request in enumerate(requests) if position not in rejected]
         replies = iter(await self._propose_batches(proposed, size, timeout))
         return [rejected.get(position) or next(replies) for position in range(len(requests))]
 
     async def _check_state(self, requests: Sequence[Request]) -> dict[int, Rejection]:
-        """Like ``_validate`` for all requests, with a fast path that accepts similar submissions in bulk.
+        """Like ``_dry_run`` for all requests, with a fast path that accepts similar submissions in bulk.
 
         Merged submissions reference no upstream files, so they can skip ``validate_ownership``.
         """
@@ -295,10 +296,10 @@ class SubmissionHandler(MemberService):
             if count == 1 or not accepts_all(self._member.state, cast("commands.Submit", command)):
                 positions += range(start, start + count)
             start += count
-        return await self._validate(requests, positions)
+        return await self._dry_run(requests, positions)
 
-    async def _validate(self, requests: Sequence[Request], positions: Iterable[int]) -> dict[int, Rejection]:
-        """Validate the requests at ``positions`` against the applied state. Return the rejections by position."""
+    async def _dry_run(self, requests: Sequence[Request], positions: Iterable[int]) -> dict[int, Rejection]:
+        """Dry-run the requests at ``positions`` against the applied state. Return the rejections by position."""
         rejected = {}
         for position in positions:
             request = requests[position]
@@ -307,11 +308,12 @@ class SubmissionHandler(MemberService):
             if rejection is None:
                 rejection = validate_request(self._member.state, request)
                 if request.request_id in self._pending_ids:
-                    # A duplicate is in flight, so only the state machine can decide. Validation must still run, so that
-                    # a buggy rule raises here rather than on every node.
+                    # A duplicate is in flight, so only the state machine can decide. The dry run is still needed, so
+                    # that a buggy rule raises here rather than on every node.
                     rejection = None
             if rejection is not None:
-                rejected[position] = rejection
+                # ``propose`` will not see this request. Report invalid input first, since retrying cannot fix it.
+                rejected[position] = validate_command(request) or rejection
         return rejected
 
     async def _propose_batches(self, requests: Sequence[Request], size: int, timeout: float) -> list[Reply]:
@@ -343,7 +345,7 @@ class SubmissionHandler(MemberService):
         return split_replies(chain.from_iterable(replies))
 
     async def _store_payloads(self, requests: Sequence[Request]) -> tuple[Sequence[Request], int]:
-        """Move payloads that are too large for the log to the blob store.
+        """Move payloads that are too large for the log to the blob store, unless ``propose`` will reject their request.
 
         Returns:
             The requests with blob references substituted, and the number of bytes stored.
@@ -353,10 +355,10 @@ class SubmissionHandler(MemberService):
             RaftdError: the payloads cannot be stored right now.
         """
         payloads = {
-            spec.payload: None
+            payload: None
             for request in requests
-            for spec in request_specs(request)
-            if INLINE_PAYLOAD_BYTES < len(spec.payload) <= SMALL_BLOB_BYTES
+            if (large := _large_payloads(request)) and validate_command(request) is None
+            for payload in large
         }
         if not payloads:
             return requests, 0
@@ -436,6 +438,11 @@ def _estimate_reads(state: State, request: Request) -> int:
     inputs = [pattern for spec in specs for pattern in spec.inputs]
     jobs = filter(None, [state.jobs.get(source.target) for source in input_sources(inputs) if source.job])
     return count + len(inputs) + sum([job.total + len(job.reused) for job in jobs if job.finished_at_ms])
+
+
+def _large_payloads(request: Request) -> list[bytes]:
+    specs = request_specs(request)
+    return [spec.payload for spec in specs if INLINE_PAYLOAD_BYTES < len(spec.payload) <= SMALL_BLOB_BYTES]
 
 
 def _with_stored_payloads(

@@ -1,7 +1,7 @@
-"""Submission checks that run before a proposal, and the hints and warnings added to replies.
+"""Submission checks that need the RPC, the caller or the task registry, and the hints and warnings added to replies.
 
-Everything here is synchronous and read-only; ``submissions`` handles locking, yielding and I/O. The state machine's own
-checks are in ``raftd.scheduler.rules``. ``check_x`` raises, whereas ``validate_x`` returns a rejection or None.
+Everything here is synchronous and read-only; ``submissions`` handles locking, yielding and I/O. Checks of the command
+alone belong in ``raftd.scheduler.validation``. ``check_x`` raises, whereas ``validate_x`` returns a rejection or None.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftd.codec.api import job_name, task_count, task_name
 from raftd.errors import InvalidArguments, InvalidRequest, UnknownKind
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import to_rejection
-from raftd.scheduler.rules.limits import expanded_bytes, validate_array, validate_spec
+from raftd.scheduler.rules.limits import expanded_bytes, validate_array, validate_sizes
 from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, input_sources
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.capacity import python_mismatch
@@ -63,7 +63,7 @@ def count_tasks(state: State, submissions: Sequence[pb.Submission]) -> int:
 def is_within_limits(state: State, spec: TaskSpec, array: ArraySpec) -> bool:
     """Return whether an array is within the limits. If not, skip further checks: ``validate_request`` rejects it."""
     settings = state.settings
-    return validate_spec(spec, settings) is None and validate_array(array, spec, settings) is None
+    return validate_sizes((spec,), settings) is None and validate_array(array, spec, settings) is None
 
 
 def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_chars: int) -> int:

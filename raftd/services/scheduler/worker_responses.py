@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from raftd.errors import DeadlinePassed, InvalidRequest, LogsGone, NotRunning, PeerUnreachable, UnknownFormat
 from raftd.node.member_directory import MemberView
 from raftd.pb import admin_pb2 as pb
-from raftd.scheduler.rules.nodes import MAX_NAME_CHARS
+from raftd.scheduler.rules.guards import MAX_NAME_CHARS
 from raftd.transport.channels import hex_id
 from raftd.transport.peer_client import RpcFailed
 

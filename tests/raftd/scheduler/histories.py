@@ -20,7 +20,6 @@ from raftd.raft.membership import InvalidConfChange, next_configuration
 from raftd.raft.types import Configuration
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
 from raftd.scheduler.reads import queries
-from raftd.scheduler.rules.membership import validate_changes
 from raftd.scheduler.rules.state_machine import ApplyResult, StateMachine
 from raftd.scheduler.state.commands import (
     Batch,
@@ -83,6 +82,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.validation.membership import validate_changes
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import (
     GENESIS,

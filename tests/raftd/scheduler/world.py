@@ -56,6 +56,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
+from raftd.scheduler.validation.commands import validate_command
 from tests.raftd.scheduler import invariants
 
 T = TypeVar("T")
@@ -163,7 +164,10 @@ class SchedulerWorld:
         return outcome
 
     def do(self, command: Command, *, random_u64: int = 0) -> Reply:
-        """Apply an entry with one command, and return the reply."""
+        """Validate and apply one command as a leader does, and return the reply."""
+        if rejection := validate_command(command):
+            self.effects = []
+            return rejection
         return self.apply(command, random_u64=random_u64).replies[0]
 
     def expect_rejection(self, command: Command) -> str:

@@ -71,6 +71,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Rejection, Reply
+from raftd.scheduler.validation.commands import validate_command
 from raftd.services.admin.service import AdminService
 from raftd.services.blobs import BlobsService
 from raftd.services.member_service import ServingMember
@@ -358,7 +359,7 @@ class GeneratedHistory:
             self.propose([CompareStates(), submit, self._random.choice((start, self._mutate(start)))])
 
     def _mutate(self, command: Command) -> Command:
-        """Return a mutated command. For submissions, prefer a mutation that passes validation."""
+        """Return a mutated command. For submissions, prefer a mutation that the rules accept."""
         if isinstance(command, Submit | SubmitGraph | Retry) and self._random.random() < 0.8:
             command = replace(command, request_id=f"r{self._random.getrandbits(64)}", created_ms=0)
         mutated = command
@@ -366,6 +367,7 @@ class GeneratedHistory:
             mutated = command
             for _ in range(self._random.choice((1, 1, 2))):
                 mutated = self._values.mutate(mutated)
+            validate_command(mutated)  # must not raise; the rules get the command either way
             if not isinstance(mutated, Submit | SubmitGraph | Retry) or not validate_request(
                 self._state, mutated
             ):

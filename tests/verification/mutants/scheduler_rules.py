@@ -82,9 +82,9 @@ DEPENDENCIES_AND_QUEUE = (
         "a graph with a cycle is refused",
         (
             Edit(
-                SUBMISSION,
-                "    if cycle:\n",
-                "    if False:\n",
+                "raftd/scheduler/validation/submissions.py",
+                "    if cycle := find_cycle(",
+                "    if cycle := () and find_cycle(",
             ),
         ),
         checks=DEFAULT_CHECKS,

@@ -6,6 +6,7 @@ from tests.verification.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
 ATTEMPTS = "raftd/scheduler/rules/occupy_vacate.py"
 MEMBERSHIP = "raftd/scheduler/rules/membership.py"
+MEMBERSHIP_VALIDATION = "raftd/scheduler/validation/membership.py"
 REQUESTS = "raftd/scheduler/rules/request_ids.py"
 REGISTRATION = "raftd/scheduler/rules/nodes.py"
 UPSTREAM_FILES = "raftd/scheduler/rules/upstream_files.py"
@@ -201,14 +202,18 @@ MUTANTS = (
     Mutant(
         "add a removed store",
         "a removed store cannot come back",
-        (Edit(MEMBERSHIP, "    if change.store_id in state.removed_stores:\n", "    if False:\n"),),
+        (
+            Edit(
+                MEMBERSHIP_VALIDATION, "    if change.store_id in state.removed_stores:\n", "    if False:\n"
+            ),
+        ),
         checks=DEFAULT_CHECKS,
         tests=MEMBER_TESTS,
     ),
     Mutant(
         "remove the last voter",
         "at least one voter is left",
-        (Edit(MEMBERSHIP, "    if not any(is_voter.values()):\n", "    if False:\n"),),
+        (Edit(MEMBERSHIP_VALIDATION, "    if not any(is_voter.values()):\n", "    if False:\n"),),
         checks=DEFAULT_CHECKS,
         tests=MEMBER_TESTS,
     ),
@@ -224,6 +229,13 @@ MUTANTS = (
         ),
         checks=(TESTS,),
         tests=("tests/raftd/scheduler/rules/test_submit_batching.py",),
+    ),
+    Mutant(
+        "propose without validating",
+        "an invalid command never enters the log",
+        (Edit("raftd/node/raft_node.py", "if not any(map(validate_command, commands)):", "if commands:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/services/scheduler/test_submit_batching.py",),
     ),
     Mutant(
         "accept a column without values",

@@ -343,7 +343,7 @@ class ReferenceScheduler:
 
     def _record_submission(self, command: Submit | SubmitGraph | Retry, reply: Reply) -> None:
         if isinstance(command, SubmitGraph):
-            self._check_cycles(command, reply)
+            self._check_acyclic(command)
         if not isinstance(reply, Accepted) or reply.duplicate:
             return
         has_failure_limit, expected = self._expected_tasks(command, reply)
@@ -422,28 +422,16 @@ class ReferenceScheduler:
         if after:
             self._affected[task_id] = task
 
-    def _check_cycles(self, command: SubmitGraph, reply: Reply) -> None:
+    def _check_acyclic(self, command: SubmitGraph) -> None:
+        edges = {
+            position: [edge.position for edge in task.after] for position, task in enumerate(command.tasks)
+        }
         try:
-            TopologicalSorter(
-                {
-                    position: [edge.position for edge in task.after]
-                    for position, task in enumerate(command.tasks)
-                }
-            ).prepare()
-            cyclic = False
+            TopologicalSorter(edges).prepare()
         except CycleError:
-            cyclic = True
-        if cyclic and isinstance(reply, Accepted):
             raise ModelViolation(
-                "DependenciesHold", f"{command.request_id} contains a cycle, but was accepted"
-            )
-        if isinstance(reply, Rejection) and "cycle" in reply.message:
-            self._trace.count("cycle refused")
-            if not cyclic:
-                raise ModelViolation(
-                    "DependenciesHold",
-                    f"{command.request_id} contains no cycle, but was refused: {reply.message}",
-                )
+                "DependenciesHold", f"{command.request_id} contains a cycle, but was proposed"
+            ) from None
 
     def _check_placement(
         self, command: Occupy | OccupyNew, reply: Occupied, replies: Sequence[Reply]

@@ -9,6 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING, cast
 
 from raftd.errors import RaftdError
+from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.state.commands import Cancel, Command, SetEligibility, SetLabels, SetPaused, SetSettings
 from raftd.scheduler.state.indexes import tasks_for_job
 from raftd.scheduler.state.model import Eligibility, Health, Node, Placement
@@ -96,8 +97,8 @@ class SettingsOperator:
         )
         selection = random.sample(changes, random.choice((1, 2)))
         if random.random() < 0.25:
-            # One invalid setting must cause the whole request to be rejected.
-            selection.append(("max_graph", 0))
+            # This setting cannot be raised, which must cause the whole request to be rejected.
+            selection.append(("request_retention_ms", SETTING_RANGES["request_retention_ms"].maximum))
         return SetSettings(tuple((setting, int(value)) for setting, value in selection))
 
     def _unblock_commands(self, state: State, node: Node) -> list[Command]:

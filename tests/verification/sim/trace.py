@@ -21,7 +21,6 @@ EXPECTED_EVENTS = (
     "configuration changed",
     "cut both ways",
     "cut one way",
-    "cycle refused",
     "damage refused",
     "dedup hit",
     "dedup hit after failover",

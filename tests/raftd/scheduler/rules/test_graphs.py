@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.scheduler.rules import dependencies
-from raftd.scheduler.rules.submission import find_cycle
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, SubmitGraph
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection
+from raftd.scheduler.validation.submissions import find_cycle
 from tests.raftd.scheduler.world import SchedulerWorld, graph
 
 NOOP = TaskSpec("noop")

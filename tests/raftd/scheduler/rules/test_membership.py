@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.blob_records import find_blob
-from raftd.scheduler.rules.membership import validate_changes
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind, RecordBlob
 from raftd.scheduler.state.members import MemberRecord, Standing
@@ -19,6 +18,7 @@ from raftd.scheduler.state.replies import (
     Registered,
     Rejection,
 )
+from raftd.scheduler.validation.membership import validate_changes
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, registration
 

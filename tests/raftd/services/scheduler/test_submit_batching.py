@@ -137,3 +137,57 @@ async def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
         first.cancel()
         assert logged_request_ids(leader) == []
         await executor.detach()
+
+
+async def test_invalid_request_racing_with_a_valid_one_under_the_same_id_is_not_logged(
+    tmp_path: Path,
+) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader, executor = await ready(served)
+        handler, propose = SubmissionHandler(leader.serving), leader.serving.node.propose
+        invalid = pb.SubmitRequest(
+            submissions=[pb.Submission(kind="noop", request_id="a", retries=2_000_000)]
+        )
+        replies: list[pb.SubmitReply] = []
+
+        async def let_invalid_request_overtake(*args: Any, **options: Any) -> Any:
+            vars(leader.serving.node)["propose"] = propose
+            replies.extend((await handler.submit(invalid, local_context())).replies)
+            return await propose(*args, **options)
+
+        vars(leader.serving.node)["propose"] = let_invalid_request_overtake
+        response = await handler.submit(pb.SubmitRequest(submissions=[delayed_task("a")]), local_context())
+        assert outcomes([*replies, *response.replies]) == ["invalid_request", "t1"]
+        assert logged_request_ids(leader) == [["a"]]
+        assert outcomes(await submit(leader, *invalid.submissions)) == ["invalid_request"]
+        await executor.detach()
+
+
+@pytest.mark.parametrize("position", range(3))
+async def test_invalid_submission_does_not_affect_those_merged_with_it(tmp_path: Path, position: int) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader, executor = await ready(served)
+        tasks, expected = [delayed_task("a"), delayed_task("b")], ["t1", "t2"]
+        tasks.insert(position, delayed_task("x" * 200))
+        expected.insert(position, "invalid_request")
+        assert outcomes(await submit(leader, *tasks)) == expected
+        assert [id_ for ids in logged_request_ids(leader) for id_ in ids] == ["a", "b"]
+        await executor.detach()
+
+
+async def test_payload_of_an_invalid_submission_is_not_stored(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader, executor = await ready(served)
+        store = leader.serving.blobs.store
+        stored: list[bytes] = []
+
+        async def record(payloads: list[bytes]) -> Any:
+            stored.extend(payloads)
+            return await store(payloads)
+
+        vars(leader.serving.blobs)["store"] = record
+        valid = delayed_task("a", payload=bytes(INLINE_PAYLOAD_BYTES + 1))
+        invalid = delayed_task("x" * 200, payload=bytes(INLINE_PAYLOAD_BYTES + 2))
+        assert outcomes(await submit(leader, invalid, valid)) == ["invalid_request", "t1"]
+        assert stored == [valid.payload]
+        await executor.detach()

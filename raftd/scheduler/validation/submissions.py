@@ -1,0 +1,234 @@
+"""Stateless checks for tasks, job arrays, task graphs, schedules and retries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.dependencies import validate_conditions
+from raftd.scheduler.rules.guards import (
+    guard_array,
+    guard_graph,
+    guard_schedule,
+    guard_spec,
+    validate_with,
+    with_position,
+)
+from raftd.scheduler.rules.request_ids import IdempotentCommand, strip_owner
+from raftd.scheduler.rules.upstream_files import (
+    GRAPH_INPUT,
+    has_outputs,
+    input_sources,
+    parse_input,
+    with_edges,
+)
+from raftd.scheduler.state import stored_strings
+from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
+from raftd.scheduler.state.model import (
+    MAX_FILES,
+    MAX_GRACE_MS,
+    MAX_KIND_CHARS,
+    MAX_LABELS,
+    Condition,
+    Dependency,
+    Needs,
+    TaskSpec,
+)
+from raftd.scheduler.state.replies import Rejection
+from raftd.scheduler.state.resources import check_needs
+
+MAX_REQUEST_ID_CHARS = 128
+MAX_RETRIES = 1_000_000
+
+_MAX_CYCLE_SHOWN = 8
+"""Maximum number of tasks listed in a cycle error."""
+
+
+def validate_submit(command: Submit) -> Rejection | None:
+    """Validate a task, job array or schedule.
+
+    Merged submissions share one check of their spec, so a check of a ``Variant`` field must visit every request.
+    """
+    return (
+        _validate_request_ids(command.requests)
+        or _validate_spec(command.spec)
+        or _validate_schedule(command)
+        or guard_schedule(command)
+        or (None if command.array is None else guard_array(command.array))
+        or _validate_after(command)
+    )
+
+
+def validate_graph(command: SubmitGraph) -> Rejection | None:
+    """Validate each task of a graph, and check that the graph is acyclic."""
+    tasks = tuple(map(with_edges, command.tasks))
+    if rejection := _validate_request_ids((command,)) or guard_graph(replace(command, tasks=tasks)):
+        return rejection
+    for position, task in enumerate(tasks):
+        rejection = (
+            _validate_spec(task.spec, in_graph=True)
+            or _validate_dependencies(
+                [Dependency(edge.position, False, edge.condition) for edge in task.after]
+            )
+            or _validate_dependencies((*task.after_others, *input_sources(task.spec.inputs)))
+            or _validate_graph_sources(task.spec, tasks)
+        )
+        if rejection is not None:
+            return with_position(position, rejection)
+    if cycle := find_cycle([[edge.position for edge in task.after] for task in tasks]):
+        return Rejection("invalid_request", _describe_cycle(tasks, cycle), "remove one of these dependencies")
+    return None
+
+
+def validate_retry(command: Retry) -> Rejection | None:
+    """Validate a retry's request id and memory request."""
+    return _validate_request_ids((command,)) or validate_with(check_needs, Needs(command.memory_mib))
+
+
+def _validate_request_ids(requests: Iterable[IdempotentCommand]) -> Rejection | None:
+    for request in requests:
+        if not 0 < len(strip_owner(request.request_id)) <= MAX_REQUEST_ID_CHARS:
+            return Rejection(
+                "invalid_request", f"a request id must have 1 to {MAX_REQUEST_ID_CHARS} characters"
+            )
+    return None
+
+
+def _validate_spec(spec: TaskSpec, *, in_graph: bool = False) -> Rejection | None:
+    if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
+        return Rejection("invalid_request", f"a kind name must have 1 to {MAX_KIND_CHARS} characters")
+    if not 0 <= spec.retries <= MAX_RETRIES:
+        return Rejection("invalid_request", f"invalid retries {spec.retries}: expected 0 to {MAX_RETRIES}")
+    if len(spec.require) > MAX_LABELS or not all(name for name, _ in spec.require):
+        return Rejection(
+            "invalid_request", f"a task can require at most {MAX_LABELS} labels, with non-empty names"
+        )
+    if (spec.stdout or spec.stderr) and spec.kind != "shell":
+        return Rejection("invalid_request", f"--stdout and --stderr cannot be used with {spec.kind} tasks")
+    if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
+        return Rejection("invalid_request", "the grace period must be 0 to 10 minutes", "--grace 2m")
+    prefix = stored_strings.MAX_RUNNING_LIMIT_PREFIX
+    if spec.needs and any(name.startswith(prefix) for name, _ in spec.needs.limits):
+        return Rejection(
+            "invalid_request",
+            f"limits named {prefix}... are reserved for --max-running",
+            "choose another name",
+        )
+    return guard_spec(spec) or _validate_files(spec, in_graph=in_graph)
+
+
+def _validate_files(spec: TaskSpec, *, in_graph: bool) -> Rejection | None:
+    if len(spec.files) > MAX_FILES:
+        return Rejection("invalid_request", f"the task has {len(spec.files)} files (limit: {MAX_FILES})")
+    if len(spec.inputs) > MAX_FILES:
+        return Rejection("invalid_request", f"the task has {len(spec.inputs)} inputs (limit: {MAX_FILES})")
+    for text in spec.inputs:
+        if parse_input(text) is None and not (in_graph and GRAPH_INPUT.fullmatch(text)):
+            return Rejection(
+                "invalid_request",
+                f"invalid upstream file {text[:80]!r}",
+                "ID:PATTERN, such as t17:model.bin or j3:*.csv",
+            )
+    return None
+
+
+def _validate_schedule(command: Submit) -> Rejection | None:
+    spec = command.spec
+    if spec.zone and not spec.cron:
+        return Rejection("invalid_request", "--timezone requires --cron", "add --cron '30 2 * * *'")
+    if command.replaces and not (spec.cron and spec.name):
+        return Rejection(
+            "invalid_request", "--replace requires --cron and --name", "--name backup --cron '30 2 * * *'"
+        )
+    if not spec.cron:
+        return None
+    for conflict, option, alternative in (
+        (command.array, "a job array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
+        (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
+        (spec.delay_ms, "--delay", "--cron '30 2 * * *' 'sleep 10; PROGRAM'"),
+        (spec.client or spec.complete_output, "a waiting client", "--cron '30 2 * * *' PROGRAM"),
+    ):
+        if conflict:
+            return Rejection(
+                "invalid_request", f"--cron cannot be used with {option}", f"raftctl run -d {alternative}"
+            )
+    return None
+
+
+def _validate_after(command: Submit) -> Rejection | None:
+    after, sources = command.after, input_sources(command.spec.inputs)
+    if command.array is not None:
+        # The rules replace a paired job with each task's partner, both as a dependency and as an input source.
+        paired = {dep for dep in after if dep.job and dep.condition is Condition.EACH}
+        after = tuple(dep for dep in after if dep not in paired)
+        sources = tuple(dep for dep in sources if replace(dep, condition=Condition.EACH) not in paired)
+    return _validate_dependencies((*after, *sources))
+
+
+def _validate_dependencies(deps: Sequence[Dependency]) -> Rejection | None:
+    if not deps:
+        return None
+    if any(dep.condition is Condition.EACH for dep in deps):
+        return Rejection("invalid_request", "--after-each requires two job arrays", "--after instead")
+    return validate_conditions(deps)
+
+
+def _validate_graph_sources(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Rejection | None:
+    """Check that a task's sources within its graph can produce files. Their positions must already be valid."""
+    for text in spec.inputs:
+        match = GRAPH_INPUT.fullmatch(text)
+        if match and not has_outputs(tasks[int(match[1])].spec):
+            return Rejection(
+                "invalid_request",
+                f"invalid input {text[:80]!r}: task {match[1]} has no outputs",
+                "declare the files as outputs of that task",
+            )
+    return None
+
+
+def find_cycle(edges: Sequence[Sequence[int]]) -> tuple[int, ...]:
+    """Return the positions that form a cycle, or an empty tuple if the graph is acyclic.
+
+    Each returned position depends on the next, and the last on the first.
+
+    Args:
+        edges: for each position, the positions it depends on.
+    """
+    in_degree = [len(upstreams) for upstreams in edges]
+    dependents: list[list[int]] = [[] for _ in edges]
+    for position, upstreams in enumerate(edges):
+        for upstream in upstreams:
+            dependents[upstream].append(position)
+    ready = [position for position, count in enumerate(in_degree) if not count]
+    for position in ready:
+        for dependent in dependents[position]:
+            in_degree[dependent] -= 1
+            if not in_degree[dependent]:
+                ready.append(dependent)
+    current = next((position for position, count in enumerate(in_degree) if count), None)
+    if current is None:
+        return ()
+    # Every position left over by the topological sort depends on another such position, so following those edges must
+    # eventually revisit one.
+    seen: dict[int, int] = {}
+    path: list[int] = []
+    while current not in seen:
+        seen[current] = len(path)
+        path.append(current)
+        current = next(upstream for upstream in edges[current] if in_degree[upstream])
+    return tuple(path[seen[current] :])
+
+
+def _describe_cycle(tasks: Sequence[GraphTask], cycle: Sequence[int]) -> str:
+    start = cycle.index(min(cycle))
+    rotated = [*cycle[start:], *cycle[:start]]
+    labels = [_task_label(tasks, position) for position in rotated[:_MAX_CYCLE_SHOWN]]
+    overflow = len(rotated) - len(labels)
+    end = f"{overflow} more, and so on" if overflow else _task_label(tasks, rotated[0])
+    return f"dependency cycle (each task depends on the next): {', '.join(labels)}, {end}"
+
+
+def _task_label(tasks: Sequence[GraphTask], position: int) -> str:
+    name = tasks[position].spec.name
+    return f"{position} ({name[:32]!r})" if name else str(position)
