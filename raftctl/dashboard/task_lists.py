@@ -80,7 +80,7 @@ class TaskQueries:
 
     def _dump_row(self, task: Task) -> Data:
         attempt = task.last_attempt
-        waits_for = " ".join(dep.id for dep in task.waiting_for[:3] if dep.id != task.job_id)
+        waits_for = " ".join(dep.id for dep in task.waiting_for[:3])
         return {
             "number": parse_id(task.task_id),
             "title": task.title,

@@ -237,7 +237,7 @@ def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) ->
         if task.paused:
             return "paused"
         if task.waiting_for:
-            return "" if task.waiting_for[0].id == task.job_id else f"after {task.waiting_for[0].id}"
+            return f"after {task.waiting_for[0].id}"
         if explanation.unreadable_on:
             return "input unreadable"
         if (remaining_ms := (task.not_before_ms or 0) - now) > 0:

@@ -169,7 +169,7 @@ def render_task(task: Task, now: int) -> Group:
         ("retries", str(task.retries) if task.retries else None),
         ("run timeout", format_duration(task.run_timeout_ms) if task.run_timeout_ms else None),
         ("queue timeout", format_duration(task.queue_timeout_ms) if task.queue_timeout_ms else None),
-        ("waiting for", " ".join(_format_dependency(task, item) for item in task.waiting_for) or None),
+        ("waiting for", " ".join(map(_format_dependency, task.waiting_for)) or None),
         ("requires", " ".join(f"{key}={value}" for key, value in sorted(task.require.items())) or None),
         ("slots", str(task.slots) if task.slots > 1 else None),
         ("needs", None if task.needs is None else resources.format_requests(task.needs)),
@@ -215,9 +215,7 @@ def _format_active_state(attempt: Attempt) -> str:
     return "stopping" if attempt.stopping else "reserved" if attempt.reserved else "running"
 
 
-def _format_dependency(task: Task, dependency: Dependency) -> str:
-    if dependency.id == task.job_id:
-        return f"the concurrency limit of {task.job_id}"
+def _format_dependency(dependency: Dependency) -> str:
     suffix = "" if dependency.condition is Condition.OK else f":{dependency.condition}"
     return dependency.id + suffix
 

@@ -91,7 +91,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORAGE_STEPS} {CLIENT_STEPS}",
         "changed_index owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "forgotten uncreated returned retrying repaired reused size_bytes": STORAGE_STEPS,
+        "min_queue_deadline_ms forgotten uncreated returned retrying repaired reused size_bytes": STORAGE_STEPS,
         "last_retry_id more_cancelled failed_again retry_of priority": STORAGE_STEPS,
     },
     model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORAGE_STEPS},

@@ -22,10 +22,10 @@ from msgspec.structs import replace
 from raftd.base.measured import ALL_CALLS_FAILED, DISK_ERROR
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.capacity import can_run
-from raftd.scheduler.state.indexes import TaskClass, classify
 from raftd.scheduler.state.model import AttemptOutcome, Node, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.resources import MISSING_ON
+from raftd.scheduler.state.task_class import TaskClass, classify
 
 MAX_FAILURES = 3
 MAX_TOLERANCE = 32

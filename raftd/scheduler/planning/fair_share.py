@@ -29,9 +29,10 @@ from itertools import chain, islice
 
 from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.planning.placement import Ranking, bottleneck
-from raftd.scheduler.state.indexes import TaskClass, classify, key_task_id
+from raftd.scheduler.state.indexes import key_task_id
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.task_class import TaskClass, classify
 
 MAX_CLASSES = 1_000
 """Maximum number of task classes per owner that one plan considers."""

@@ -41,7 +41,7 @@ from raftd.scheduler.state.commands import (
     Submit,
     UseFormat,
 )
-from raftd.scheduler.state.indexes import TaskClass, classify, key_order, key_task_id
+from raftd.scheduler.state.indexes import due_ids, key_order, key_task_id
 from raftd.scheduler.state.model import (
     MAX_TIME_MS,
     FencingToken,
@@ -51,6 +51,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.task_class import TaskClass, classify
 
 MAX_COMMANDS = 512
 """Maximum number of commands per plan. The next plan picks up the rest."""
@@ -254,6 +255,7 @@ def next_wakeup_ms(state: State, now_ms: int) -> int | None:
     ascending_ms: tuple[Iterable[int], ...] = (
         map(key_order, indexes.delayed),
         map(key_order, indexes.queue_deadlines),
+        map(key_order, indexes.job_deadlines),
         (key_order(key) + RUN_TIMEOUT_GRACE_MS for key in indexes.run_deadlines),
         (deadline_ms for deadline_ms, _ in indexes.unready),
     )
@@ -292,10 +294,9 @@ def _plan_timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]
         if task_id not in view.in_flight.stopping:
             attempt = view.state.tasks[task_id].attempts[-1]
             commands.append(MarkStopping(task_id, attempt.number, attempt.token, StopReason.TIMED_OUT))
-    for key in view.state.indexes.queue_deadlines:
-        if len(commands) >= limit or key_order(key) > now_ms:
+    for task_id in view.state.indexes.overdue(now_ms):
+        if len(commands) >= limit:
             break
-        task_id = key_task_id(key)
         # An in-flight placement wins. If it fails, the next plan expires the task.
         if task_id not in view.in_flight.expiring and task_id not in view.in_flight.tasks:
             commands.append(Expire(task_id))
@@ -471,12 +472,25 @@ def due_tasks(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int
     These tasks enter the queue only when the next entry is applied.
     """
     keys: dict[TaskClass, list[int]] = {}
-    for count, key in enumerate(state.indexes.delayed):
-        if count >= limit or key_order(key) > now_ms:
-            break
-        task = state.tasks[key_task_id(key)]
+    for task in islice(_admissible_due_tasks(state, now_ms), max(limit, 0)):
         keys.setdefault(classify(task.spec), []).append(state.indexes.queue_key(task))
     return {task_class: sorted(queue) for task_class, queue in keys.items()}
+
+
+def _admissible_due_tasks(state: State, now_ms: int) -> Iterator[Task]:
+    """Yield the tasks whose delay has elapsed, except those beyond their job's limit."""
+    admitted: dict[int, int] = {}
+    blocked_ids = range(0)  # an array's tasks are adjacent, so most are skipped without decoding them
+    for task_id in due_ids(state.indexes.delayed, now_ms):
+        if task_id in blocked_ids:
+            continue
+        task = state.tasks[task_id]
+        if limit := state.indexes.job_limits.get(task.job_id):
+            if admitted.setdefault(limit.job_id, 0) >= limit.spare(classify(task.spec)):
+                blocked_ids = state.jobs[limit.job_id].task_ids
+                continue
+            admitted[limit.job_id] += 1
+        yield task
 
 
 def place_new_tasks(

@@ -15,8 +15,8 @@ from collections.abc import Set as AbstractSet
 from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.commands import MarkStopping
-from raftd.scheduler.state.indexes import OrderedKeys, TaskClass, classify
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, Node, StopReason, Task
+from raftd.scheduler.state.ordered_keys import OrderedKeys
 from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import (
     Assigned,
@@ -27,6 +27,7 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     WaitingChanged,
 )
+from raftd.scheduler.state.task_class import TaskClass, classify
 
 MAX_WAIT_US = 200_000
 """Maximum expected wait for a prefetched task.

@@ -14,7 +14,7 @@ from msgspec import Struct
 from raftd.errors import InvalidRequest
 from raftd.scheduler.planning.planner import due_tasks
 from raftd.scheduler.state.capacity import FreeCapacity, unfit_reasons
-from raftd.scheduler.state.indexes import TaskClass, key_task_id
+from raftd.scheduler.state.indexes import key_task_id
 from raftd.scheduler.state.model import (
     MAX_LABELS,
     MAX_SLOTS,
@@ -27,6 +27,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.resources import check_labels
+from raftd.scheduler.state.task_class import TaskClass
 
 MAX_WORKERS = 32
 """Cap on the estimate, because computing it blocks the node. Pools request only a few workers at a time anyway."""
@@ -95,7 +96,7 @@ def estimate_demand(state: State, offer: WorkerOffer, now_ms: int) -> Demand:
     reasons = {cls: tuple(unfit_reasons(node, cls, now_ms)) for cls in counts}
     classes = (ClassBacklog(sample_ids[cls], count, reasons[cls]) for cls, count in counts.items())
     feasible = {cls: counts[cls] for cls in sorted(counts, key=_pack_order, reverse=True) if not reasons[cls]}
-    headroom = {name: limit.maximum - len(limit.running) for name, limit in state.indexes.limits.items()}
+    headroom = {name: limit.headroom for name, limit in state.indexes.limits.items()}
     workers = 0
     while workers < MAX_WORKERS and _pack_node(node, feasible, headroom):
         workers += 1

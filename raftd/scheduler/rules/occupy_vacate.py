@@ -36,6 +36,7 @@ from raftd.scheduler.state.model import (
     Eligibility,
     FencingToken,
     Health,
+    Job,
     Needs,
     Node,
     Settings,
@@ -248,14 +249,8 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     task = state.tasks.get(command.task_id)
     if task is None:
         return task_not_found(command.task_id)
-    if task.state is not TaskState.PENDING:
-        return _retryable(f"task t{task.id} is {task.state.name.lower()}, not pending")
-    if task.after:
-        return _retryable(f"task t{task.id} has {len(task.after)} unmet dependencies")
-    if task.spec.paused:
-        return _retryable(f"task t{task.id} is paused")
-    if task.not_before_ms > ctx.now_ms:
-        return _retryable(f"task t{task.id} must not start before cluster time {task.not_before_ms}")
+    if rejection := _validate_task(state, task):
+        return rejection
     node = state.nodes.get(command.node)
     if node is None:
         return Rejection("node_not_found", f"node {command.node!r} not found")
@@ -447,6 +442,8 @@ def end_attempt(
     if output_files and settled.state is TaskState.SUCCEEDED:
         settled = replace(settled, output_files=output_files)
     state.replace_task(task, settled)
+    if task.spec.queue_timeout_ms and task.job_id is not None:
+        _restart_queue_timeouts(ctx, state.jobs[task.job_id], task.spec.queue_timeout_ms)
     ctx.effects.append(
         SlotFreed(ctx.index, attempt.node, attempt.incarnation, attempt.slot, task.id, attempt.token)
     )
@@ -455,6 +452,12 @@ def end_attempt(
     ctx.task_changed(CHANGE_BY_STATE[settled.state], settled, attempt.node, ended.reason)
     ctx.count_in_job(task.job_id, task.state, settled.state)
     return settled
+
+
+def _restart_queue_timeouts(ctx: ApplyContext, job: Job, timeout_ms: int) -> None:
+    """Restart a job's queue timeouts if its limit made other tasks wait for the attempt that just finished."""
+    if 0 < job.max_running < job.pending + job.running:
+        ctx.state.put_job(replace(job, min_queue_deadline_ms=min(ctx.now_ms + timeout_ms, MAX_TIME_MS)))
 
 
 def _apply_settlement(
@@ -480,6 +483,21 @@ def _apply_settlement(
         stored=(),
         keeps_files=settlement.state is TaskState.FAILED,
     )
+
+
+def _validate_task(state: State, task: Task) -> Rejection | None:
+    if task.state is not TaskState.PENDING:
+        return _retryable(f"task t{task.id} is {task.state.name.lower()}, not pending")
+    if task.after:
+        return _retryable(f"task t{task.id} has {len(task.after)} unmet dependencies")
+    if task.spec.paused:
+        return _retryable(f"task t{task.id} is paused")
+    if task.not_before_ms > state.cluster_time_ms:
+        return _retryable(f"task t{task.id} must not start before cluster time {task.not_before_ms}")
+    for limit in state.indexes.limits_of(task):
+        if limit.headroom <= 0:
+            return _retryable(f"task t{task.id} would exceed a concurrency limit of {limit.maximum}")
+    return None
 
 
 def _validate_node(node: Node, command: Occupy) -> Rejection | None:
@@ -525,13 +543,10 @@ def _validate_prefetch(state: State, slots: NodeSlots, slot: int) -> Rejection |
 def _pick_gpus(
     state: State, slots: NodeSlots, needs: Needs, position: int, is_prefetch: bool
 ) -> tuple[str, ...] | Rejection:
-    """Check a new attempt's resource requests and named limits, and return the GPUs to assign to it."""
+    """Check a new attempt's resource requests, and return the GPUs to assign to it."""
     if is_prefetch:
         # The executor starts prefetched attempts on its own, so resources could not be checked at start time.
-        return _retryable("cannot prefetch a task that requests memory, GPUs or a limit")
-    for name, limit in needs.limits:
-        if len(state.indexes.limits[name].running) >= limit:
-            return _retryable(f"the limit {name}={limit} is reached")
+        return _retryable("cannot prefetch a task that requests memory, GPUs or a named limit")
     gpus = free_capacity(state, slots.node, slots.executing).try_fit(needs, position)
     if gpus is None:
         return _retryable(f"node {slots.node.name!r} has insufficient free memory or GPUs")

@@ -23,7 +23,7 @@ from raftd.scheduler.rules.blob_records import (
     set_unreadable,
 )
 from raftd.scheduler.rules.cancellation import cancel, enforce_max_failures, expire, mark_stopping
-from raftd.scheduler.rules.dependencies import release_throttled, update_dependents
+from raftd.scheduler.rules.dependencies import update_dependents
 from raftd.scheduler.rules.invitations import invite, uninvite
 from raftd.scheduler.rules.key_rotation import change_keys
 from raftd.scheduler.rules.membership import (
@@ -159,9 +159,8 @@ def _flush(ctx: ApplyContext) -> None:
         flush_slots(ctx)
         for flushed in ctx.flush_jobs():
             enforce_max_failures(ctx, flushed)
-            job = materialize_next(ctx, flushed) if flushed.uncreated else flushed
-            if job.max_running:
-                release_throttled(ctx, job)
+            if flushed.uncreated:
+                materialize_next(ctx, flushed)
         update_dependents(ctx)
 
 

@@ -128,7 +128,16 @@ def _create_array(
         job_id = add_array(ctx, command.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
         ctx.finished += resolution.finished
     else:
-        job_id = add_job(ctx, spec.owner, spec.name, spec.kind, array.max_failures, first_task_id, array.size)
+        job_id = add_job(
+            ctx,
+            spec.owner,
+            spec.name,
+            spec.kind,
+            array.max_failures,
+            first_task_id,
+            array.size,
+            array.max_running,
+        )
         add_resolved(ctx, command.request_id, resolution, job_id)
     if array.reused:
         reuse_tasks(ctx.state, job_id, array.reused)
@@ -179,11 +188,10 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
     array = command.array
     count = len(specs) if array is None else array.size
     created = count if array is None else min(count, settings.max_array)
-    throttled = 0 if array is None or not array.max_running else max(created - array.max_running, 0)
     fan_in = len(command.after) + len(input_sources(spec.inputs))
-    if fan_in or throttled:
+    if fan_in:
         rejection = validate_fan_in(fan_in, settings)
-        rejection = rejection or validate_edges(state, created * fan_in + throttled)
+        rejection = rejection or validate_edges(state, created * fan_in)
     rejection = rejection or validate_inputs(spec, settings, count)
     if spec.needs is not None:
         existing = find_schedule(state, spec) if command.replaces else None

@@ -14,7 +14,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import finish_pending, stop_job
-from raftd.scheduler.rules.dependencies import Resolution, job_throttle, resolve_dependencies
+from raftd.scheduler.rules.dependencies import Resolution, resolve_dependencies
 from raftd.scheduler.state.model import (
     MAX_TIME_MS,
     ArraySpec,
@@ -165,7 +165,7 @@ def add_array(
     state = ctx.state
     count = min(array.size, state.settings.max_array)
     large_array = array if count < array.size else None
-    first_task_id, max_running = state.next_task_id, array.max_running
+    first_task_id = state.next_task_id
     job_id = add_job(
         ctx,
         spec.owner,
@@ -174,14 +174,10 @@ def add_array(
         array.max_failures,
         first_task_id,
         array.size,
-        max_running,
+        array.max_running,
         large_array,
     )
-    limit = min(max_running or count, count)
-    tasks: list[Task] = []
-    for positions, deps in ((range(limit), after), (range(limit, count), (*after, job_throttle(job_id)))):
-        if positions:
-            tasks += _add_range(ctx, request_id, spec, state.jobs[job_id], array, positions, deps)
+    tasks = _add_initial(ctx, request_id, spec, state.jobs[job_id], array, count, after)
     state.next_task_id = first_task_id + array.size
     if large_array is not None:
         state.add_large_array(LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count)))
@@ -198,10 +194,8 @@ def add_resolved(
 ) -> None:
     """Create tasks with consecutive ids. They keep their array index even without a job, since programs read it."""
     state = ctx.state
-    limit = 0 if job_id is None else state.jobs[job_id].max_running
-    for position, ((spec, index, values), resolution) in enumerate(tasks):
-        throttle = (job_throttle(job_id),) if job_id is not None and 0 < limit <= position else ()
-        after = ctx.intern((*resolution.unmet, *throttle))
+    for (spec, index, values), resolution in tasks:
+        after = ctx.intern(resolution.unmet)
         task = add_task(ctx, spec, request_id, state.next_task_id, job_id, index, after, values)
         state.next_task_id += 1
         if resolution.cancel_reason:
@@ -209,18 +203,18 @@ def add_resolved(
     ctx.finished += {(type(dep), dep.id): dep for _, result in tasks for dep in result.finished}.values()
 
 
-def _add_range(
+def _add_initial(
     ctx: ApplyContext,
     request_id: str,
     spec: TaskSpec,
     job: Job,
     array: ArraySpec,
-    positions: range,
+    count: int,
     after: tuple[Dependency, ...],
 ) -> list[Task]:
-    """Create the tasks for a non-empty range of positions in a new array."""
-    task_id = job.first_task_id + positions.start
-    index, *indexes = map(array.index_at, positions)
+    """Create the first ``count`` tasks of a new array."""
+    task_id = job.first_task_id
+    index, *indexes = map(array.index_at, range(count))
     first = add_task(ctx, spec, request_id, task_id, job.id, index, after, array.values_at(index))
     copies = [
         replace(
@@ -233,25 +227,25 @@ def _add_range(
     return [first, *copies]
 
 
-def materialize_next(ctx: ApplyContext, job: Job) -> Job:
-    """Top up a large array's records to replace the tasks that have finished. Return the updated job."""
+def materialize_next(ctx: ApplyContext, job: Job) -> None:
+    """Top up a large array's records to replace the tasks that have finished."""
     state = ctx.state
     job = state.jobs[job.id]  # the job may have been stopped since the caller read it
     count = min(job.uncreated, state.settings.max_array - job.unfinished_count)
     if job.stopping or count <= 0:
-        return job
+        return
     template = state.arrays[job.id]
     # An evicted dependency must have been satisfied, or the earlier tasks would have been cancelled and the job would
     # be stopping. The exception is one they still wait for: it is being retried, and they will be cancelled.
     existing = [dep for dep in template.after if dep.target in (state.jobs if dep.job else state.tasks)]
     if any(state.indexes.find_dependents(dep.target, dep.job) for dep in {*template.after} - {*existing}):
-        return job
+        return
     resolution = resolve_dependencies(state, existing)
     assert not isinstance(resolution, Rejection)  # only evicted dependencies would be rejected
     if resolution.cancel_reason:
         stop_job(ctx, job, resolution.cancel_reason)
-        return state.jobs[job.id]
-    after = ctx.intern((*resolution.unmet, *((job_throttle(job.id),) if job.max_running else ())))
+        return
+    after = ctx.intern(resolution.unmet)
     start = job.total - job.uncreated
     for position in range(start, start + count):
         index = template.array.index_at(position)
@@ -268,4 +262,3 @@ def materialize_next(ctx: ApplyContext, job: Job) -> Job:
             template.released_at_ms,
         )
     state.mark_materialized(job, count)
-    return state.jobs[job.id]

@@ -13,7 +13,6 @@ from functools import lru_cache
 
 from raftd.base.durations import format_duration
 from raftd.errors import InvalidRequest
-from raftd.scheduler.state.indexes import TaskClass
 from raftd.scheduler.state.model import WHOLE_GPU, Eligibility, Health, Needs, Node
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.resources import (
@@ -24,6 +23,7 @@ from raftd.scheduler.state.resources import (
     parse_gpus,
     parse_memory_mib,
 )
+from raftd.scheduler.state.task_class import TaskClass
 
 
 class FreeCapacity:

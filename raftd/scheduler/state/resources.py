@@ -37,7 +37,7 @@ MAX_GPUS = 64
 MAX_LIMITS = 8
 MAX_LIMIT = 1_000_000
 MAX_RUNNING = (1 << 32) - 1
-"""Upper bound on an array's ``max_running``. It can become a named limit, which is a uint32 on the wire."""
+"""Upper bound on an array's ``max_running``."""
 
 _UNITS_MIB = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
 _NAME = r"(?a)\w[\w.:/-]{0,63}"

@@ -23,7 +23,6 @@ from raftd.scheduler.rules.upstream_files import (
     parse_input,
     with_edges,
 )
-from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import (
     MAX_FILES,
@@ -108,13 +107,6 @@ def _validate_spec(spec: TaskSpec, *, in_graph: bool = False) -> Rejection | Non
         return Rejection("invalid_request", f"--stdout and --stderr cannot be used with {spec.kind} tasks")
     if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
         return Rejection("invalid_request", "the grace period must be 0 to 10 minutes", "--grace 2m")
-    prefix = stored_strings.MAX_RUNNING_LIMIT_PREFIX
-    if spec.needs and any(name.startswith(prefix) for name, _ in spec.needs.limits):
-        return Rejection(
-            "invalid_request",
-            f"limits named {prefix}... are reserved for --max-running",
-            "choose another name",
-        )
     return guard_spec(spec) or _validate_files(spec, in_graph=in_graph)
 
 

@@ -31,7 +31,6 @@ from raftd.scheduler.rules.submission import accepts_all, validate_request
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, submission_count
 from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.indexes import classify
 from raftd.scheduler.state.model import (
     INLINE_PAYLOAD_BYTES,
     MAX_TIME_MS,
@@ -43,6 +42,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, Reply
+from raftd.scheduler.state.task_class import classify
 from raftd.scheduler.validation.commands import validate_command
 from raftd.services import ownership
 from raftd.services.member_service import MemberService, ServingMember, on_leader

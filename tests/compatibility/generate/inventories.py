@@ -48,7 +48,7 @@ CONSTANTS = r"""
     executor.supervisor:(FDS_COUNT|GUARD_NAME|_LAYOUT) monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR state.attach:STORING
     state.file_names:(MAP_INPUT|NOT_IN_BACKUP|PROJECT|STDIN|SURROUNDINGS|_INDEX_SEPARATOR)
-    state.resources:(MISSING_ON|WAITS_FOR_PYTHON) state.stored_strings:MAX_RUNNING_LIMIT_PREFIX
+    state.resources:(MISSING_ON|WAITS_FOR_PYTHON)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED slot.frames:(LEASE_EXPIRED|_REPORT_FILE|_SIZE)
     slot.syscalls:(ADDED_SLOT_NAME|SLOT_MODULE|SLOT_NAME)

@@ -12,7 +12,6 @@ from itertools import pairwise
 
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.reads.job_progress import current_task_ids, with_retries
-from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.indexes import Indexes, blob_key, referenced_blobs, task_key
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
@@ -168,15 +167,7 @@ def needs_exclusive(tasks: Tasks) -> None:
             _require(holds, "NeedsExclusive", "t{} breaks the limit {}={}", task.id, name, numbers[name])
         if attempt is not None:
             part = min(needs.milli_gpus, WHOLE_GPU)
-            # A retry adds the job's limit to its tasks, even prefetched ones.
-            may_wait = needs == Needs(
-                limits=tuple(
-                    one for one in needs.limits if one[0].startswith(stored_strings.MAX_RUNNING_LIMIT_PREFIX)
-                )
-            )
-            holds = (task.state is TaskState.RUNNING or may_wait) and part * len(
-                set(attempt.gpus)
-            ) == needs.milli_gpus
+            holds = task.state is TaskState.RUNNING and part * len(set(attempt.gpus)) == needs.milli_gpus
             _require(holds, "NeedsExclusive", "t{} is reserved, or has the GPUs {}", task.id, attempt.gpus)
             shares.update({(attempt.node, gpu): part for gpu in attempt.gpus})
     _require(max(shares.values(), default=0) <= WHOLE_GPU, "NeedsExclusive", "the GPUs have {}", shares)
@@ -371,20 +362,11 @@ def jobs_count(state: State, tasks: Tasks) -> None:
 
 
 def jobs_limited(state: State, tasks: Tasks) -> None:
-    """JobsLimited: a job throttles tasks only while ``max_running`` others are unfinished."""
-    throttled = Counter(
-        task.job_id
-        for task in tasks.values()
-        if task.state is TaskState.PENDING
-        and any(one.job and one.target == task.job_id for one in task.after)
-    )
+    """JobsLimited: at most ``max_running`` tasks of a job are running or prefetched."""
+    active = Counter(task.job_id for task in tasks.values() if task.current is not None)
     for job in state.jobs.values():
-        open_count, waiting = job.unfinished_count - throttled[job.id], throttled[job.id]
-        if job.max_running:
-            fits = open_count == job.max_running or (open_count < job.max_running and not waiting)
-            _require(fits, "JobsLimited", "{} has {} tasks that wait for their turn", job, waiting)
-        else:
-            _require(not waiting, "JobsLimited", "{} has no limit, and {} tasks wait", job, waiting)
+        holds = not job.max_running or active[job.id] <= job.max_running
+        _require(holds, "JobsLimited", "{} has {} attempts", job, active[job.id])
 
 
 def requests_indexed(state: State) -> None:
@@ -503,6 +485,9 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     """IndexesDerived: the indexes equal those rebuilt from the records."""
     fresh = Indexes(state.settings.ageing_ms)
     fresh.now_ms = state.cluster_time_ms
+    for job in state.jobs.values():
+        if job.max_running:
+            fresh.put_job_limit(job)
     for task in tasks.values():
         fresh.add_task(task)
         if not task.state.terminal:
@@ -523,6 +508,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         "delayed",
         "dependents",
         "queue_deadlines",
+        "job_deadlines",
         "prefetching",
         "revivable",
         "run_deadlines",
@@ -552,6 +538,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     _require(kept.blob_refcounts == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_refcounts)
     _check_replica_index(state)
     _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
+    _require(kept.job_limits == fresh.job_limits, "IndexesDerived", "job limits: {}", kept.job_limits)
     _require(kept.limits == fresh.limits, "IndexesDerived", "limits: {}", kept.limits)
     _require(
         kept.limits_by_owner == fresh.limits_by_owner,

@@ -59,7 +59,6 @@ from raftd.scheduler.state.commands import (
     SubmitGraph,
     Vacate,
 )
-from raftd.scheduler.state.indexes import OrderedKeys
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
@@ -69,6 +68,7 @@ from raftd.scheduler.state.model import (
     Eligibility,
     TaskSpec,
 )
+from raftd.scheduler.state.ordered_keys import OrderedKeys
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Rejection, Reply
 from raftd.scheduler.validation.commands import validate_command

@@ -23,7 +23,6 @@ from raftd.scheduler.state.commands import (
     Occupy,
     UseFormat,
 )
-from raftd.scheduler.state.indexes import classify
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
@@ -36,6 +35,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection
+from raftd.scheduler.state.task_class import classify
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support import EFFORT

@@ -151,10 +151,6 @@ def test_no_answer_tells_whether_a_guess_at_the_values_of_another_owner_is_right
     assert world.task(world.add(each(1), array=ArraySpec(0, 0), owner="bob")).after == (Dependency(1),)
 
 
-def test_a_limit_cannot_take_the_name_that_a_later_job_needs(world: Pipeline) -> None:
-    assert "reserved" in world.rejection_message(world.command(needs=Needs(limits=(("at-once-j2", 9),))))
-
-
 def test_a_retry_checks_the_limits_of_reused_tasks_too(world: Pipeline) -> None:
     world.add(array=SAMPLES, needs=Needs(limits=(("db", 1),)))
     world.add(array=resumed_array("abc", a=1, b=2))
@@ -260,14 +256,6 @@ def test_the_failed_tasks_of_a_later_stage_do_not_start_without_their_partners(w
     world.fail(2, 4)
     new = world.retry_failed(2)
     assert (new.count, new.note.partition(":")[0]) == (1, "skipped t5")
-
-
-def test_tasks_that_come_back_keep_the_limit_of_their_array(world: Pipeline) -> None:
-    world.add(Dependency(world.add()), array=replace(SAMPLES, max_running=2))
-    world.fail(1)
-    world.succeed(world.retry(1).first_task_id)
-    world.place()
-    assert sorted(world.executing().values()) == [6, 7]
 
 
 def resumed_array(values: str, **reused: int) -> ArraySpec:

@@ -14,8 +14,6 @@ from raftd.codec.api import decode_submission
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.reads.explain import explain
-from raftd.scheduler.state.commands import Occupy
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.placeholders import task_args
 from raftd.scheduler.state.replies import Accepted
@@ -42,8 +40,8 @@ def test_an_array_without_indexes_is_refused() -> None:
         ArraySpec.of([])
 
 
-def submit_limited(world: SchedulerWorld, count: int, max_running: int, *, retries: int = 0) -> Accepted:
-    spec = TaskSpec("render-tile", args=("{}",), retries=retries)
+def submit_limited(world: SchedulerWorld, count: int, max_running: int) -> Accepted:
+    spec = TaskSpec("render-tile", args=("{}",))
     return world.accept(
         submission(world.new_request_id(), spec, ArraySpec(0, count - 1, max_running=max_running))
     )
@@ -76,16 +74,6 @@ def test_at_most_the_given_number_of_tasks_runs_at_once() -> None:
         ended += 1
 
 
-def test_a_task_that_waits_for_its_retry_keeps_its_turn() -> None:
-    world = SchedulerWorld(["n1"], slots=4)
-    first, second, *_ = submit_limited(world, 3, 1, retries=1).task_ids
-    assert world.run(first, AttemptOutcome.FAILED) is TaskState.PENDING
-    assert world.queue() == [first]
-    world.later(60_000)
-    assert world.run(first, AttemptOutcome.FAILED) is TaskState.FAILED
-    assert world.queue() == [second]
-
-
 def test_cancelling_a_waiting_task_lets_no_other_start() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     first, second, third, fourth = submit_limited(world, 4, 1).task_ids
@@ -111,13 +99,6 @@ def test_an_array_can_wait_for_a_task_and_for_its_turn() -> None:
     assert world.queue() == [second]
 
 
-def test_the_explanation_says_why_a_task_waits_for_its_turn() -> None:
-    world = SchedulerWorld(["n1"], slots=4)
-    *_, last = submit_limited(world, 3, 2).task_ids
-    found = explain(world.state, world.task(last), world.now_ms)
-    assert found.summary == f"t{last} is waiting for its turn: j1 runs at most 2 tasks concurrently"
-
-
 def test_new_tasks_are_placed_up_to_the_limit() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     command = submission("job", TaskSpec("noop"), ArraySpec(0, 3, max_running=2))
@@ -125,12 +106,6 @@ def test_new_tasks_are_placed_up_to_the_limit() -> None:
     assert [one.offset for one in placed] == [0, 1]
     world.apply(command, *placed)
     assert len(world.executing()) == 2
-
-
-def test_a_task_cannot_be_placed_before_its_turn() -> None:
-    world = SchedulerWorld(["n1"], slots=4)
-    *_, last = submit_limited(world, 3, 2).task_ids
-    assert world.expect_rejection(Occupy(last, "n1", world.state.nodes["n1"].incarnation, 0)) == "rejected"
 
 
 def test_the_failed_tasks_of_a_job_become_a_new_job() -> None:

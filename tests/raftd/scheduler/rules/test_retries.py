@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from raftd.scheduler.reads.job_progress import current_task_ids, with_retries
-from raftd.scheduler.state.commands import Occupy, SetPaused, SetPriority
+from raftd.scheduler.state.commands import SetPaused, SetPriority
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Dependency, Settings, TaskSpec
 from raftd.scheduler.state.replies import Accepted
 from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
@@ -67,48 +67,6 @@ def test_a_second_retry_skips_repaired_tasks(max_array: int) -> None:
     assert not world.retry_failed()
     world.work(failing={4})
     assert [world.task(new).array_index for new in world.retry_failed()] == [4]
-
-
-@any_size
-@pytest.mark.parametrize("limit", [1, 2])
-def test_a_job_and_all_its_retries_share_one_concurrency_limit(max_array: int, limit: int) -> None:
-    world = ArrayWorld(max_array, max_running=limit)
-    world.work(failing={0, 1}, count=2)
-    world.retry_task(1)
-    [second] = world.retry_failed()
-    world.run(second, FAILED)
-    [third] = world.retry_failed(2)
-    assert world.task(third).spec == world.task(second).spec  # limits do not accumulate
-    assert world.peak_concurrency() == limit
-    assert with_retries(world.state, world.state.jobs[1]).succeeded == SIZE
-
-
-@pytest.mark.parametrize("is_prefetched", [False, True])
-def test_a_retry_waits_for_a_task_that_already_has_a_slot(is_prefetched: bool) -> None:
-    world = ArrayWorld(SIZE, max_running=1)
-    world.run(1, FAILED)
-    world.occupy(other := world.submit())
-    if is_prefetched:
-        world.reserve(2)
-    else:
-        world.occupy(2, slot=1)
-    new = world.retry_task(1).first_task_id
-    world.expect_rejection(Occupy(new, "n1", 1, 2))
-    world.end(other)
-    assert world.peak_concurrency() == 1
-    assert not world.state.pending_count
-
-
-def test_requeued_dependents_share_the_limit_with_retries_of_their_job() -> None:
-    world = SchedulerWorld(["n1"], slots=4)
-    after = (Dependency(world.submit()),)
-    world.accept(submission("array", TaskSpec("noop"), ArraySpec(0, 2, max_running=1), after))
-    world.cancel(2)
-    world.run(1, FAILED)
-    world.run(world.accept(resubmission("first", 1)).first_task_id)
-    world.accept(job_resubmission("second", 1, failed_only=True))
-    world.place()
-    assert (len(world.executing()), world.state.pending_count) == (1, 2)
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])

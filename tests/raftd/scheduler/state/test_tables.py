@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.scheduler.state.indexes import OrderedKeys
+from raftd.scheduler.state.ordered_keys import OrderedKeys
 from raftd.scheduler.state.tables import Table
 
 keys = st.integers(min_value=0, max_value=3_000)

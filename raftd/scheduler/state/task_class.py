@@ -1,0 +1,45 @@
+"""Scheduling classes group the tasks that have the same placement constraints."""
+
+from __future__ import annotations
+
+from raftd.scheduler.state.model import Needs, Record, TaskSpec
+
+_TIME_STEPS_MS = (86_400_000, 3_600_000, 600_000, 60_000, 10_000)
+
+
+class TaskClass(Record):
+    """A scheduling class: the constraints on where and when a task can start. Each class has its own queue.
+
+    Attributes:
+        time_ms: run timeout plus grace period, rounded up; 0 without a run timeout.
+        python: for Python calls, the version that pickled them.
+        program: for Python calls, ``TaskSpec.program``, so that excluding a node for one program does not affect
+            others.
+        avoided: names of excluded nodes. Set only by the planner (``planning.exclusions``).
+    """
+
+    kind: str
+    require: tuple[tuple[str, str], ...] = ()
+    slots: int = 1
+    needs: Needs | None = None
+    owner: str = ""
+    time_ms: int = 0
+    python: str = ""
+    program: str = ""
+    avoided: frozenset[str] = frozenset()
+
+
+def classify(spec: TaskSpec) -> TaskClass:
+    """Return a spec's scheduling class."""
+    time_ms = spec.run_timeout_ms and _quantize(spec.run_timeout_ms + spec.grace_ms)
+    if spec.kind == "python" and spec.args:
+        return TaskClass(
+            spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms, spec.args[0], spec.program
+        )
+    return TaskClass(spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms)
+
+
+def _quantize(time_ms: int) -> int:
+    """Round up by at most a second or 10%, so that many distinct timeouts map to few classes."""
+    step_ms = next((step_ms for step_ms in _TIME_STEPS_MS if 10 * step_ms <= time_ms), 1_000)
+    return -(-time_ms // step_ms) * step_ms

@@ -1,0 +1,197 @@
+"""A job's concurrency limit (``max_running``): admission order, queue timeouts and planning cost."""
+
+from __future__ import annotations
+
+import cProfile
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.scheduler.planning.planner import (
+    MAX_PLACEMENTS,
+    InFlight,
+    Observations,
+    PlanningView,
+    next_wakeup_ms,
+    plan,
+)
+from raftd.scheduler.planning.prefetch import Prefetcher
+from raftd.scheduler.reads.demand import WorkerOffer, estimate_demand
+from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.state.commands import Expire, Occupy, SetPaused, SetPriority, SetSettings
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+TIMEOUT_MS = 1_000
+NOOP = TaskSpec("noop")
+IMPATIENT = TaskSpec("noop", queue_timeout_ms=TIMEOUT_MS)
+
+any_array_size = pytest.mark.parametrize(
+    "settings", [Settings(max_array=2), Settings()], ids=["large", "small"]
+)
+
+
+def submit(world: SchedulerWorld, count: int, limit: int, spec: TaskSpec = NOOP) -> range:
+    array = ArraySpec(1, count, max_running=limit)
+    return world.accept(submission(world.new_request_id(), spec, array)).task_ids
+
+
+def place(world: SchedulerWorld) -> list[int]:
+    """Apply one plan, and return the ids of all running tasks."""
+    world.place()
+    return sorted(world.executing().values())
+
+
+def test_paused_task_does_not_stall_its_job() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    first, second, _ = submit(world, 3, 1)
+    world.do(SetPaused(True, task_id=first))
+    assert place(world) == [second]
+    world.do(SetPaused(False, task_id=first))
+    assert place(world) == [second]
+    world.end(second)
+    assert place(world) == [first]
+
+
+@pytest.mark.parametrize("ageing_ms", [0, 5_000])
+def test_highest_priority_starts_first(ageing_ms: int) -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    first, *_, last = submit(world, 5, 2)
+    world.do(SetPriority(priority=5, task_id=last))
+    world.do(SetSettings((("ageing_ms", ageing_ms),)))
+    assert place(world) == [first, last]
+
+
+def test_task_in_backoff_does_not_count() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    first, second, _ = submit(world, 3, 1, replace(NOOP, retries=1))
+    world.run(first, AttemptOutcome.FAILED)
+    assert place(world) == [second]
+    world.later(60_000)
+    assert place(world) == [second]
+    world.end(second)
+    assert place(world) == [first]
+
+
+def test_tasks_are_prefetched_up_to_the_limit() -> None:
+    world = SchedulerWorld(["n1"])
+    sample, first, second, third, fourth = submit(world, 5, 3)
+    world.occupy(sample)
+    world.end(sample, started_at_ms=world.now_ms)
+    prefetcher = Prefetcher()
+    prefetcher.observe(world.effects)
+    world.apply(*plan(PlanningView(world.state, InFlight(), prefetcher), Observations(), world.now_ms))
+    assert world.on_slot() == [first, second, third]
+    world.register("n2")
+    world.expect_rejection(Occupy(fourth, "n2", 1, 0))
+    world.expect_rejection(Occupy(fourth, "n1", 1, 0, reserve=True))
+    world.end(third, AttemptOutcome.WITHDRAWN)
+    assert place(world) == [first, third]
+
+
+@pytest.mark.parametrize("delay_ms", [0, 500])
+def test_demand_and_placement_stop_at_the_limit(delay_ms: int) -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    first, second, *_ = submit(world, 9, 2, replace(NOOP, delay_ms=delay_ms))
+    world.later(delay_ms)
+    assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 2
+    assert place(world) == [first, second]
+    assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 0
+
+
+def test_blocked_delayed_tasks_do_not_hide_later_ones() -> None:
+    world = SchedulerWorld(["n1"])
+    submit(world, 2 * MAX_PLACEMENTS, 1, replace(NOOP, delay_ms=1, slots=2))
+    [later] = submit(world, 1, 0, replace(NOOP, delay_ms=2))
+    world.later(2)
+    assert place(world) == [later]
+
+
+def test_explanation_names_the_job_and_the_task_that_uses_its_limit() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    first, second = submit(world, 2, 1)
+    before = explain(world.state, world.task(second), world.now_ms)
+    world.occupy(first)
+    for report in (before, explain(world.state, world.task(second), world.now_ms)):
+        assert "j1" in report.summary
+        assert f"t{first}" in report.summary
+        assert [(node.fits, node.available) for node in report.nodes] == [(True, False)]
+
+
+@any_array_size
+def test_waiting_for_the_limit_does_not_time_out(settings: Settings) -> None:
+    world = SchedulerWorld(["n1"], slots=4, settings=settings)
+    for task_id in submit(world, 4, 1, IMPATIENT):
+        world.expect_rejection(Expire(task_id))
+        assert place(world) == [task_id]
+        assert next_wakeup_ms(world.state, world.now_ms) is None
+        world.later(10 * TIMEOUT_MS)
+        assert world.plan() == ()
+        world.expect_rejection(Expire(task_id + 1))
+        world.end(task_id)
+
+
+@any_array_size
+def test_job_with_fewer_slots_than_its_limit_does_not_time_out(settings: Settings) -> None:
+    world = SchedulerWorld(["n1"], settings=settings)
+    for task_id in submit(world, 9, 2, IMPATIENT):
+        assert place(world) == [task_id]
+        world.later(TIMEOUT_MS // 2)
+        world.end(task_id)
+
+
+def test_queue_timeout_runs_once_the_limit_has_headroom() -> None:
+    world = SchedulerWorld(["n1"])
+    first, second = submit(world, 2, 1, IMPATIENT)
+    world.occupy(first)
+    world.later(10 * TIMEOUT_MS)
+    world.end(first)
+    world.occupy(world.submit())
+    assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + TIMEOUT_MS
+    world.later(TIMEOUT_MS)
+    world.place()
+    assert world.task(second).state is TaskState.FAILED
+
+
+def test_limit_that_blocks_nothing_does_not_extend_the_timeout() -> None:
+    world = SchedulerWorld(["n1"])
+    first, second = submit(world, 2, 2, IMPATIENT)
+    world.occupy(first)
+    world.later(TIMEOUT_MS)
+    world.end(first)
+    assert world.plan() == (Expire(second),)
+
+
+@any_array_size
+@pytest.mark.parametrize("delay_ms", [0, 500])
+def test_job_that_fits_nowhere_times_out(settings: Settings, delay_ms: int) -> None:
+    world = SchedulerWorld(["n1"], settings=settings)
+    submit(world, 4, 1, replace(IMPATIENT, slots=2, delay_ms=delay_ms))
+    world.later(delay_ms + TIMEOUT_MS)
+    world.place()
+    world.place()
+    assert world.state.jobs[1].failed == 4
+
+
+def count_planning_calls(job_count: int, size: int, waited_ms: int) -> int:
+    """Count the function calls of a planning round on two slots, after the first tasks have started."""
+    world = SchedulerWorld(["n1"], slots=2)
+    array = ArraySpec(1, size, max_running=1)
+    result = world.apply(*[submission(f"job-{number}", IMPATIENT, array) for number in range(job_count)])
+    assert all(isinstance(reply, Accepted) for reply in result.replies)
+    world.place()
+    world.later(waited_ms)
+    with cProfile.Profile() as profile:
+        assert world.plan() == ()
+        next_wakeup_ms(world.state, world.now_ms)
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+@pytest.mark.ci
+def test_planning_cost_is_independent_of_the_number_of_limited_jobs() -> None:
+    assert count_planning_calls(2_000, 2, 0) < 2 * count_planning_calls(3, 2, 0)
+
+
+def test_planning_cost_is_independent_of_the_number_of_blocked_tasks() -> None:
+    assert count_planning_calls(1, 2_000, TIMEOUT_MS) < 2 * count_planning_calls(1, 2, TIMEOUT_MS)
