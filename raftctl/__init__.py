@@ -13,18 +13,18 @@ __all__ = [
     "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "Caller", "Change", "ChangePending",
     "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition", "ConfigError", "Cut",
     "DeadlinePassed", "Demand", "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions", "Explanation",
-    "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask", "InvalidArguments", "InvalidChange",
-    "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal", "Leadership", "LocalCluster",
-    "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken", "Needs", "NoLeader",
-    "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict", "NotFound",
-    "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused",
+    "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask", "InvalidArguments",
+    "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal", "Leadership",
+    "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken", "Needs",
+    "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict",
+    "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused",
     "PayloadTooLarge", "PeerProgress", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate",
     "RaftdError", "ReadInfo", "Refused", "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable",
-    "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError",
-    "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult", "TaskState",
-    "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat",
-    "UnknownKind", "UnknownName", "Usage", "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass",
-    "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
+    "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError", "Submission", "Task",
+    "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting",
+    "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage",
+    "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI",
+    "WrongIdentity", "__version__",
 ]  # fmt: skip
 
 # The lookup order for public names. Modules that do not load gRPC come first.
@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from raftctl.client.sync_client import Client
     from raftctl.cluster.local_cluster import LocalCluster
     from raftctl.discovery.endpoints import Endpoints
+    from raftd.base.explanation_codes import ExplanationCode
     from raftctl.errors import CliError, UsageError
 else:
     # Hidden from type checkers, which would otherwise accept misspelled names.

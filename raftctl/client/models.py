@@ -20,6 +20,7 @@ from msgspec.structs import astuple, force_setattr
 from raftctl.base.arguments import Coerced, Duration, coerce_argument, coerce_fields, to_ms
 from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
+from raftd.base.explanation_codes import ExplanationCode
 from raftd.errors import TaskNotFound
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from raftd.scheduler.state.model import (
@@ -31,11 +32,10 @@ from raftd.scheduler.state.model import (
 )
 
 __all__ = [
-    "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat",
-    "Change", "Condition", "Dependency", "ExecutingRow", "Explanation", "FencingToken", "FreeNodeRow", "Graph",
+    "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat", "Change",
+    "Condition", "Dependency", "ExecutingRow", "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Graph",
     "GraphEdge", "GraphTask", "Job", "JobRow", "LogChunk", "NodeRow", "NodeVerdict", "OutputStream", "Purged", "Quorum",
-    "ReadInfo", "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value",
-    "WatchBatch", "WhoAmI",
+    "ReadInfo", "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value", "WatchBatch", "WhoAmI",
 ]  # fmt: skip
 
 ArrayRange = ArraySpec
@@ -849,9 +849,13 @@ class Explanation(Record):
     """Why a task has not started, or where it is running.
 
     Attributes:
+        code: the main reason: an `ExplanationCode`, or another string from a newer node. The texts may be reworded.
+        cause: the summary without the task's id and queue position, for grouping.
         waits: the conditions it is waiting for, in order.
         ahead_count: the number of tasks queued ahead of it that compete for the same nodes.
         unreadable_on: if it is waiting for an unreadable input, the nodes that cannot read it.
+        shortages: the resources that it lacks on the best node, for display.
+        paused_id: if it is paused, the task or job to resume.
     """
 
     task: Task
@@ -861,6 +865,15 @@ class Explanation(Record):
     nodes: tuple[NodeVerdict, ...]
     read: ReadInfo
     unreadable_on: tuple[str, ...] = ()
+    code: str = ""
+    cause: str = ""
+    shortages: tuple[str, ...] = ()
+    paused_id: str | None = None
+
+    @property
+    def needs_repair(self) -> bool:
+        """Whether the task cannot start until a node or its disk is repaired."""
+        return self.code in (ExplanationCode.NO_HEALTHY_NODE, ExplanationCode.INPUT_UNREADABLE)
 
 
 class WaitingClass(Record):

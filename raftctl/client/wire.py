@@ -44,6 +44,7 @@ _SUBMISSION = ProtoMapper(
         "env",
         "request_age_ms",
         "program",
+        "shell",
         "needs",
         "refuse_other_python",
         *(f"{name}_ms" for name in m.SUBMISSION_DURATIONS),

@@ -32,6 +32,7 @@ from raftctl.dashboard.standalone import STATIC_DIR
 from raftctl.dashboard.state import dump_job_row
 from raftctl.dashboard.task_lists import Data, TaskFilter, TaskQueries, parse_filter
 from raftctl.views import data, resources
+from raftctl.views.tasks import format_summary
 from raftd.base.bounded_read import decode
 from raftd.base.cancellation import run_until
 
@@ -106,7 +107,7 @@ class Dashboard:
         explanation = None if task.state.terminal else await self._client.explain(task.task_id)
         argv = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
         details = {
-            "waits": explanation and self._qualify(explanation.summary),
+            "waits": explanation and self._qualify(format_summary(explanation)),
             "command": shlex.join(argv),
             "resources": task.needs and resources.format_requests(task.needs),
         }

@@ -246,9 +246,7 @@ def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) ->
             names = [verdict.node for verdict in explanation.nodes if len(verdict.reasons) == 1]
             states = (ineligible[name] for name in names if name in ineligible)
             return next((f"nodes are {state}" for state in states), "no node fits")
-        suffix = " to become free"
-        shortages = [wait.removesuffix(suffix) for wait in explanation.waits if wait.endswith(suffix)]
-        return f"needs {shortages[0]}" if shortages else ""
+        return f"needs {' and '.join(explanation.shortages)}" if explanation.shortages else ""
 
     return "; ".join(dict.fromkeys(filter(None, map(summarize, details.explanations.get(job_id, ())))))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterable, Sequence
 from itertools import groupby
@@ -34,6 +33,7 @@ from raftctl.client.placeholders import from_utf8
 from raftctl.views import data, failures, resources, style
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.base.cron import format_timestamp
+from raftd.base.explanation_codes import ExplanationCode
 from raftd.errors import EVICTED
 from raftd.scheduler.state.resources import MIB, format_memory
 
@@ -356,20 +356,22 @@ def _format_result(task: Task) -> str | None:
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 
-def qualify_explanation(explanation: Explanation) -> Explanation:
-    """Qualify the ``raftctl resume`` hint for a paused task. A summary can also quote task output, which is kept."""
-    waits = tuple(map(qualify, explanation.waits))
-    summary = explanation.summary
-    for original, qualified in zip(explanation.waits, waits, strict=True):
-        summary = summary.replace(original, qualified)
-    return replace(explanation, summary=summary, waits=waits)
+def format_summary(explanation: Explanation) -> str:
+    """Format an explanation as one line, with the command to run next."""
+    return explanation.summary + _format_next_step(explanation)
+
+
+def _format_next_step(explanation: Explanation) -> str:
+    if explanation.needs_repair or explanation.code == ExplanationCode.NODE_UNHEALTHY:
+        return qualify("; try: raftctl doctor")
+    return qualify(f"; try: raftctl resume {explanation.paused_id}") if explanation.paused_id else ""
 
 
 def render_explanation(explanation: Explanation) -> RenderableType:
     """Render a scheduling explanation: the summary, wait conditions and per-node verdicts."""
     task = explanation.task
     header = Text(f"{task.task_id} ", style="bold")
-    header.append_text(style.colorize(str(task.state))).append(f"  {explanation.summary}")
+    header.append_text(style.colorize(str(task.state))).append(f"  {format_summary(explanation)}")
     parts: list[RenderableType] = [header, Text(sanitize(task.title), style="dim")]
     if explanation.waits:
         parts.append(Text())
@@ -384,7 +386,7 @@ def render_explanation(explanation: Explanation) -> RenderableType:
 
 
 def render_reasons(explanations: Sequence[Explanation]) -> Group:
-    """Group explanations by reason: ``9 x waits for a slot to become free (2, 3, 4, ...)``."""
+    """Group explanations by reason: ``9 x is waiting for a slot to become free (2, 3, 4, ...)``."""
     tasks = [replace(item.task, reason=_generalize_reason(item)) for item in explanations]
     lines: list[Text] = []
     for state in TaskState:
@@ -400,15 +402,11 @@ def _prepend_staleness(read: ReadInfo | None, *parts: RenderableType) -> Group:
 
 
 def _generalize_reason(explanation: Explanation) -> str:
-    """Strip the task id and queue position from a summary. If no node fits, append the reasons."""
-    reason = re.sub(
-        r"^t\d+ |; \d+ tasks? \w+ before it in the queue$|, after t\d+(, t\d+)*$|(?<=it is paused), and \d+ more$",
-        "",
-        explanation.summary,
-    )
+    """Return the text by which explanations are grouped. If no node fits, it includes the reasons."""
+    reason = explanation.cause
     if explanation.nodes and not any(node.fits for node in explanation.nodes):
         reason += ": " + "; ".join(dict.fromkeys(text for node in explanation.nodes for text in node.reasons))
-    return reason
+    return reason + _format_next_step(explanation)
 
 
 def _render_bool(value: bool) -> Text:

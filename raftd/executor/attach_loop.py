@@ -40,7 +40,6 @@ from raftd.executor.config import (
 )
 from raftd.executor.slot_core import SlotCore
 from raftd.scheduler.state.attach import (
-    STORING,
     Assignment,
     AttachDown,
     AttachUp,
@@ -422,7 +421,11 @@ class AttachLoop:
             assignment = attempt.assignment
             sent_bytes, size_bytes = self._uploaded(assignment.task_id) if attempt.started_at_ms else (0, 0)
             if size_bytes:
-                progress.append(AttemptProgress(assignment.token, sent_bytes / size_bytes, STORING))
+                progress.append(
+                    AttemptProgress(
+                        assignment.token, sent_bytes / size_bytes, "storing a result", uploading=True
+                    )
+                )
             elif attempt.fraction >= 0 or attempt.message:
                 progress.append(AttemptProgress(assignment.token, attempt.fraction, attempt.message))
         return tuple(progress)

@@ -499,6 +499,7 @@ class Submission(_message.Message):
     CLIENT_FIELD_NUMBER: _builtins.int
     OUTPUTS_FIELD_NUMBER: _builtins.int
     PROGRAM_FIELD_NUMBER: _builtins.int
+    SHELL_FIELD_NUMBER: _builtins.int
     COMPLETE_OUTPUT_FIELD_NUMBER: _builtins.int
     INPUTS_FIELD_NUMBER: _builtins.int
     NEEDS_FIELD_NUMBER: _builtins.int
@@ -541,6 +542,8 @@ class Submission(_message.Message):
     """A random id of the submitting process. Only tasks of the same program share interpreter state, such as loaded
     modules. If empty, the task runs in its own interpreter.
     """
+    shell: _builtins.str
+    """the name of the user's shell, such as bash; only for display (Task.shell)"""
     complete_output: _builtins.bool
     """If true, the node buffers all output until a client has consumed it (LogsRequest.consume), and a slow client blocks
     the task (backpressure). If false, long output is truncated in the middle.
@@ -623,6 +626,7 @@ class Submission(_message.Message):
         client: _builtins.str = ...,
         outputs: _abc.Iterable[_builtins.str] | None = ...,
         program: _builtins.str = ...,
+        shell: _builtins.str = ...,
         complete_output: _builtins.bool = ...,
         inputs: _abc.Iterable[_builtins.str] | None = ...,
         needs: Global___Needs | None = ...,
@@ -636,7 +640,7 @@ class Submission(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "needs", b"needs", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "shell", b"shell", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -2383,10 +2387,20 @@ class ExplainResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
     UNREADABLE_ON_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    SHORTAGES_FIELD_NUMBER: _builtins.int
+    PAUSED_ID_FIELD_NUMBER: _builtins.int
     summary: _builtins.str
     """one line"""
     ahead_count: _builtins.int
     """queued tasks ahead of it that fit the same nodes"""
+    code: _builtins.str
+    """as in raftd/base/explanation_codes.py; for an unknown code, show the summary"""
+    cause: _builtins.str
+    """the summary without the task's id and queue position, for grouping"""
+    paused_id: _builtins.str
+    """if it is paused: the task or job to resume"""
     @_builtins.property
     def task(self) -> Global___Task: ...
     @_builtins.property
@@ -2401,6 +2415,10 @@ class ExplainResponse(_message.Message):
     def unreadable_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """if it waits for an unreadable input: the nodes that cannot read it"""
 
+    @_builtins.property
+    def shortages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the resources that it lacks on the best node"""
+
     def __init__(
         self,
         *,
@@ -2411,10 +2429,14 @@ class ExplainResponse(_message.Message):
         nodes: _abc.Iterable[Global___NodeVerdict] | None = ...,
         read: Global___ReadInfo | None = ...,
         unreadable_on: _abc.Iterable[_builtins.str] | None = ...,
+        code: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        shortages: _abc.Iterable[_builtins.str] | None = ...,
+        paused_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read", b"read", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead_count", b"ahead_count", "nodes", b"nodes", "read", b"read", "summary", b"summary", "task", b"task", "unreadable_on", b"unreadable_on", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead_count", b"ahead_count", "cause", b"cause", "code", b"code", "nodes", b"nodes", "paused_id", b"paused_id", "read", b"read", "shortages", b"shortages", "summary", b"summary", "task", b"task", "unreadable_on", b"unreadable_on", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3871,9 +3893,12 @@ class AttemptProgress(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     FRACTION_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    UPLOADING_FIELD_NUMBER: _builtins.int
     fraction: _builtins.float
     """0 to 1; negative: unknown"""
     message: _builtins.str
+    uploading: _builtins.bool
+    """`fraction` tracks the upload of one of the attempt's blobs"""
     @_builtins.property
     def token(self) -> Global___FencingToken: ...
     def __init__(
@@ -3882,10 +3907,11 @@ class AttemptProgress(_message.Message):
         token: Global___FencingToken | None = ...,
         fraction: _builtins.float = ...,
         message: _builtins.str = ...,
+        uploading: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fraction", b"fraction", "message", b"message", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fraction", b"fraction", "message", b"message", "token", b"token", "uploading", b"uploading"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

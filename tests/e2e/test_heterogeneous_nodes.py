@@ -63,7 +63,7 @@ def test_without_a_node_for_its_python_a_call_is_refused_or_waits(
             with pytest.raises(InvalidArguments, match=r"the nodes have Python 2\.7"):
                 local.call(int).result(60)
             waiting = remote.submit(abs, -1)
-            note = f"waits for a node with Python {PYTHON_VERSION}; the nodes have 2.7"
+            note = f"is waiting for a node with Python {PYTHON_VERSION}; the nodes have 2.7"
             wait_until(lambda: note in caplog.text, 60, "the note is printed")
         finally:
             for node in nodes:

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
-from raftctl.client import errors, pickling
+from raftctl.client import errors, pickling, wire
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.blob_store import CallBlobStore
@@ -31,8 +31,8 @@ from raftctl.client.routing.retry import retry
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
+from raftd.base.explanation_codes import ExplanationCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.resources import ALL_UNHEALTHY, WAITS_FOR_PYTHON
 from raftd.tasks import call_output, call_warnings
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
@@ -433,7 +433,7 @@ class CallDriver:
     async def _warn_python_mismatch(self, request: pb.ExplainRequest) -> None:
         with contextlib.suppress(errors.RaftdError):  # best effort
             response = await self._sender.call(lambda s: s.scheduler.Explain, request)
-            if WAITS_FOR_PYTHON in response.summary:
+            if response.code == ExplanationCode.PYTHON_MISMATCH:
                 log.warning("note: %s; try: start such a worker, or use their version", response.summary)
 
     async def _warn_unhealthy(self, task_id: str) -> None:
@@ -445,11 +445,11 @@ class CallDriver:
             task_id = ""  # a fallback for the first check: a named map's calls are not in the core
             if request.task_id:
                 with contextlib.suppress(errors.RaftdError):  # best effort
-                    report = await self._sender.call(lambda s: s.scheduler.Explain, request)
-                    is_blocked = bool(report.unreadable_on) or ALL_UNHEALTHY in report.summary
-                    if is_blocked and not was_blocked:
-                        log.warning("note: %s", report.summary)
-                    was_blocked = is_blocked
+                    response = await self._sender.call(lambda s: s.scheduler.Explain, request)
+                    report = wire.EXPLANATION.from_message(response)
+                    if report.needs_repair and not was_blocked:
+                        log.warning("note: %s; try: raftctl doctor", report.summary)
+                    was_blocked = report.needs_repair
 
     def _resolve(self, op: Call | Request, outcome: Accepted | Exception) -> None:
         if isinstance(op, Request):

@@ -290,7 +290,7 @@ class RuntimeEnv:
                 packed.add_to(messages[position])
                 shell = os.path.basename(submissions[position].env.get(SHELL_VARIABLE, "")) if env else ""
                 if shell in USER_SHELLS and common.kind == "shell":
-                    messages[position].program += f":{shell}"  # see `SHELL_VARIABLE`
+                    messages[position].shell = shell
                 if options.further_env:
                     messages[position].env.update({name: "" for name, _ in env})
                     messages[position].env[SURROUNDINGS_VARIABLE] += f":{indexes[env]}"

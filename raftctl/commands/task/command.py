@@ -189,7 +189,7 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
     task_ids = await resolve_ids(client, ids, IdKind.TASKS, stale=stale)
     tasks = await read_tasks(client, task_ids, stale=stale)
     responses = read_each(tasks, lambda task: client.explain(task.task_id, stale=stale))
-    reports = [views.tasks.qualify_explanation(explanation) async for _, explanation in responses]
+    reports = [explanation async for _, explanation in responses]
     document = output.unwrap_single([views.data.dump_explanation(report) for report in reports])
     nodes = dict.fromkeys(node.node for report in reports for node in report.nodes if node.available)
     emit = partial(output.emit, options, document, nodes)

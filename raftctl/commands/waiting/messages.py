@@ -21,7 +21,6 @@ from raftctl.errors import CliError, format_os_error
 from raftctl.views import resources
 from raftd.base import cron
 from raftd.errors import RaftdError
-from raftd.scheduler.state.resources import ALL_UNHEALTHY
 
 
 def format_submitted(accepted: Accepted) -> str:
@@ -145,7 +144,7 @@ async def warn_unhealthy(
                     pending = client.tasks(job_id=ident, states=[TaskState.PENDING], limit=1)
                     task_ids = [task.task_id async for task in pending]
                 report = await client.explain(task_ids[0]) if task_ids else None
-                if report and (report.unreadable_on or ALL_UNHEALTHY in report.summary):
+                if report and report.needs_repair:
                     return await report_pending(options, client, report, "note: ")
 
 
@@ -155,8 +154,8 @@ async def report_pending(
     """Explain why a task is pending, e.g. ``no node can run t3 now (label gpu=yes is missing), so it waits``."""
     task_id = report.task.task_id
     hint = f"raftctl task explain {task_id}"
-    if ALL_UNHEALTHY in report.summary or not report.nodes or any(row.fits for row in report.nodes):
-        output.suggest(options, f"{prefix}{report.summary}; for details: {hint}")
+    if report.needs_repair or not report.nodes or any(row.fits for row in report.nodes):
+        output.suggest(options, f"{prefix}{views.tasks.format_summary(report)}; for details: {hint}")
         return
     nodes: list[NodeRow] = []
     with suppress(RaftdError, TimeoutError):  # node details are optional

@@ -131,8 +131,8 @@ async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
     rows = (await client.status(recent_count=0)).executing
     row = next((row for row in rows if row.task_id == task_id), None)
     if row is None:
-        explanation = views.tasks.qualify_explanation(await client.explain(task_id))
-        return Text(explanation.summary, no_wrap=True, overflow="ellipsis")
+        summary = views.tasks.format_summary(await client.explain(task_id))
+        return Text(summary, no_wrap=True, overflow="ellipsis")
     line = Text(f"{task_id} ", no_wrap=True, overflow="ellipsis")
     if row.progress is not None:
         line.append_text(render_bar(row.progress, BAR_WIDTH)).append(f" {row.progress:.0%}, {row.node}")

@@ -75,16 +75,17 @@ class Hello(Message):
     left_ms: int = 0
 
 
-STORING = "storing a result"
-"""Progress message shown while a node uploads an attempt's blob. The fraction then tracks the upload."""
-
-
 class AttemptProgress(Message):
-    """A progress report. ``fraction`` ranges from 0 to 1, and is negative if unknown."""
+    """A progress report. ``fraction`` ranges from 0 to 1, and is negative if unknown.
+
+    Attributes:
+        uploading: whether ``fraction`` tracks the upload of one of the attempt's blobs.
+    """
 
     token: FencingToken
     fraction: float
     message: str
+    uploading: bool = False
 
 
 class Heartbeat(Message):

@@ -46,8 +46,8 @@ SHELL_VARIABLE = "RAFTD_SHELL"
 
 The node decides whether to substitute it for ``sh``, because only the node knows what is installed.
 
-The value is encrypted, so clients also append ``:NAME`` to ``TaskSpec.program`` for display. Unlike ``env``, that field
-is not part of the request digest.
+The value is encrypted, so clients also set ``TaskSpec.shell`` for display. Unlike ``env``, that field is not part of
+the request digest.
 """
 
 RELOADS_VARIABLE = "RAFTD_RELOADS"

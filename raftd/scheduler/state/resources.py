@@ -22,12 +22,6 @@ GPUS_LABEL = "gpus"
 PYTHON_LABEL = "python"
 """Advertises the Python version that runs calls on a node, such as ``3.12``."""
 
-WAITS_FOR_PYTHON = "waits for a node with Python"
-"""Marks an explanation as a Python version mismatch. The SDK matches this phrase and prints the explanation."""
-
-ALL_UNHEALTHY = "every suitable node is unhealthy"
-"""Clients match this phrase in an explanation, and print the explanation while they wait."""
-
 MISSING_ON = "; the module is missing on "
 """Appended by the leader to a ``Measured.missing_module`` failure reason, followed by the nodes and a hint."""
 

@@ -15,9 +15,9 @@ from raftd.raft.ready import Status
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.blob_replication import blob_health
-from raftd.scheduler.reads.explain import add_faults, explain
+from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.reads.job_progress import active_jobs, job_title, list_progress, paused_count
-from raftd.scheduler.state.attach import STORING, AttemptProgress
+from raftd.scheduler.state.attach import AttemptProgress
 from raftd.scheduler.state.capacity import free_capacity, total_capacity
 from raftd.scheduler.state.model import WHOLE_GPU, Attempt, Node, Task
 from raftd.scheduler.state.placeholders import task_title
@@ -101,10 +101,10 @@ class ClusterView(MemberService):
             plan = self._member.leadership.last_plan
         attempt = task.current
         ttl_ms = None if attempt is None else self._member.leadership.leases.attempt_ttl_ms(attempt)
-        info = explain(state, task, self._member.cluster_clock.now_ms(), unreachable, ttl_ms, plan)
-        info = add_faults(info, self._member.leadership.sessions.fault)
-        if attempt and (progress := self._progress(attempt)) and progress.message == STORING:
-            info = replace(info, summary=f"{info.summary}; it is {STORING}: {progress.fraction:.0%} sent")
+        fault = self._member.leadership.sessions.fault
+        info = explain(state, task, self._member.cluster_clock.now_ms(), unreachable, ttl_ms, plan, fault)
+        if attempt and (progress := self._progress(attempt)) and progress.uploading:
+            info = replace(info, cause=f"{info.cause}; it is storing a result: {progress.fraction:.0%} sent")
         return encode_explanation(info, self.read_info(stale), state.dates)
 
     def _progress(self, attempt: Attempt) -> AttemptProgress | None:

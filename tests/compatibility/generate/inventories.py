@@ -35,20 +35,20 @@ STRUCTS = r"""
 """
 ENUMS = r"""
     supervisor:\w+ replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
-    monitoring.raft_events:RaftEventKind rpc.permissions:AccessRole
+    monitoring.raft_events:RaftEventKind rpc.permissions:AccessRole :ExplanationCode
 """
 CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL|FD) :_?MAGIC :MARK :(ALL|SOME)_CALLS_FAILED :DISK_ERROR
-    :ALL_UNHEALTHY :PACKED_BLOB_BYTES :DUMP_SIGNAL debugging:HEADER locations:([A-Z_]+|encode_item)
+    :PACKED_BLOB_BYTES :DUMP_SIGNAL debugging:HEADER locations:([A-Z_]+|encode_item)
     :SCENE_PIN :UNWRAPPED client.map_input:_SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS
     discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
     backup.archive:(ABOUT|BLOBS|CHECKSUM|MISSING|ONE_MACHINE|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:HANDLER_FAILED
     executor.supervisor:(FDS_COUNT|GUARD_NAME|_LAYOUT) monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
-    rules.request_ids:OWNER_SEPARATOR state.attach:STORING
+    rules.request_ids:OWNER_SEPARATOR
     state.file_names:(MAP_INPUT|NOT_IN_BACKUP|PROJECT|STDIN|SURROUNDINGS|_INDEX_SEPARATOR)
-    state.resources:(MISSING_ON|WAITS_FOR_PYTHON)
+    state.resources:MISSING_ON
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED slot.frames:(LEASE_EXPIRED|_REPORT_FILE|_SIZE)
     slot.syscalls:(ADDED_SLOT_NAME|SLOT_MODULE|SLOT_NAME)

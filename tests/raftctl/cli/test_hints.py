@@ -70,7 +70,9 @@ def test_tables_and_json_qualify_hints_but_not_user_data(
     table = invoke("job info j1")
     assert hint in table
     assert "raftctl status" in table
-    assert hint in " ".join(json.loads(invoke("task explain t1 -o json"))["waits"])
+    assert hint.strip("`") in invoke("task explain t1")
+    explanation = json.loads(invoke("task explain t1 -o json"))
+    assert (explanation["code"], explanation["paused_id"]) == ("paused", "j1")
 
 
 @pytest.mark.ci

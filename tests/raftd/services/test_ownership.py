@@ -292,7 +292,7 @@ CHECKED_FIELDS: dict[Any, int] = {
     pb.JobRow: 11,
     pb.ExecutingRow: 11,
     pb.StatusResponse: 27,
-    pb.ExplainResponse: 7,
+    pb.ExplainResponse: 11,
     pb.Change: 7,
     pb.ListAttemptsResponse: 12,
 }

@@ -828,7 +828,7 @@ async def test_health_warnings_resume_after_a_fatal_error(
             patch.setattr(call_core.CallCore, "send", lambda *_: 1 / 0)
             with pytest.raises(ZeroDivisionError):
                 await client.call(add, 1, 2)
-        cluster.nodes["n1"].override_response("Explain", unreadable_on=["n1"], summary="injected outage")
+        cluster.nodes["n1"].override_response("Explain", code="input_unreadable", summary="injected outage")
         client.call(add, 1, 2)
         await eventually(lambda: "injected outage" in caplog.text, DEADLINE_S, "the client warns")
 

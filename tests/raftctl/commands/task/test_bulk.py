@@ -104,7 +104,7 @@ def test_explain_gives_a_pause_once(shell: Shell, cluster: ThreadedCluster) -> N
     cluster.hold()
     shell("submit", "noop", "--array", "1-3", "--max-running", "1")
     shell("pause", "j1")
-    assert shell("task", "explain", "j1").out.startswith("3 x is waiting for `raftctl resume j1`")
+    assert shell("task", "explain", "j1").out.startswith("3 x is waiting for j1 to be resumed")
 
 
 def test_commands_that_read(shell: Shell, failed: list[str], succeeded: list[str]) -> None:

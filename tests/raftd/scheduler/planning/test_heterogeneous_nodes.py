@@ -50,7 +50,7 @@ def test_a_call_goes_only_to_nodes_with_its_python() -> None:
     world.place()
     assert world.executing() == {("n2", 0): first}
     summary = explain(world.state, world.task(lonely), world.now_ms).summary
-    assert summary == "t1 waits for a node with Python 3.13; the nodes have 3.11 (n1, n3) and 3.12 (n2)"
+    assert summary == "t1 is waiting for a node with Python 3.13; the nodes have 3.11 (n1, n3) and 3.12 (n2)"
     assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 2
     assert estimate_demand(world.state, WorkerOffer(1, (("python", "3.13"),)), world.now_ms).workers == 1
 

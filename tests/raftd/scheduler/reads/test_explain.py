@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from raftd.scheduler.reads.explain import Explanation, explain
+from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import (
     AttemptOutcome,
@@ -28,7 +28,7 @@ def test_a_task_whose_node_is_unreachable_is_explained() -> None:
     world.do(NodeLost("n1", 1, (world.attempt(task_id).token,)))
     told = explain(world.state, world.task(task_id), world.now_ms, lease_left_ms=8_001)
     wait = "n1 to reconnect; if it does not within 9 s, the task is requeued"
-    assert told.waits == (wait,)
+    assert (told.code, told.waits) == ("node_unreachable", (wait,))
     assert told.summary == f"t1 is running on n1, slot 0, attempt 1; waiting for {wait}"
 
 
@@ -36,9 +36,7 @@ def test_a_running_or_ended_task_is_explained() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
-    assert explain_task(world, task_id) == Explanation(
-        world.task(task_id), "t1 is running on n1, slots 0, 1, attempt 1"
-    )
+    assert explain_task(world, task_id).summary == "t1 is running on n1, slots 0, 1, attempt 1"
     world.stop(task_id, StopReason.DRAINED)
     assert explain_task(world, task_id).summary.endswith("is stopping: its node is drained")
     world.end(task_id)
@@ -177,3 +175,38 @@ def test_an_explanation_changes_nothing() -> None:
     for task_id in tasks:
         explain_task(world, task_id)
     assert world.state.freeze() == before
+
+
+def test_code_names_the_main_reason() -> None:
+    world = SchedulerWorld(["n1"], slots=1)
+    first = world.submit()
+    assert explain_task(world, first).code == "starting"
+    world.occupy(first)
+    tasks = {
+        "running": first,
+        "resources": world.submit(),
+        "no_suitable_node": world.submit(slots=2),
+        "dependency": after(world, Dependency(first), delay_ms=1_000),
+        "delay": after(world, delay_ms=1_000),
+    }
+    assert {explain_task(world, task_id).code: task_id for task_id in tasks.values()} == tasks
+
+
+def test_queue_position_is_not_part_of_the_cause() -> None:
+    world = SchedulerWorld(["n1"], slots=1)
+    world.occupy(world.submit())
+    first, second = (explain_task(world, world.submit()) for _ in range(2))
+    assert (first.ahead, second.ahead) == (0, 1)
+    assert first.cause == second.cause
+    assert second.shortages == ("a slot",)
+
+
+def test_unhealthy_node_is_blamed_only_for_tasks_that_fit_on_it() -> None:
+    world = SchedulerWorld(["n1"], slots=1)
+    running, pending, oversized = world.submit(), world.submit(), world.submit(slots=2)
+    world.occupy(running)
+    codes = [
+        explain(world.state, world.task(task_id), world.now_ms, frozenset({"n1"}), fault=lambda _: "EIO").code
+        for task_id in (running, pending, oversized)
+    ]
+    assert codes == ["node_unhealthy", "no_healthy_node", "no_suitable_node"]

@@ -129,7 +129,7 @@ def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
     assert world.plan() == ()
     for task_id in (1, 3, 4):
         assert world.expect_rejection(Occupy(task_id, "n1", 1, 0)) == "rejected"
-    assert "`raftctl resume j1`" in explain(world.state, world.task(4), world.now_ms).summary
+    assert explain(world.state, world.task(4), world.now_ms).paused_id == "j1"
     [row] = job_progress.list_progress(world.state, world.now_ms, 9)
     assert (row.job.paused, row.left_ms) == (True, None)
     world.do(SetPaused(False, job_id=1))
