@@ -335,6 +335,9 @@ class Attempt(Record, kw_only=True):
         number: starts at 1.
         incarnation: increases whenever the node starts or loses its lease.
         fencing_token: greater than that of any earlier attempt, so external storage can reject stale writes.
+        reason: why it finished or is stopping, for display.
+        reason_code: as in `Task`.
+        reason_fields: as in `Task`.
         occupied_at_ms: when the attempt was assigned its slot.
         started_at_ms: when execution started.
         ended_at_ms: when execution finished.
@@ -358,6 +361,8 @@ class Attempt(Record, kw_only=True):
     fencing_token: FencingToken
     outcome: AttemptOutcome = AttemptOutcome.RUNNING
     reason: str
+    reason_code: str | None = None
+    reason_fields: Mapping[str, str] = field(default_factory=dict)
     occupied_at_ms: int | None
     started_at_ms: int | None
     ended_at_ms: int | None
@@ -415,7 +420,7 @@ class Schedule(Record):
     last_run_at_ms: int | None
     submitted_by: str | None = None
     submitted_on: str | None = None
-    last_run_state: str | None = None
+    last_run_state: TaskState | None = None
     last_run_by_hand: bool = False
 
 
@@ -432,7 +437,9 @@ class Task(ReadResult):
         failures: the number of attempts that failed or timed out.
         crashes: the number of attempts whose slot or node died.
         result: the successful attempt's result or, on failure, the last attempt's error if it sent one.
-        reason: why it failed or was cancelled.
+        reason: why it failed or was cancelled, for display. The wording may change.
+        reason_code: the stable code for `reason`, such as ``run_timeout``, or None.
+        reason_fields: the values that belong to the code, such as ``timeout_ms``.
         output_files: output blobs by file name. Directory names end with ``/``.
         title: the display title: its name or command line, with its array index or values, such as ``convert a.png``,
             ``train lr=0.1`` or ``encode[7]``.
@@ -468,6 +475,8 @@ class Task(ReadResult):
     result: TaskResult | None
     reason: str
     changed_index: int
+    reason_code: str | None = None
+    reason_fields: Mapping[str, str] = field(default_factory=dict)
     queue_timeout_ms: int = 0
     waiting_for: tuple[Dependency, ...] = ()
     require: Mapping[str, str] = field(default_factory=dict)

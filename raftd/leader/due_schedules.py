@@ -8,6 +8,7 @@ from collections.abc import Set as AbstractSet
 from itertools import islice, takewhile
 
 from raftd.base.cron import fire_times
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import InvalidRequest
 from raftd.scheduler.rules.schedules import MAX_CLOCK_SKEW_MS, MAX_COALESCED, has_active_run
 from raftd.scheduler.state.commands import Cancel, Fire
@@ -34,7 +35,7 @@ def due_commands(
             continue
         is_due = schedule.next_date_ms <= wall_ms and not is_paused and not has_active_run(state, schedule)
         if schedule.invitation and schedule.invitation not in invitations:
-            yield Cancel(task.id, reason=f"the invitation of {task.spec.owner} has expired")
+            yield Cancel(task.id, reason=Reason.of(ReasonCode.INVITATION_EXPIRED, name=task.spec.owner))
         elif (is_due or _is_ahead(schedule, wall_ms)) and (command := _fire_command(task, schedule, wall_ms)):
             budget -= _FIRE_COST + command.merged
             yield command
@@ -65,4 +66,4 @@ def _fire_command(task: Task, schedule: Schedule, wall_ms: int) -> Fire | None:
             latest_ms += 1_000 * bisect_right(seconds_ms, wall_ms, key=next_ms)
         return Fire(task.id, last_ms, latest_ms, next_ms(latest_ms), merged=len(times_ms) - 1)
     except InvalidRequest as error:
-        return Fire(task.id, last_ms, error=f"the leader cannot read this schedule: {error.message}")
+        return Fire(task.id, last_ms, error=error.message)

@@ -802,10 +802,32 @@ Global___RunResponse: _TypeAlias = RunResponse  # noqa: Y015
 class TaskEnd(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ReasonFieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    REASON_CODE_FIELD_NUMBER: _builtins.int
+    REASON_FIELDS_FIELD_NUMBER: _builtins.int
     INLINE_FIELD_NUMBER: _builtins.int
     BLOB_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
@@ -814,12 +836,15 @@ class TaskEnd(_message.Message):
     task_id: _builtins.str
     state: Global___TaskState.ValueType
     reason: _builtins.str
-    """why it failed or was cancelled"""
+    """as in Task"""
+    reason_code: _builtins.str
     inline: _builtins.bytes
     node: _builtins.str
     """where the last attempt ran, if any"""
     attempt_reason: _builtins.str
     """why that attempt ended"""
+    @_builtins.property
+    def reason_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def blob(self) -> Global___BlobRef: ...
     def __init__(
@@ -829,6 +854,8 @@ class TaskEnd(_message.Message):
         task_id: _builtins.str = ...,
         state: Global___TaskState.ValueType = ...,
         reason: _builtins.str = ...,
+        reason_code: _builtins.str = ...,
+        reason_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         inline: _builtins.bytes = ...,
         blob: Global___BlobRef | None = ...,
         node: _builtins.str = ...,
@@ -836,7 +863,7 @@ class TaskEnd(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "inline", b"inline", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_reason", b"attempt_reason", "blob", b"blob", "inline", b"inline", "node", b"node", "reason", b"reason", "request_id", b"request_id", "result", b"result", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_reason", b"attempt_reason", "blob", b"blob", "inline", b"inline", "node", b"node", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "request_id", b"request_id", "result", b"result", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["inline", "blob"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
@@ -1499,6 +1526,26 @@ Global___Usage: _TypeAlias = Usage  # noqa: Y015
 class Attempt(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ReasonFieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NUMBER_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
@@ -1506,6 +1553,8 @@ class Attempt(_message.Message):
     FENCING_TOKEN_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    REASON_CODE_FIELD_NUMBER: _builtins.int
+    REASON_FIELDS_FIELD_NUMBER: _builtins.int
     OCCUPIED_AT_MS_FIELD_NUMBER: _builtins.int
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
     ENDED_AT_MS_FIELD_NUMBER: _builtins.int
@@ -1525,6 +1574,8 @@ class Attempt(_message.Message):
     incarnation: _builtins.int
     outcome: Global___AttemptOutcome.ValueType
     reason: _builtins.str
+    """as in Task"""
+    reason_code: _builtins.str
     occupied_at_ms: _builtins.int
     """when the scheduler assigned the slot"""
     started_at_ms: _builtins.int
@@ -1548,6 +1599,8 @@ class Attempt(_message.Message):
     @_builtins.property
     def fencing_token(self) -> Global___FencingToken: ...
     @_builtins.property
+    def reason_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
     def extra_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """additional slots that it occupies"""
 
@@ -1569,6 +1622,8 @@ class Attempt(_message.Message):
         fencing_token: Global___FencingToken | None = ...,
         outcome: Global___AttemptOutcome.ValueType = ...,
         reason: _builtins.str = ...,
+        reason_code: _builtins.str = ...,
+        reason_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         occupied_at_ms: _builtins.int = ...,
         started_at_ms: _builtins.int = ...,
         ended_at_ms: _builtins.int = ...,
@@ -1585,7 +1640,7 @@ class Attempt(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "input_unreadable", b"input_unreadable", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "input_unreadable", b"input_unreadable", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -1621,6 +1676,26 @@ Global___TaskResult: _TypeAlias = TaskResult  # noqa: Y015
 @_typing.final
 class Task(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ReasonFieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
     class RequireEntry(_message.Message):
@@ -1700,6 +1775,8 @@ class Task(_message.Message):
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    REASON_CODE_FIELD_NUMBER: _builtins.int
+    REASON_FIELDS_FIELD_NUMBER: _builtins.int
     CHANGED_INDEX_FIELD_NUMBER: _builtins.int
     QUEUE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     WAITING_FOR_FIELD_NUMBER: _builtins.int
@@ -1744,7 +1821,9 @@ class Task(_message.Message):
     retries: _builtins.int
     run_timeout_ms: _builtins.int
     reason: _builtins.str
-    """why it failed or was cancelled"""
+    """why it failed or was cancelled, for display; the wording may change"""
+    reason_code: _builtins.str
+    """see docs/reference/reasons.md; expect unknown codes"""
     changed_index: _builtins.int
     """log index of its last change"""
     queue_timeout_ms: _builtins.int
@@ -1784,6 +1863,8 @@ class Task(_message.Message):
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attempt]: ...
     @_builtins.property
     def result(self) -> Global___TaskResult: ...
+    @_builtins.property
+    def reason_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedCompositeFieldContainer[Global___Dependency]:
         """unfinished dependencies"""
@@ -1846,6 +1927,8 @@ class Task(_message.Message):
         attempts: _abc.Iterable[Global___Attempt] | None = ...,
         result: Global___TaskResult | None = ...,
         reason: _builtins.str = ...,
+        reason_code: _builtins.str = ...,
+        reason_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         changed_index: _builtins.int = ...,
         queue_timeout_ms: _builtins.int = ...,
         waiting_for: _abc.Iterable[Global___Dependency] | None = ...,
@@ -1879,7 +1962,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015
@@ -1908,8 +1991,8 @@ class Schedule(_message.Message):
     """the submitting user or task"""
     submitted_on: _builtins.str
     """if submitted by a task: the node that ran the attempt"""
-    last_run_state: _builtins.str
-    """succeeded, failed or cancelled; empty until the schedule has seen that run finish"""
+    last_run_state: Global___TaskState.ValueType
+    """unspecified until the schedule has seen that run finish"""
     last_run_by_hand: _builtins.bool
     """that run was triggered manually, through Retry"""
     def __init__(
@@ -1920,7 +2003,7 @@ class Schedule(_message.Message):
         last_run_at_ms: _builtins.int = ...,
         submitted_by: _builtins.str = ...,
         submitted_on: _builtins.str = ...,
-        last_run_state: _builtins.str = ...,
+        last_run_state: Global___TaskState.ValueType = ...,
         last_run_by_hand: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015

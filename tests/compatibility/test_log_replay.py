@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import ast
-import inspect
 import lzma
 import re
 from collections.abc import Iterator
 from functools import cache
 from itertools import product
+from pathlib import Path
 
 import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from raftd.base.reasons import ReasonCode
 from raftd.codec.entries import decode_batch, decode_conf_change, decode_genesis
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.scheduler import rules
 from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retry_digest
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Batch, Command, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.replicated import State
 from tests.compatibility.generate.logs import write_logs
@@ -163,18 +163,9 @@ def test_every_kind_of_membership_change_is_replayed(release: Release) -> None:
     assert b"" in logged, "no history leaves a joint configuration"
 
 
-def test_every_stored_string_reaches_a_checkpoint(release: Release) -> None:
-    source = inspect.getsource(stored_strings).partition(f"\n# Since format {newest_format(release) + 1}")[0]
-    nodes = list(ast.walk(ast.parse(source)))
-    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-    templates = [
-        node.value
-        for node in nodes
-        if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings
-    ]
-    assert templates
-    stored = "\n".join(
-        {text for history in load(release, *FAST_GROUPS, SLOW_GROUP) for text in history.strings}
-    )
-    patterns = {text: ".+".join(map(re.escape, re.split(r"\{.*?\}", text))) for text in templates}
-    assert not [text for text, pattern in patterns.items() if not re.search(pattern, stored)]
+def test_every_reason_code_of_the_rules_reaches_a_checkpoint(release: Release) -> None:
+    source = "".join(path.read_text() for path in Path(rules.__file__).parent.glob("*.py"))
+    codes = {ReasonCode[name].value for name in re.findall(r"ReasonCode\.(\w+)", source)}
+    assert codes
+    stored = {text for history in load(release, *FAST_GROUPS, SLOW_GROUP) for text in history.strings}
+    assert not codes - stored

@@ -425,7 +425,7 @@ def populate(record: type[Struct], *, only_required: bool = False) -> Any:
 
 ATTEMPT = Attempt(1, "n1", 0, 1, model.FencingToken(1, 1), 1)
 JOB = Job(1, "", "noop", 0, 1, 2, 2, 0, 0, 0, 0, 0, False, 5, 0, 1)
-TASK = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 5, 0, (), 0, 0, 0, None, "", 0, 1)
+TASK = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 5, 0, (), 0, 0, 0, None, None, 0, 1)
 MEMBER = members.Member("n1", 1, "a:1")
 GENESIS = members.Genesis(1, 1, (MEMBER,))
 

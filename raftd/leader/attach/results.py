@@ -7,6 +7,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.blobs.ref import SMALL_BLOB_BYTES
 from raftd.errors import InvalidArguments, RaftdError
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session, split_batches
@@ -15,7 +17,7 @@ from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_result
 from raftd.scheduler.state.attach import AttachDown, AttachUp, AttemptEnded, Waiting
 from raftd.scheduler.state.commands import SetWaiting, Vacate
-from raftd.scheduler.state.model import MAX_REASON_CHARS, AttemptOutcome, BlobRef, FencingToken, Settings
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, Settings, encoded_bytes
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.tasks.files import check_name as check_file_name
@@ -170,7 +172,7 @@ def _verify_blobs(report: AttemptEnded, state: State) -> AttemptEnded:
         return replace(ref, size_bytes=record.ref.size_bytes)
 
     if reason := validate_outputs(report.output_files):
-        return _without_result(report, reason)
+        return _without_result(report, describe_reason(reason))
     try:
         files = tuple([(check_file_name(name), verify(ref)) for name, ref in report.output_files])
         result = verify(report.result) if isinstance(report.result, BlobRef) else report.result
@@ -192,13 +194,13 @@ def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
     already in the log.
     """
     if reason := validate_result(report.result, settings):
-        report = _without_result(report, reason)
+        report = _without_result(report, describe_reason(reason))
     return Vacate(
         task_id=report.task_id,
         attempt=report.attempt,
         token=report.token,
         outcome=report.outcome,
-        reason=report.reason[:MAX_REASON_CHARS],
+        reason=Reason.of(ReasonCode.TASK_ERROR, report.reason) if report.reason else None,
         result=report.result,
         blob_holders=report.blob_holders,
         started_at_ms=report.started_at_ms,
@@ -211,7 +213,6 @@ def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
 def vacate_bytes(command: Vacate) -> int:
     """Estimate a Vacate command's encoded size."""
     result = len(command.result) if isinstance(command.result, bytes) else 0
+    reason = encoded_bytes(command.reason) if command.reason else 0
     files = sum(80 + 4 * len(name) for name, _ in command.output_files)
-    return (
-        256 + 4 * len(command.reason) + result + files + sum(4 * len(name) for name in command.blob_holders)
-    )
+    return 256 + reason + result + files + sum(4 * len(name) for name in command.blob_holders)

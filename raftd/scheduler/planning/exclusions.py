@@ -97,7 +97,11 @@ class _Workload:
         # A nearly full disk passes its probe, and would use up the task's crash limit within seconds.
         for attempt in task.attempts if isinstance(task, Task) else ():
             is_recent = now_ms < attempt.ended_at_ms + MAX_BACKOFF_MS
-            if is_recent and attempt.node == suspect and DISK_ERROR in attempt.reason:
+            if (
+                is_recent
+                and attempt.node == suspect
+                and DISK_ERROR in (attempt.reason.text if attempt.reason else "")
+            ):
                 return True
         return streak.failures >= self.tolerance + MAX_FAILURES and now_ms < streak.until_ms
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from heapq import merge
 from itertools import islice, takewhile
 
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning.fair_share import (
     MAX_PROBES,
     BlockedTasks,
@@ -333,9 +334,8 @@ def _plan_client_timeouts(view: PlanningView, observations: Observations, limit:
         for client in observations.expired_clients
         for task in sorted(state.indexes.clients.get(client, ()))
     ]
-    reason = f"no heartbeat from its client for {state.settings.client_timeout_ms // 1000} s"
     commands = (
-        Cancel(task_id, reason=reason)
+        Cancel(task_id, reason=Reason.of(ReasonCode.CLIENT_LOST, timeout_ms=state.settings.client_timeout_ms))
         for task_id in tasks
         if task_id not in view.in_flight.stopping and not _is_being_cancelled(state.tasks[task_id])
     )

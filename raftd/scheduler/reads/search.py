@@ -6,6 +6,7 @@ import fnmatch
 import re
 from collections.abc import Callable
 
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import Task
 from raftd.scheduler.state.placeholders import task_title
 
@@ -43,8 +44,8 @@ class TaskMatcher:
             return True, cost
         task = self._redact(task)
         values = " ".join([f"{value.name}={value.text}" for value in task.values])
-        reason = task.reason or (task.attempts[-1].reason if task.attempts else "")
-        text = f"{task_title(task)}\n{values}\n{reason}".casefold()
+        reason = task.reason or (task.attempts[-1].reason if task.attempts else None)
+        text = f"{task_title(task)}\n{values}\n{describe_reason(reason)}".casefold()
         args = task.spec.args
         cost += _TITLE_COST + len(args) + len(self._substrings) + (sum(map(len, args)) + len(text)) // 16
         position = 0

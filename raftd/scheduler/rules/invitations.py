@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.guards import MAX_NAME_CHARS
 from raftd.scheduler.rules.nodes import dismiss_worker
-from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Invite, Uninvite
 from raftd.scheduler.state.model import MAX_DURATION_MS, SUBMITTING_ROLES, Dismissal, Invitation, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
@@ -61,7 +61,7 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
         state.withdrawn_owners |= {command.name}
         for task, _ in state.schedules():
             if task.spec.owner == command.name:
-                reason = stored_strings.INVITATION_REVOKED.format(name=command.name)
+                reason = Reason.of(ReasonCode.INVITATION_REVOKED, name=command.name)
                 finish_pending(ctx, task, TaskState.CANCELLED, reason)
     workers = [node for node in state.nodes.values() if node.invitation in ids and not node.is_locked_out]
     for node in workers:

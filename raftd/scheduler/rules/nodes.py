@@ -11,10 +11,10 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.blob_records import remove_holder
 from raftd.scheduler.rules.guards import MAX_TEXT_CHARS, guard_registration
 from raftd.scheduler.rules.occupy_vacate import end_attempt
-from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.attach import MAX_WAITING
 from raftd.scheduler.state.commands import (
     DeclareDead,
@@ -106,7 +106,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:
-        _end_attempts(ctx, old, stored_strings.NODE_RESTARTED.format(node=old.name), command.heard_ms)
+        _end_attempts(ctx, old, Reason.of(ReasonCode.NODE_RESTARTED, node=old.name), command.heard_ms)
     return Registered(command.name, command.incarnation)
 
 
@@ -132,7 +132,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     if node.temporary and not kept:
         updated = replace(updated, forget_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, updated)
-    reason = stored_strings.NODE_LOST.format(node=node.name)
+    reason = Reason.of(ReasonCode.NODE_LOST, node=node.name)
     ended_count = _end_attempts(ctx, node, reason, command.heard_ms, kept)
     if not kept and (node.dismissal or node.store_id in state.removed_stores):
         drop_node(ctx, updated)
@@ -147,7 +147,7 @@ def _handle_shutdown(ctx: ApplyContext, node: Node) -> Reply:
     slots.retain_only(set(), ctx.now_ms)
     updated = slots.to_record(ctx.index)
     ctx.change_node(NodeChange.STOPPED, updated)
-    reason = stored_strings.NODE_STOPPED.format(node=node.name)
+    reason = Reason.of(ReasonCode.NODE_STOPPED, node=node.name)
     for task_id in node.task_ids:
         end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason)
     if node.temporary or node.dismissal or node.store_id in ctx.state.removed_stores:
@@ -297,7 +297,7 @@ def _parse_host(address: str) -> str:
 
 
 def _end_attempts(
-    ctx: ApplyContext, node: Node, reason: str, seen_ms: int, exclude: Collection[int] = ()
+    ctx: ApplyContext, node: Node, reason: Reason, seen_ms: int, exclude: Collection[int] = ()
 ) -> int:
     """End a node's running and prefetched attempts. Their slots must already have been freed.
 
@@ -319,8 +319,8 @@ def _end_attempts(
         # The attempt may have been placed after the last contact.
         ended_ms = min(max(seen_ms, task.attempts[-1].occupied_at_ms), ctx.now_ms) if seen_ms else ctx.now_ms
         if recent_oom and task.state is TaskState.RUNNING:
-            message = stored_strings.AFTER_OUT_OF_MEMORY.format(reason=reason)
-            end_attempt(ctx, task, AttemptOutcome.OUT_OF_MEMORY, message, times_ms=(0, ended_ms))
+            oom_reason = Reason.of(ReasonCode.NODE_OUT_OF_MEMORY, node=node.name)
+            end_attempt(ctx, task, AttemptOutcome.OUT_OF_MEMORY, oom_reason, times_ms=(0, ended_ms))
         else:
             end_attempt(ctx, task, AttemptOutcome.LOST, reason, times_ms=(0, ended_ms))
     return len(task_ids)

@@ -20,14 +20,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftd.base.measured import NOT_MEASURED, Measured, Usage
+from raftd.base.reasons import LOCATION_FIELDS, Reason, ReasonCode
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_holders
-from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.capacity import free_capacity
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.state.model import (
     MAX_FILE_NAME_CHARS,
     MAX_FILES,
-    MAX_REASON_CHARS,
     MAX_TIME_MS,
     Attempt,
     AttemptOutcome,
@@ -154,11 +153,16 @@ class Settlement(Struct, frozen=True, gc=False):
     state: TaskState
     charge: Charge
     delay_ms: int
-    reason: str
+    reason: Reason | None = None
 
 
 def settle(
-    task: Task, outcome: AttemptOutcome, reason: str, measured: Measured, crash_limit: int, random_u64: int
+    task: Task,
+    outcome: AttemptOutcome,
+    reason: Reason | None,
+    measured: Measured,
+    crash_limit: int,
+    random_u64: int,
 ) -> Settlement:
     """Decide the next state of a running or prefetched task whose current attempt has finished.
 
@@ -167,54 +171,63 @@ def settle(
     """
     attempt = task.attempts[-1]
     if outcome is AttemptOutcome.SUCCEEDED:
-        return Settlement(TaskState.SUCCEEDED, Charge.NOTHING, 0, "")
+        return Settlement(TaskState.SUCCEEDED, Charge.NOTHING, 0)
     if attempt.stopping is StopReason.CANCELLED:
-        if attempt.reason and measured.killed_after_grace:
-            reason = stored_strings.KILLED_AFTER_GRACE.format(stop_reason=attempt.reason, reason=reason)
-            return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, reason)
-        return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, attempt.reason or reason)
+        return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, _cancel_reason(attempt, reason, measured))
     if attempt.stopping is StopReason.DRAINED:
         # The outcome reflects the drain, not the task.
-        return Settlement(TaskState.PENDING, Charge.NOTHING, 0, "")
+        return Settlement(TaskState.PENDING, Charge.NOTHING, 0)
     if attempt.stopping is StopReason.TIMED_OUT:
         outcome = AttemptOutcome.TIMED_OUT
     if outcome is AttemptOutcome.LOST and task.state is TaskState.RESERVED:
         # The node never reported starting this attempt, so do not charge the task a crash.
-        return Settlement(TaskState.PENDING, Charge.NOTHING, 0, "")
+        return Settlement(TaskState.PENDING, Charge.NOTHING, 0)
     charge = CHARGES[outcome]
     if charge is Charge.NOTHING:
-        return Settlement(TaskState.PENDING, charge, 0, "")
+        return Settlement(TaskState.PENDING, charge, 0)
     if charge is Charge.FAILURE:
         failures = task.failures + 1
         if failures > task.spec.retries:
-            return Settlement(
-                TaskState.FAILED, charge, 0, reason or stored_strings.DEFAULT_FAILURE_REASONS[outcome]
-            )
+            code = ReasonCode.RUN_TIMEOUT if outcome is AttemptOutcome.TIMED_OUT else ReasonCode.TASK_ERROR
+            return Settlement(TaskState.FAILED, charge, 0, reason or Reason.of(code))
         backoff = task.spec.backoff or Backoff()
         delay_ms = backoff_ms(failures, backoff.first_ms, backoff.max_ms, splitmix64(random_u64, task.id))
-        return Settlement(TaskState.PENDING, charge, delay_ms, "")
+        return Settlement(TaskState.PENDING, charge, delay_ms)
     if charge is Charge.CRASH:
         crashes = task.crashes + 1
         if outcome is AttemptOutcome.OUT_OF_MEMORY and (oom_reason := _oom_failure_reason(task)):
             return Settlement(TaskState.FAILED, charge, 0, oom_reason)
         if crashes >= crash_limit:
-            return Settlement(
-                TaskState.FAILED, charge, 0, stored_strings.CRASH_LIMIT.format(count=crashes, reason=reason)
-            )
-        return Settlement(TaskState.PENDING, charge, 0, "")
+            return Settlement(TaskState.FAILED, charge, 0, _crash_limit_reason(crashes, reason))
+        return Settlement(TaskState.PENDING, charge, 0)
     delay_ms = backoff_ms(
         task.returns + 1, RETURN_BACKOFF_FIRST_MS, RETURN_BACKOFF_MAX_MS, splitmix64(random_u64, task.id)
     )
-    return Settlement(TaskState.PENDING, charge, delay_ms, "")
+    return Settlement(TaskState.PENDING, charge, delay_ms)
 
 
-def _oom_failure_reason(task: Task) -> str:
-    """Return the failure reason after an out-of-memory node loss, or "" if the task may be requeued."""
+def _cancel_reason(attempt: Attempt, reported: Reason | None, measured: Measured) -> Reason | None:
+    """Return the stop request's reason, plus where the attempt was interrupted and whether it had to be killed."""
+    if attempt.reason is None or reported is None:
+        return attempt.reason or reported
+    reason = attempt.reason.with_note(reported.text) if measured.killed_after_grace else attempt.reason
+    return reason.with_fields(**{name: value for name, value in reported.fields if name in LOCATION_FIELDS})
+
+
+def _crash_limit_reason(crashes: int, last: Reason | None) -> Reason:
+    """Return the reason for reaching the crash limit. It includes the last crash's code, fields and text."""
+    if last is None:
+        return Reason.of(ReasonCode.CRASH_LIMIT, count=crashes)
+    return replace(last, code=ReasonCode.CRASH_LIMIT.value).with_fields(count=crashes, cause=last.code)
+
+
+def _oom_failure_reason(task: Task) -> Reason | None:
+    """Return the failure reason after an out-of-memory node loss, or None if the task may be requeued."""
     oom_nodes = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY}
     nodes = sorted(oom_nodes | {task.attempts[-1].node})
     if len(nodes) < MAX_NODES_OUT_OF_MEMORY:
-        return ""
-    return stored_strings.on_hold(task.id, nodes)
+        return None
+    return Reason.of(ReasonCode.OUT_OF_MEMORY_LIMIT, nodes=", ".join(nodes))
 
 
 def backoff_ms(retry_number: int, first_ms: int, max_ms: int, random_u64: int) -> int:
@@ -330,7 +343,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         )
     outcome, reason, result = command.outcome, command.reason, command.result
     outputs = command.output_files
-    error = validate_result(result, state.settings) or (validate_outputs(outputs) if outputs else "")
+    error = validate_result(result, state.settings) or (validate_outputs(outputs) if outputs else None)
     if error:
         # Rejecting the command would leak the slot, so end the attempt and discard the invalid result and files.
         if outcome is AttemptOutcome.SUCCEEDED:
@@ -393,7 +406,7 @@ def _promote(ctx: ApplyContext, task: Task) -> None:
     promoted = replace(
         attempt,
         occupied_at_ms=ctx.now_ms,
-        reason="" if retracted else attempt.reason,
+        reason=None if retracted else attempt.reason,
         stopping=None if retracted else attempt.stopping,
     )
     running = replace(
@@ -412,7 +425,7 @@ def end_attempt(
     ctx: ApplyContext,
     task: Task,
     outcome: AttemptOutcome,
-    reason: str,
+    reason: Reason | None,
     result: bytes | BlobRef | None = None,
     output_files: tuple[tuple[str, BlobRef], ...] = (),
     times_ms: tuple[int, int] | None = None,
@@ -426,7 +439,7 @@ def end_attempt(
     state = ctx.state
     attempt = task.attempts[-1]
     was_prefetched = task.state is TaskState.RESERVED
-    reason = reason[:MAX_REASON_CHARS]
+    reason = reason and reason.truncated()
     started_at_ms, ended_at_ms = times_ms or (0, ctx.now_ms)
     settlement = settle(task, outcome, reason, measured, state.settings.crash_limit, ctx.random_u64)
     ended = replace(
@@ -449,7 +462,7 @@ def end_attempt(
     )
     if settled.state is TaskState.PENDING and settlement.charge is Charge.NOTHING and was_prefetched:
         return settled  # no event: users already saw the prefetched task as pending
-    ctx.task_changed(CHANGE_BY_STATE[settled.state], settled, attempt.node, ended.reason)
+    ctx.task_changed(CHANGE_BY_STATE[settled.state], settled, attempt.node, reason=ended.reason)
     ctx.count_in_job(task.job_id, task.state, settled.state)
     return settled
 
@@ -557,21 +570,21 @@ def _retryable(message: str) -> Rejection:
     return Rejection("rejected", message, retryable=True)
 
 
-def validate_result(result: bytes | BlobRef | None, settings: Settings) -> str:
-    """Return an error message for an invalid result, or "" if it is valid."""
+def validate_result(result: bytes | BlobRef | None, settings: Settings) -> Reason | None:
+    """Return the failure reason for an invalid result, or None if it is valid."""
     if isinstance(result, BlobRef):
-        return "" if is_valid_ref(result) else stored_strings.INVALID_RESULT
+        return None if is_valid_ref(result) else Reason.of(ReasonCode.INVALID_RESULT)
     if result is not None and len(result) > settings.max_inline_result_bytes:
-        return stored_strings.RESULT_TOO_LARGE.format(
-            size=len(result), limit=settings.max_inline_result_bytes
+        return Reason.of(
+            ReasonCode.RESULT_TOO_LARGE, size_bytes=len(result), limit_bytes=settings.max_inline_result_bytes
         )
-    return ""
+    return None
 
 
-def validate_outputs(files: tuple[tuple[str, BlobRef], ...]) -> str:
-    """Return an error message for invalid output files, or "" if they are valid."""
+def validate_outputs(files: tuple[tuple[str, BlobRef], ...]) -> Reason | None:
+    """Return the failure reason for invalid output files, or None if they are valid."""
     if len(files) > MAX_FILES:
-        return stored_strings.TOO_MANY_OUTPUTS.format(count=len(files), limit=MAX_FILES)
+        return Reason.of(ReasonCode.TOO_MANY_OUTPUTS, count=len(files), limit=MAX_FILES)
     if all(0 < len(name) <= MAX_FILE_NAME_CHARS and is_valid_ref(ref) for name, ref in files):
-        return ""
-    return stored_strings.INVALID_OUTPUT
+        return None
+    return Reason.of(ReasonCode.INVALID_RESULT)

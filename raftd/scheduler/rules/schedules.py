@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.limits import QUOTA_DIVISOR, largest_share, task_label
 from raftd.scheduler.rules.task_creation import add_task
-from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Fire, Submit
-from raftd.scheduler.state.model import MAX_REASON_CHARS, Schedule, Task, TaskSpec, TaskState
+from raftd.scheduler.state.model import Schedule, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, Rejection, Reply, TaskChange
 from raftd.scheduler.state.wall_clock import format_utc
@@ -81,11 +81,11 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, schedule: S
         )
         spec = replace(spec, paused=task.spec.paused)
     else:  # never trust submitted values for these fields
-        schedule = replace(schedule, last_run=None, last_run_state="", last_run_by_hand=False)
+        schedule = replace(schedule, last_run=None, last_run_state=None, last_run_by_hand=False)
     template = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=schedule)
     ctx.state.next_task_id += 1
     if existing:
-        reason = stored_strings.SCHEDULE_REPLACED.format(id=template.id)
+        reason = Reason.of(ReasonCode.SCHEDULE_REPLACED, schedule=f"t{template.id}")
         finish_pending(ctx, existing[0], TaskState.CANCELLED, reason)
 
 
@@ -111,7 +111,7 @@ def run_now(ctx: ApplyContext, task: Task, schedule: Schedule, request_id: str) 
 def _add_run(ctx: ApplyContext, task: Task, sched: Schedule, request_id: str, at_ms: int, cause: str) -> int:
     run_id = ctx.state.next_task_id
     ctx.state.next_task_id += 1
-    sched = replace(sched, last_run=run_id, last_run_state="")
+    sched = replace(sched, last_run=run_id, last_run_state=None)
     _update(ctx, task, sched, TaskChange.FIRED, f"t{run_id} runs {cause}")
     spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_date_ms=at_ms, paused=False)
     add_task(ctx, spec, request_id, run_id)
@@ -140,7 +140,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     if error := _validate_fire(ctx, prev, command):
         return Rejection("rejected", f"cannot fire t{task.id}: {error}")
     if command.error:
-        finish_pending(ctx, task, TaskState.FAILED, command.error[:MAX_REASON_CHARS])
+        finish_pending(ctx, task, TaskState.FAILED, Reason.of(ReasonCode.INVALID_SCHEDULE, command.error))
         return Affected(1, TaskState.FAILED)
     sched = replace(prev, last_date_ms=command.date_ms, next_date_ms=command.next_date_ms)
     when = format_utc(command.date_ms)
@@ -160,7 +160,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
             )
         sched = replace(sched, run_date_ms=command.date_ms, last_run_by_hand=False)
         # Use a separate request id, or evicting the run would also evict the schedule's request record.
-        request_id = stored_strings.SCHEDULED_RUN_REQUEST_ID.format(request_id=task.request_id, date=when)
+        request_id = f"{task.request_id}@{when}"
         _add_run(ctx, task, sched, request_id, command.date_ms, msg)
     return Affected(1, TaskState.SCHEDULED)
 

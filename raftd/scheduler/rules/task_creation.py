@@ -13,6 +13,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from raftd.base.reasons import Reason
 from raftd.scheduler.rules.cancellation import finish_pending, stop_job
 from raftd.scheduler.rules.dependencies import Resolution, resolve_dependencies
 from raftd.scheduler.state.model import (
@@ -75,7 +76,7 @@ def add_task(
         crashes=0,
         returns=0,
         result=None,
-        reason="",
+        reason=None,
         finished_at_ms=0,
         changed_index=ctx.index,
         after=after,
@@ -154,13 +155,13 @@ def add_array(
     spec: TaskSpec,
     array: ArraySpec,
     after: tuple[Dependency, ...] = (),
-    cancel_reason: str = "",
+    cancel_reason: Reason | None = None,
 ) -> int:
     """Create an array's job and initial tasks, and reserve ids for the rest. Return the job id.
 
     Args:
         after: dependencies shared by all tasks.
-        cancel_reason: if not empty, why the tasks can never run.
+        cancel_reason: if set, why the tasks can never run.
     """
     state = ctx.state
     count = min(array.size, state.settings.max_array)

@@ -15,6 +15,7 @@ from typing import TypeAlias
 
 from raftd.base.formats import FORMAT, RELEASE
 from raftd.base.measured import NOT_MEASURED, Measured
+from raftd.base.reasons import Reason
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
@@ -226,7 +227,7 @@ class Fire(Record, tag=28):
         date_ms, next_date_ms: the most recent fire time, which the run is for, and the following one.
         merged: the number of earlier occurrences that were missed.
         is_reset: instead of creating a run, rewind a last fire time that is far in the future to ``date_ms``.
-        error: instead of creating a run, fail the schedule with this reason.
+        error: instead of creating a run, fail the schedule because of this parse error.
     """
 
     task_id: int
@@ -301,7 +302,7 @@ class Vacate(Record, tag=4):
     attempt: int
     token: FencingToken
     outcome: AttemptOutcome
-    reason: str = ""
+    reason: Reason | None = None
     result: bytes | BlobRef | None = None
     blob_holders: tuple[str, ...] = ()
     started_at_ms: int = 0
@@ -314,12 +315,13 @@ class Cancel(Record, tag=5):
     """Cancel a task or a whole job.
 
     Attributes:
+        reason: set if the cluster initiated the command.
         by: the requesting user or task; empty if the cluster initiated the command.
     """
 
     task_id: int | None = None
     job_id: int | None = None
-    reason: str = ""
+    reason: Reason | None = None
     by: str = ""
 
 

@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from raftd.base.reasons import Reason
 from raftd.scheduler.state.members import MemberRecord
 from raftd.scheduler.state.model import Attempt, BlobRef, FencingToken, Job, Node, StopReason, Task, TaskState
 
@@ -291,6 +292,7 @@ class TaskChanged(Struct, frozen=True, gc=False):
     Attributes:
         node: the node involved, if any.
         by: the requester (``commands.Cancel``); empty if the cluster initiated the change.
+        reason: why the task or its attempt finished or is stopping. It takes the place of ``message``.
     """
 
     index: int
@@ -300,6 +302,7 @@ class TaskChanged(Struct, frozen=True, gc=False):
     node: str = ""
     message: str = ""
     by: str = ""
+    reason: Reason | None = None
 
 
 class NodeChanged(Struct, frozen=True, gc=False):

@@ -27,7 +27,7 @@ from raftd.rpc.grpc_status import (
 )
 from raftd.rpc.principal import Principal, current_principal
 from raftd.scheduler.rules.request_ids import strip_owner
-from raftd.scheduler.state.model import Task
+from raftd.scheduler.state.model import Task, encoded_bytes
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
 from raftd.services.scheduler.submissions import SubmissionHandler
@@ -226,8 +226,8 @@ class RunStream:
         count = size = 0
         digests: list[str] = []
         while count < len(self._completed) and size < RESPONSE_BYTES:
-            result = self._completed[count].result
-            size += _TASK_END_BYTES + len(self._completed[count].reason.encode())
+            result, reason = self._completed[count].result, self._completed[count].reason
+            size += _TASK_END_BYTES + (2 * encoded_bytes(reason) if reason else 0)  # fields are sent twice
             if isinstance(result, bytes):
                 size += len(result)
             elif result is not None and result.size_bytes <= PACKED_BLOB_BYTES:

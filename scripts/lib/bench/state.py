@@ -71,7 +71,7 @@ class Replica:
         succeeded = AttemptOutcome.SUCCEEDED
         self.apply(
             [
-                Vacate(attempt.task_id, attempt.attempt, attempt.token, succeeded, "", b"ok", (), *times)
+                Vacate(attempt.task_id, attempt.attempt, attempt.token, succeeded, None, b"ok", (), *times)
                 for attempt in attempts
             ]
         )

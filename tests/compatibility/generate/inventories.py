@@ -35,7 +35,7 @@ STRUCTS = r"""
 """
 ENUMS = r"""
     supervisor:\w+ replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
-    monitoring.raft_events:RaftEventKind rpc.permissions:AccessRole :ExplanationCode
+    monitoring.raft_events:RaftEventKind rpc.permissions:AccessRole :ExplanationCode :ReasonCode
 """
 CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL|FD) :_?MAGIC :MARK :(ALL|SOME)_CALLS_FAILED :DISK_ERROR

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT, release_number
+from raftd.base.reasons import Reason
 from raftd.codec.entries import (
     decode_batch,
     decode_conf_change,
@@ -114,9 +115,9 @@ COMMANDS: list[Command] = [
     Occupy(17, "n1", 3, 0),
     Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=b"", started_at_ms=1, ended_at_ms=2),
     Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=REF, blob_holders=("n1", "n2")),
-    Vacate(17, 1, TOKEN, AttemptOutcome.CRASHED, "signal 9"),
+    Vacate(17, 1, TOKEN, AttemptOutcome.CRASHED, Reason("test", text="signal 9")),
     Cancel(task_id=0),
-    Cancel(job_id=3, reason="no more"),
+    Cancel(job_id=3, reason=Reason("test", text="no more")),
     Cancel(),
     MarkStopping(17, 1, TOKEN, StopReason.TIMED_OUT),
     NodeLost("n1", 3),

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.base.formats import BASE_FORMAT, FORMAT
+from raftd.base.reasons import MAX_REASON_CHARS
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.scheduler.state.commands import SetPriority
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import (
-    MAX_REASON_CHARS,
     ArraySpec,
     Attempt,
     AttemptOutcome,
@@ -28,9 +28,17 @@ from raftd.scheduler.state.replicated import State
 from tests.raftd.codec.golden_files import golden
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, submission
+from tests.support.reasons import task_error
 
 CRASHED = Attempt(
-    1, "n1", 0, 1, FencingToken(1, 1), 1, outcome=AttemptOutcome.CRASHED, reason="x" * MAX_REASON_CHARS
+    1,
+    "n1",
+    0,
+    1,
+    FencingToken(1, 1),
+    1,
+    outcome=AttemptOutcome.CRASHED,
+    reason=task_error("x" * MAX_REASON_CHARS),
 )
 
 

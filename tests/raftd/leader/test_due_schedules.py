@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.base.cron import fire_times
+from raftd.base.reason_messages import describe_reason
 from raftd.leader.due_schedules import due_commands
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.explain import explain
@@ -186,7 +187,7 @@ def test_a_schedule_that_the_leader_cannot_read_fails_with_the_reason() -> None:
     world = CronWorld(replace(command, spec=replace(command.spec, zone="Mars/Olympus")))
     world.tick(NOON + MINUTE)
     assert world.task(1).state is TaskState.FAILED
-    assert "Mars/Olympus" in world.task(1).reason
+    assert "Mars/Olympus" in describe_reason(world.task(1).reason)
 
 
 def test_a_run_is_created_although_the_queue_is_full_and_finds_the_payload_of_its_schedule() -> None:
@@ -299,12 +300,16 @@ def test_a_replacement_takes_over_the_run_the_pause_and_a_due_time(cron: str, ne
     assert not world.state.tasks[2].spec.paused
     for _ in range(2):
         assert world.accept(replacement(cron, NOON + MINUTE)).first_task_id == 3
-    assert world.state.tasks[1].reason == "replaced by t3"
+    assert describe_reason(world.state.tasks[1].reason) == "replaced by t3"
     assert world.expect_rejection(resubmission("again", 3)) == "rejected"
     world.cancel(2)
     world.do(Purge((2,)))
     [(task, schedule)] = world.state.schedules()
-    assert (task.spec.paused, schedule.next_date_ms, schedule.last_run_state) == (True, next_ms, "cancelled")
+    assert (task.spec.paused, schedule.next_date_ms, schedule.last_run_state) == (
+        True,
+        next_ms,
+        TaskState.CANCELLED,
+    )
 
 
 def test_a_retry_of_a_schedule_moves_no_date_and_needs_its_invitation() -> None:

@@ -441,7 +441,7 @@ def node_change(index: int, name: str = "n1") -> NodeChanged:
 
 def task_change(index: int, task_id: int) -> TaskChanged:
     task = Task(
-        task_id, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 1, 0, (), 0, 0, 0, None, "", 0, 1
+        task_id, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 1, 0, (), 0, 0, 0, None, None, 0, 1
     )
     return TaskChanged(index, 1, TaskChange.SUBMITTED, task)
 

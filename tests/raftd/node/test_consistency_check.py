@@ -19,6 +19,7 @@ from raftd.scheduler.state.commands import Command, CompareStates
 from raftd.storage.errors import StateDiverged
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.proposals import propose_with_retry
+from tests.support.reasons import task_error
 from tests.support.waiting import eventually
 
 
@@ -82,7 +83,7 @@ async def compare(cluster: MemberCluster) -> None:
 def diverge(member: Member) -> None:
     """Make one member's state diverge."""
     (task,) = member.state.tasks.values()
-    member.state.tasks.put(task.id, replace(task, reason="changed by hand"))
+    member.state.tasks.put(task.id, replace(task, reason=task_error("changed by hand")))
 
 
 @pytest.mark.parametrize("leads", [False, True])

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftd.base.reasons import Reason
 from raftd.errors import (
     DeadlinePassed,
     OutcomeUnknown,
@@ -157,7 +158,9 @@ async def test_only_the_proposal_that_is_too_large_is_refused() -> None:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
         # The size is wrong on purpose, so that both commands would be put into one entry.
-        large = leader.node.propose([Cancel(task_id=1, reason="x" * (5 << 20))], timeout=10, size_bytes=1)
+        large = leader.node.propose(
+            [Cancel(task_id=1, reason=Reason("test", text="x" * (5 << 20)))], timeout=10, size_bytes=1
+        )
         wrong, good = await asyncio.gather(large, submit(leader, "good"), return_exceptions=True)
         assert isinstance(wrong, PayloadTooLarge)
         assert isinstance(good, Accepted)

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.base.formats import FORMAT
+from raftd.base.reasons import Reason
 from raftd.codec.entries import decode_batch, decode_conf_change, encode_batch, encode_conf_change, to_core
 from raftd.raft.membership import InvalidConfChange, next_configuration
 from raftd.raft.types import Configuration
@@ -94,6 +95,7 @@ from tests.raftd.scheduler.world import (
     store_of,
     submission,
 )
+from tests.support.reasons import task_error
 
 SMALL = Settings(
     max_queue=10,
@@ -485,7 +487,9 @@ class Historian:
             attempt,
             token,
             random.choice(tuple(AttemptOutcome)),
-            random.choice(("", "boom", "\x00" * 2_000)),
+            random.choice(
+                (None, task_error("boom"), Reason("c" * 99, (("item", "{"),) * 99, "\x00" * 2_000))
+            ),
             result,
             random.choice(((), ("n1",), ("n2", "n9", ""))),
             random.choice((0, self._now_ms, _U64)),
@@ -538,7 +542,7 @@ class Historian:
         if random.random() < 0.3:
             return Cancel(job_id=random.choice((1, 2, 3, _U64, max(state.next_job_id - 1, 0))))
         if random.random() < 0.1:
-            return Cancel(reason="r" * 5_000)
+            return Cancel(reason=Reason("test", text="r" * 5_000))
         return Cancel(task_id=self._task_id(state))
 
     def _prioritize(self, state: State) -> Command:

@@ -141,7 +141,7 @@ def runs_in_turn(tasks: Tasks) -> None:
     _require(len(named) == len(set(named)), "RunsInTurn", "two schedules have one name: {}", named)
     for task in live:
         if task.schedule and (run := tasks.get(task.schedule.last_run or 0)):
-            is_recorded = task.schedule.last_run_state == run.state.name.lower() * run.state.terminal
+            is_recorded = task.schedule.last_run_state is (run.state if run.state.terminal else None)
             _require(is_recorded, "RunsInTurn", "t{} has a wrong state of its last run", task.id)
     for task in tasks.values():
         is_schedule = task.state is TaskState.SCHEDULED or (task.state.terminal and bool(task.spec.cron))

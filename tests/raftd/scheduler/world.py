@@ -13,6 +13,7 @@ from typing import TypeVar
 from msgspec import structs
 
 from raftd.base.formats import FORMAT
+from raftd.base.reasons import Reason
 from raftd.scheduler.planning import planner
 from raftd.scheduler.planning.fair_share import PlannerState
 from raftd.scheduler.reads import queries
@@ -58,6 +59,7 @@ from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
 from raftd.scheduler.validation.commands import validate_command
 from tests.raftd.scheduler import invariants
+from tests.support.reasons import task_error
 
 T = TypeVar("T")
 
@@ -269,7 +271,7 @@ class SchedulerWorld:
         task_id: int,
         outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED,
         *,
-        reason: str = "",
+        reason: Reason | str | None = None,
         result: bytes | BlobRef | None = None,
         holders: tuple[str, ...] = (),
         started_at_ms: int = 0,
@@ -283,7 +285,7 @@ class SchedulerWorld:
                 attempt.number,
                 attempt.token,
                 outcome,
-                reason,
+                task_error(reason) if isinstance(reason, str) else reason,
                 result,
                 holders,
                 started_at_ms=started_at_ms,
@@ -297,7 +299,7 @@ class SchedulerWorld:
     ) -> TaskState:
         """Run one attempt to completion and return the task's state."""
         self.occupy(task_id, node)
-        self.end(task_id, outcome, reason="boom" if outcome is AttemptOutcome.FAILED else "")
+        self.end(task_id, outcome, reason="boom" if outcome is AttemptOutcome.FAILED else None)
         return self.task(task_id).state
 
     def cancel(self, task_id: int) -> Reply:

@@ -254,7 +254,7 @@ class GeneratedHistory:
             job_resubmission("new", 1, failed_only=True),
             registration("n4"),
             Occupy(3, "n2", 1, 0),
-            Vacate(2, 1, second, AttemptOutcome.SUCCEEDED, "", None, ("n1",)),
+            Vacate(2, 1, second, AttemptOutcome.SUCCEEDED, None, None, ("n1",)),
             RecordBlob(BlobRef("d" * 64, 7), ("n1",)),
             SetPriority(priority=1, job_id=1),
             SetEligibility("n1", Eligibility.DRAINING),

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 from msgspec.structs import replace
 
+from raftd.base.reasons import Reason
 from raftd.errors import NoLeader, NotLeader, OutcomeUnknown, RaftdError, TooManyUncommitted
 from raftd.node.clock import START_MS
 from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest, retry_digest
@@ -332,9 +333,11 @@ class Client:
     async def _cancel(self) -> None:
         _, accepted = self._random.choice(self._accepted)
         if accepted.job_id is not None and self._random.random() < 0.5:
-            await self._propose(Cancel(job_id=accepted.job_id, reason="test"))
+            await self._propose(Cancel(job_id=accepted.job_id, reason=Reason("test", text="test")))
         else:
-            await self._propose(Cancel(task_id=self._random.choice(accepted.task_ids), reason="test"))
+            await self._propose(
+                Cancel(task_id=self._random.choice(accepted.task_ids), reason=Reason("test", text="test"))
+            )
 
     async def _read(self) -> None:
         invariants = self._world.checker.scheduler

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from tests.support import EFFORT
@@ -29,7 +30,7 @@ class HeterogeneousNodes(Scenario):
         assert 0 < nodes.count("n1") < 30
         self.by_name("n3").supervisor.missing_module = "numpy"
         await self.wait_for_state(last := await self.submit(CALL), TaskState.FAILED, 30)
-        assert "missing on n1, n3" in self.task(last).reason
+        assert "missing on n1, n3" in describe_reason(self.task(last).reason)
 
 
 @pytest.mark.ci

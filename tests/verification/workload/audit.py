@@ -26,7 +26,7 @@ from tests.verification.workload.history import (
 )
 from tests.verification.workload.ledger import DIE, END, FAIL, FINAL_EVENTS, START, Execution, Ledger
 from tests.verification.workload.operations import (
-    CASCADE_PREFIX,
+    CASCADE_CODES,
     find_nonlinearizable,
     is_cancelled_by_cluster,
 )
@@ -288,10 +288,7 @@ class _Auditor:
             ]
             if failed and (task.attempts or task.state is not TaskState.CANCELLED):
                 yield f"not cancelled: {task.task_id} is {task.state}, though {', '.join(failed)} did not succeed"
-            if (
-                CASCADE_PREFIX in task.reason
-                and task.reason.removeprefix(CASCADE_PREFIX).split(",")[0] not in failed
-            ):
+            if task.reason_code in CASCADE_CODES and task.dependency not in failed:
                 yield f"cancelled although its dependencies succeeded: {task.task_id}, {task.reason}"
 
     def _resolve_task_ids(self, name: str) -> tuple[str, ...]:

@@ -51,6 +51,9 @@ class TaskView:
     attempts: tuple[AttemptView, ...]
     reason: str
     changed_index: int
+    reason_code: str | None = None
+    dependency: str = ""
+    """The task or job whose outcome cancelled this task."""
 
     @staticmethod
     def from_task(task: m.Task) -> TaskView:
@@ -70,7 +73,15 @@ class TaskView:
         )
         position = task.array_index or 0
         return TaskView(
-            task.task_id, task.request_id, position, task.state, attempts, task.reason, task.changed_index
+            task.task_id,
+            task.request_id,
+            position,
+            task.state,
+            attempts,
+            task.reason,
+            task.changed_index,
+            task.reason_code,
+            task.reason_fields.get("dependency", ""),
         )
 
     @staticmethod

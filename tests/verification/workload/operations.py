@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
+from raftd.base.reasons import ReasonCode
 from tests.verification.linearizability.checker import (
     Counterexample,
     Operation,
@@ -47,8 +48,12 @@ Key: TypeAlias = tuple[str, int]
 
 TaskHistory: TypeAlias = list[Operation[Call, Response]]
 
-CASCADE_PREFIX = "it depends on "
-"""Prefix of ``Task.reason`` for a task cancelled by a failed dependency."""
+CASCADE_CODES = (
+    ReasonCode.DEPENDENCY_FAILED,
+    ReasonCode.DEPENDENCY_CANCELLED,
+    ReasonCode.DEPENDENCY_JOB_FAILED,
+)
+"""The reason codes of a task that an unsuccessful dependency cancelled."""
 
 CLUSTER_CLIENT = "cluster"
 """Client name for the cluster's internal operations."""
@@ -157,8 +162,8 @@ class PartitionedHistory:
 
 def is_cancelled_by_cluster(task: TaskView) -> bool:
     """Return whether the task was cancelled by its job's failure limit or a dependency, rather than by a client."""
-    reasons = ("has reached its limit", CASCADE_PREFIX)
-    return task.state is TaskState.CANCELLED and any(reason in task.reason for reason in reasons)
+    codes = (ReasonCode.FAILURE_LIMIT, *CASCADE_CODES)
+    return task.state is TaskState.CANCELLED and task.reason_code in codes
 
 
 def _state_after(task: TaskView, attempt: AttemptView) -> TaskState | None:

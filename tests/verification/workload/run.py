@@ -25,7 +25,7 @@ from tests.verification.workload.clients import (
 )
 from tests.verification.workload.history import FAULT, RECORD, SUBMIT, WATCH, Event, History, load
 from tests.verification.workload.nemesis import Nemesis
-from tests.verification.workload.operations import CASCADE_PREFIX
+from tests.verification.workload.operations import CASCADE_CODES
 
 PLUGIN = Path(__file__).parent / "plugin"
 SETTLE_S = 60.0
@@ -67,7 +67,7 @@ class Report:
         outcomes = Counter(str(attempt.outcome) for task in record.tasks for attempt in task.attempts)
         faults = Counter(event.subject.split()[0] for event in self.events if event.kind == FAULT)
         after = {event.subject for event in self.events if event.kind == SUBMIT and event.params["after"]}
-        cascaded = sum(CASCADE_PREFIX in task.reason for task in record.tasks)
+        cascaded = sum(task.reason_code in CASCADE_CODES for task in record.tasks)
         lines = [
             f"{self.plan}",
             f"operations: {_format_counts(counts)}; {unknown} without an answer",

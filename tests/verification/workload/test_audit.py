@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
+from raftd.base.reasons import ReasonCode
 from tests.verification.workload import history as h
 from tests.verification.workload import ledger
 from tests.verification.workload.audit import audit
@@ -48,10 +49,11 @@ def task(
     *attempts: AttemptView,
     position: int = 0,
     state: TaskState = TaskState.SUCCEEDED,
-    reason: str = "",
+    dependency: str = "",
 ) -> TaskView:
     """Return a task record."""
-    return TaskView(f"t{number}", request_id, position, state, attempts, reason, 10 * number)
+    code = ReasonCode.DEPENDENCY_CANCELLED if dependency else None
+    return TaskView(f"t{number}", request_id, position, state, attempts, "", 10 * number, code, dependency)
 
 
 @dataclass
@@ -69,7 +71,7 @@ class Run:
             task(3, "b", attempt(3), position=1),
             task(4, "c", state=TaskState.CANCELLED),
             task(5, "d", attempt(5)),
-            task(6, "e", state=TaskState.CANCELLED, reason="it depends on t4, which was cancelled"),
+            task(6, "e", state=TaskState.CANCELLED, dependency="t4"),
         ]
     )
     lines: list[str] = field(
@@ -291,7 +293,7 @@ VIOLATIONS: dict[str, tuple[Callable[[Run], object], str]] = {
         "not cancelled: t5 is succeeded, though t4 did not succeed",
     ),
     "a task was cancelled although its dependencies succeeded": (
-        lambda run: _replace(run, 5, reason="it depends on t1, which failed"),
+        lambda run: _replace(run, 5, dependency="t1"),
         "cancelled although its dependencies succeeded: t6, it depends on t1, which failed",
     ),
     "the answers fit no order of requests": (

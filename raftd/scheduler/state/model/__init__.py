@@ -20,7 +20,6 @@ from raftd.scheduler.state.model.limits import (
     MAX_GRACE_MS,
     MAX_KIND_CHARS,
     MAX_LABELS,
-    MAX_REASON_CHARS,
     MAX_REUSED,
     MAX_SLOTS,
     MAX_TIME_MS,
@@ -50,7 +49,7 @@ from raftd.scheduler.state.model.tasks import (
 
 __all__ = [
     "INLINE_PAYLOAD_BYTES", "MAX_DURATION_MS", "MAX_FILES", "MAX_FILE_NAME_CHARS", "MAX_GRACE_MS", "MAX_KIND_CHARS",
-    "MAX_LABELS", "MAX_REASON_CHARS", "MAX_REUSED", "MAX_SLOTS", "MAX_TIME_MS", "SUBMITTING_ROLES", "WHOLE_GPU",
+    "MAX_LABELS", "MAX_REUSED", "MAX_SLOTS", "MAX_TIME_MS", "SUBMITTING_ROLES", "WHOLE_GPU",
     "ArraySpec", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord", "BlobRef", "Condition", "Dependency",
     "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job", "JobId", "Keys", "LargeArray", "Needs",
     "Node", "NodeRole", "Parameter", "Placement", "ReceivedFile", "Record", "RequestRecord", "ReusedTask", "Schedule",

@@ -20,8 +20,6 @@ MAX_GRACE_MS = 600_000
 MAX_LABELS = 64
 """Maximum labels per node, and label constraints per task."""
 
-MAX_REASON_CHARS = 1_000
-"""``Task.reason`` and ``Attempt.reason`` are truncated to this length."""
 
 MAX_FILE_NAME_CHARS = 255
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.base.formats import FORMAT
+from raftd.base.reason_messages import describe_reason
 from raftd.codec.attach_messages import DOWN
 from raftd.errors import (
     InvalidRequest,
@@ -268,7 +269,7 @@ async def test_ends_of_any_size_are_answered() -> None:
         await eventually(lambda: len(executor.recorded) == 603, 20, "all are answered")
         tasks = [leader.state.tasks[a.task_id] for a in (first, second, third)]
         assert [task.state for task in tasks] == [TaskState.FAILED] * 3
-        assert "inline result" in tasks[0].reason
+        assert "inline result" in describe_reason(tasks[0].reason)
         assert executor.error is None
         await executor.detach()
 

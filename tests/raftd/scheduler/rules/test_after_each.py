@@ -356,7 +356,7 @@ def test_the_deleted_tasks_of_a_retried_job_have_succeeded_but_have_no_files(wor
     world.do(Purge((1,)))
     world.succeed(world.retry_failed(1).first_task_id)
     assert world.add(whole_job(2)) in world.queue()
-    assert "deleted" in world.rejection_message(world.command(inputs=("j2:out",)))
+    assert "lost" in world.rejection_message(world.command(inputs=("j2:out",)))
 
 
 def test_only_own_tasks_with_records_can_be_reused(world: Pipeline) -> None:
@@ -417,7 +417,7 @@ def test_cancelled_tasks_have_a_limit_of_their_own_and_never_fill_the_queue(
     world = Pipeline(Settings(max_queue=2))
     world.fail(world.add())
     *_, last = [world.add(Dependency(1)) for _ in range(21)]
-    assert "a retry of its own" in world.task(last).reason
+    assert not world.task(last).revivable
 
 
 @pytest.mark.parametrize("seed", range(6 * EFFORT))

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.reasons import ReasonCode, code_of
 from raftd.codec.api import encode_task
 from raftd.scheduler.reads.queries import build_assignment, list_blobs
 from raftd.scheduler.rules.blob_records import is_unused
@@ -99,9 +100,9 @@ def test_in_an_array_a_file_can_be_for_one_index() -> None:
 @pytest.mark.parametrize(
     ("files", "reason"),
     [
-        ((("x", BlobRef("no", 7)),), "the name or the reference of an output file is invalid"),
-        ((("", BlobRef(DIGEST, 7)),), "the name or the reference of an output file is invalid"),
-        ((("x", BlobRef(DIGEST, 7)),) * 501, "it has returned 501 files, the limit is 500"),
+        ((("x", BlobRef("no", 7)),), ReasonCode.INVALID_RESULT),
+        ((("", BlobRef(DIGEST, 7)),), ReasonCode.INVALID_RESULT),
+        ((("x", BlobRef(DIGEST, 7)),) * 501, ReasonCode.TOO_MANY_OUTPUTS),
     ],
 )
 def test_invalid_output_files_fail_the_task(files: tuple[tuple[str, BlobRef], ...], reason: str) -> None:
@@ -110,7 +111,7 @@ def test_invalid_output_files_fail_the_task(files: tuple[tuple[str, BlobRef], ..
     world.occupy(task_id)
     world.end(task_id, output_files=files)
     task = world.task(task_id)
-    assert (task.state, task.reason, task.output_files) == (TaskState.FAILED, reason, ())
+    assert (task.state, code_of(task.reason), task.output_files) == (TaskState.FAILED, reason, ())
 
 
 def test_a_task_with_a_file_that_does_not_exist_is_refused() -> None:

@@ -1,5 +1,7 @@
 """Tests for cancellation and timeouts: the request is recorded immediately, but frees no slot until Vacate."""
 
+from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import Reason
 from raftd.scheduler.state.commands import Cancel, MarkStopping, Occupy
 from raftd.scheduler.state.model import AttemptOutcome, Dependency, FencingToken, StopReason, TaskState
 from raftd.scheduler.state.replies import (
@@ -95,9 +97,15 @@ def test_the_reason_of_a_cancel_is_kept() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     world.occupy(second)
-    world.apply(Cancel(task_id=first, reason="wrong scene"), Cancel(task_id=second, reason="wrong camera"))
+    world.apply(
+        Cancel(task_id=first, reason=Reason("test", text="wrong scene")),
+        Cancel(task_id=second, reason=Reason("test", text="wrong camera")),
+    )
     world.end(second, AttemptOutcome.CANCELLED, reason="terminated")
-    assert [world.task(task_id).reason for task_id in (first, second)] == ["wrong scene", "wrong camera"]
+    assert [describe_reason(world.task(task_id).reason) for task_id in (first, second)] == [
+        "wrong scene",
+        "wrong camera",
+    ]
 
 
 def test_a_run_timeout_stops_the_attempt_and_uses_up_a_retry() -> None:
@@ -164,7 +172,7 @@ def test_a_job_is_stopped_when_it_reaches_max_failures() -> None:
     assert len(world.queue()) == 4
     world.run(job.task_ids[1], AttemptOutcome.FAILED)
     assert world.queue() == []
-    assert "limit of 2" in world.task(job.task_ids[2]).reason
+    assert "limit of 2" in describe_reason(world.task(job.task_ids[2]).reason)
     assert world.attempt(running).stopping is StopReason.CANCELLED
     world.end(running, AttemptOutcome.CANCELLED)
     record = world.state.jobs[job.job_id]
@@ -204,4 +212,4 @@ def test_changes_name_the_person_but_not_for_their_consequences() -> None:
         first: "anna",
         second: "",
     }
-    assert world.task(first).reason == "cancelled by anna"
+    assert describe_reason(world.task(first).reason) == "cancelled by anna"

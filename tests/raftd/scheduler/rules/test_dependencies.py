@@ -2,6 +2,8 @@
 
 import pytest
 
+from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules import dependencies
 from raftd.scheduler.state.commands import Cancel, Expire, Occupy
 from raftd.scheduler.state.model import (
@@ -87,7 +89,7 @@ def test_a_task_is_cancelled_if_its_dependency_does_not_succeed(how: str, word: 
     else:
         world.cancel(first)
     doomed = world.task(needs.first_task_id)
-    assert (doomed.state, doomed.reason) == (C, f"it depends on t{first}, which {word}")
+    assert (doomed.state, describe_reason(doomed.reason)) == (C, f"it depends on t{first}, which {word}")
     assert doomed.after == (ok(first),)
     assert world.task(waits.first_task_id).state is P
     assert world.queue() == [waits.first_task_id]
@@ -103,7 +105,7 @@ def test_a_failure_cancels_the_whole_chain_of_dependents() -> None:
         (ids[0], TaskChange.FAILED),
         *((task_id, TaskChange.CANCELLED) for task_id in ids[1:]),
     ]
-    assert world.task(ids[4]).reason == f"it depends on t{ids[3]}, which was cancelled"
+    assert describe_reason(world.task(ids[4]).reason) == f"it depends on t{ids[3]}, which was cancelled"
 
 
 def test_a_cancelled_waiting_task_is_not_released_later() -> None:
@@ -127,7 +129,7 @@ def test_dependencies_that_have_ended_are_resolved_at_submission() -> None:
     assert world.queue() == [free]
     doomed = world.submit_after(ok(good), ok(bad)).first_task_id
     assert changes(world) == [(doomed, TaskChange.SUBMITTED), (doomed, TaskChange.CANCELLED)]
-    assert world.task(doomed).reason == f"it depends on t{bad}, which failed"
+    assert describe_reason(world.task(doomed).reason) == f"it depends on t{bad}, which failed"
 
 
 def test_an_array_with_a_failed_dependency_is_accepted_and_cancelled() -> None:
@@ -160,8 +162,8 @@ def test_a_task_is_cancelled_if_a_task_of_the_required_job_has_failed() -> None:
     world.run(job.task_ids[1])
     doomed = world.task(needs.first_task_id)
     assert doomed.state is C
-    assert doomed.reason == (
-        "it depends on j1, which did not succeed: of 2 tasks 1 failed and 0 were cancelled"
+    assert doomed.reason == Reason.of(
+        ReasonCode.DEPENDENCY_JOB_FAILED, dependency="j1", total=2, failed=1, cancelled=0
     )
     assert world.queue() == [waits.first_task_id]
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.state.commands import (
     Batch,
     ForgetNode,
@@ -160,7 +161,7 @@ def test_an_attempt_stopped_by_a_drain_costs_nothing(
     assert task.state is TaskState.PENDING
     assert (task.failures, task.crashes, task.returns) == (0, 0, 0)
     assert task.not_before_ms <= world.now_ms
-    assert task.attempts[-1].reason == "its node is drained"
+    assert code_of(task.attempts[-1].reason) == ReasonCode.NODE_DRAINED
 
 
 def test_a_cancel_and_a_timeout_replace_a_drain_but_not_vice_versa() -> None:

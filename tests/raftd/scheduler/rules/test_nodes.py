@@ -5,6 +5,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.nodes import OUT_OF_MEMORY_WINDOW_MS
 from raftd.scheduler.state.commands import DeclareDead, ForgetNode, NodeLost, Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Health, NodeRole, TaskState
@@ -95,7 +97,7 @@ def test_a_restart_ends_the_attempts_of_the_old_incarnation() -> None:
     assert world.executing() == {}
     assert world.free() == {"n1": 2}
     assert world.queue() == [task_id]
-    assert world.attempt(task_id).reason == "node n1 was restarted"
+    assert describe_reason(world.attempt(task_id).reason) == "node n1 was restarted"
 
 
 def test_a_lost_attempt_does_not_end_before_it_began() -> None:
@@ -213,7 +215,7 @@ def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
 
     # The new worker has the incarnation of the old one, but attempts have their own tokens.
     world.occupy(task_id, "w77")
-    late = Vacate(task_id, 1, old.token, AttemptOutcome.SUCCEEDED, "", None, ())
+    late = Vacate(task_id, 1, old.token, AttemptOutcome.SUCCEEDED, None, None, ())
     assert isinstance(world.do(late), Rejection)
     assert world.task(task_id).state is TaskState.RUNNING
 
@@ -298,8 +300,7 @@ def test_a_task_is_put_on_hold_after_two_nodes_ran_out_of_memory_while_they_ran_
     world.lose("n2")
     held = world.task(task)
     assert (held.state, world.queue()) == (TaskState.FAILED, [])
-    assert held.reason.startswith("on hold: n1 and n2 ran out of memory")
-    assert f"raftctl task retry t{task}" in held.reason
+    assert held.reason == Reason.of(ReasonCode.OUT_OF_MEMORY_LIMIT, nodes="n1, n2")
 
 
 def test_nodes_that_are_lost_for_other_reasons_put_no_task_on_hold() -> None:

@@ -3,6 +3,8 @@
 import pytest
 
 from raftd.base.measured import Measured, Usage
+from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_FIRST_MS
 from raftd.scheduler.state.commands import NodeLost, Occupy, RecordBlob, Vacate
@@ -107,7 +109,7 @@ def test_a_repeated_outcome_is_recorded_once() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=3)
     occupied = world.occupy(task_id)
-    vacate = Vacate(task_id, 1, occupied.token, AttemptOutcome.FAILED, "boom")
+    vacate = Vacate(task_id, 1, occupied.token, AttemptOutcome.FAILED, Reason("test", text="boom"))
     replies = world.apply(vacate, vacate).replies
     assert isinstance(replies[0], Vacated)
     assert isinstance(replies[1], Rejection)
@@ -160,7 +162,7 @@ def test_a_failed_attempt_is_retried_after_its_backoff_and_keeps_its_place_in_th
     world.apply()
     assert world.queue() == [unlucky, later]
     assert world.run(unlucky, AttemptOutcome.FAILED) is TaskState.FAILED
-    assert world.task(unlucky).reason == "boom"
+    assert describe_reason(world.task(unlucky).reason) == "boom"
 
 
 def test_the_retry_delay_depends_only_on_the_random_number_of_the_entry() -> None:
@@ -180,7 +182,7 @@ def test_a_task_out_of_retries_fails_with_the_reason_of_its_last_attempt() -> No
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     assert world.run(task_id, AttemptOutcome.TIMED_OUT) is TaskState.FAILED
-    assert world.task(task_id).reason == "its run timeout passed"
+    assert code_of(world.task(task_id).reason) == ReasonCode.RUN_TIMEOUT
     assert world.last_effects(TaskChanged)[0].change is TaskChange.FAILED
 
 
@@ -195,7 +197,7 @@ def test_crashes_have_a_separate_limit_and_use_up_no_retries() -> None:
             0,
         )
     assert world.run(poison, AttemptOutcome.CRASHED) is TaskState.FAILED
-    assert "5 times" in world.task(poison).reason
+    assert "5 times" in describe_reason(world.task(poison).reason)
 
 
 def test_a_task_that_always_kills_its_node_fails_in_the_end() -> None:
@@ -249,7 +251,7 @@ def test_a_success_with_an_invalid_result_counts_as_a_failure(result: bytes | Bl
     task_id = world.submit()
     world.occupy(task_id)
     assert world.end(task_id, result=result) == Vacated(task_id, TaskState.FAILED)
-    assert "result" in world.task(task_id).reason
+    assert "result" in describe_reason(world.task(task_id).reason)
     assert world.free() == {"n1": 1}
 
 
@@ -264,7 +266,11 @@ def test_the_error_result_of_the_last_attempt_is_kept() -> None:
     world.occupy(task_id)
     world.end(task_id, AttemptOutcome.FAILED, reason="boom", result=b"last error")
     task = world.task(task_id)
-    assert (task.state, task.result, task.reason) == (TaskState.FAILED, b"last error", "boom")
+    assert (task.state, task.result, describe_reason(task.reason)) == (
+        TaskState.FAILED,
+        b"last error",
+        "boom",
+    )
 
 
 def test_an_error_result_in_a_blob_is_recorded_with_its_holders() -> None:
@@ -284,7 +290,7 @@ def test_a_failed_task_without_an_error_result_has_failed() -> None:
     world.occupy(task_id)
     world.end(task_id, AttemptOutcome.FAILED, reason="boom", result=bytes(5_000))
     task = world.task(task_id)
-    assert (task.state, task.result, task.reason) == (TaskState.FAILED, None, "boom")
+    assert (task.state, task.result, describe_reason(task.reason)) == (TaskState.FAILED, None, "boom")
 
 
 @pytest.mark.parametrize(
@@ -342,13 +348,13 @@ def test_reports_with_extreme_values_are_limited() -> None:
             1,
             token,
             AttemptOutcome.FAILED,
-            "r" * 100_000,
+            Reason("test", text="r" * 100_000),
             started_at_ms=2**64 - 1,
             ended_at_ms=2**64 - 1,
         )
     )
     attempt = world.attempt(task_id)
-    assert len(attempt.reason) == 1_000
+    assert len(describe_reason(attempt.reason)) == 1_000
     assert (attempt.started_at_ms, attempt.ended_at_ms) == (world.now_ms, world.now_ms)
 
 

@@ -8,6 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.rules import retention, upstream_files
@@ -102,7 +104,7 @@ def test_a_task_is_cancelled_if_the_earlier_task_does_not_succeed(outcome: str) 
     else:
         world.cancel(first)
     word = "failed" if outcome == "fails" else "was cancelled"
-    assert (world.task(second).state, world.task(second).reason) == (
+    assert (world.task(second).state, describe_reason(world.task(second).reason)) == (
         C,
         f"it depends on t{first}, which {word}",
     )
@@ -114,16 +116,16 @@ def test_a_missing_file_fails_the_task_and_the_reason_names_the_others() -> None
     array = submit(world, f"t{first}:modle.bin", indexes=range(2))
     run_with_outputs(world, first, "model.bin", "log.txt")
     task = world.task(array.first_task_id)
-    assert (task.state, task.reason) == (
+    assert (task.state, describe_reason(task.reason)) == (
         F,
-        f"t{first} has returned no file 'modle.bin', only log.txt, model.bin",
+        f"t{first} returned no file that matches 'modle.bin', only log.txt, model.bin",
     )
     assert array.job_id is not None
     assert world.state.jobs[array.job_id].failed == 2
     without = world.submit()
     waiting = submit(world, f"t{without}:x").first_task_id
     world.run(without)
-    assert world.task(waiting).reason == f"t{without} has returned no files"
+    assert code_of(world.task(waiting).reason) == ReasonCode.INPUT_NOT_FOUND
 
 
 def test_a_task_is_refused_if_its_file_will_never_exist() -> None:
@@ -381,7 +383,7 @@ def test_too_many_files_fail_the_task(monkeypatch: pytest.MonkeyPatch) -> None:
     task_id = submit(world, f"t{first}:*").first_task_id
     run_with_outputs(world, first, "a", "b")
     task = world.task(task_id)
-    assert (task.state, task.reason) == (F, "its inputs are 2 files, the limit is 1")
+    assert (task.state, task.reason) == (F, Reason.of(ReasonCode.TOO_MANY_INPUTS, count=2, limit=1))
 
 
 def test_the_number_of_files_that_later_tasks_get_together_is_limited(
@@ -393,7 +395,7 @@ def test_the_number_of_files_that_later_tasks_get_together_is_limited(
     later = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("*", "?", "[ab]")]
     run_with_outputs(world, first, "a", "b")
     assert [world.task(task_id).state for task_id in later] == [P, P, F]
-    assert "too many files of t1, the limit is 3" in world.task(later[2]).reason
+    assert world.task(later[2]).reason == Reason.of(ReasonCode.FAN_OUT_LIMIT, source="t1", limit=3)
     # A graph with the same tasks is refused at once, because the files exist now.
     again = [GraphTask(TaskSpec("noop", (str(number),), inputs=(f"t{first}:*",))) for number in range(3)]
     assert world.expect_rejection(graph("g", *again)) == "blob_not_found"
@@ -422,7 +424,7 @@ def test_the_names_of_the_files_of_a_task_must_fit_into_a_message(monkeypatch: p
     later = submit(world, f"t{first}:*").first_task_id
     run_with_outputs(world, first, "\U0001f600" * 250)
     assert world.task(later).state is F
-    assert "too long" in world.task(later).reason
+    assert "too long" in describe_reason(world.task(later).reason)
 
 
 def test_files_of_earlier_tasks_count_as_inputs_in_memory() -> None:
@@ -524,7 +526,7 @@ def test_a_slow_pattern_fails_its_tasks_and_does_not_stall_the_nodes(pattern: st
     first = world.submit()
     second = submit(world, f"t{first}:{pattern}", indexes=[0]).first_task_id
     run_with_outputs(world, first, "a")
-    assert reason in world.task(second).reason
+    assert reason in describe_reason(world.task(second).reason)
 
 
 def test_the_patterns_of_all_waiting_tasks_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:

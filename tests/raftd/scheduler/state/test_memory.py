@@ -78,4 +78,4 @@ def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
 def make_vacate(placed: Reply) -> Vacate:
     assert isinstance(placed, Occupied)
     outcome, times = AttemptOutcome.SUCCEEDED, (START_MS + placed.task_id, START_MS + placed.task_id + 9)
-    return Vacate(placed.task_id, placed.attempt, placed.token, outcome, "", b"ok", (), *times)
+    return Vacate(placed.task_id, placed.attempt, placed.token, outcome, None, b"ok", (), *times)

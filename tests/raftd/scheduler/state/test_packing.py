@@ -127,7 +127,7 @@ def test_packing_a_task_with_many_attempts_and_slots_loses_nothing() -> None:
 
 def test_a_large_spec_is_not_encoded_with_the_task() -> None:
     spec = TaskSpec("noop", payload=bytes(3_000))
-    task = Task(1, spec, TaskState.FAILED, None, None, "r", 1, 0, (), 0, 1, 0, None, "", 2, 3)
+    task = Task(1, spec, TaskState.FAILED, None, None, "r", 1, 0, (), 0, 1, 0, None, None, 2, 3)
     assert unpack(pack(task)).spec is spec
 
 
@@ -159,7 +159,7 @@ def test_a_task_table_returns_packed_and_unpacked_tasks(mixed: list[Task]) -> No
 @pytest.mark.parametrize("state", TaskState)
 def test_only_ended_tasks_are_encoded_at_once(state: TaskState) -> None:
     table = TaskTable()
-    task = Task(1, TaskSpec("noop"), state, None, None, "r", 1, 0, (), 0, 0, 0, None, "", 0, 1)
+    task = Task(1, TaskSpec("noop"), state, None, None, "r", 1, 0, (), 0, 0, 0, None, None, 0, 1)
     table.put(1, task)
     assert table[1] == task
     ((record,),) = (tuple(chunk.values()) for chunk in table.freeze())
@@ -171,7 +171,9 @@ def test_only_ended_tasks_are_encoded_at_once(state: TaskState) -> None:
 def test_if_many_tasks_are_pending_the_oldest_are_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 3)
     table = TaskTable()
-    pending = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 1, 0, (), 0, 0, 0, None, "", 0, 1)
+    pending = Task(
+        1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 1, 0, (), 0, 0, 0, None, None, 0, 1
+    )
     for task_id in range(1, 4):
         table.put(task_id, replace(pending, id=task_id))
     table.put(2, replace(pending, id=2, state=TaskState.RUNNING))

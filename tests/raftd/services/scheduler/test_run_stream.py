@@ -17,6 +17,7 @@ from raftctl.client.errors import NodeUnreachable
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL
 from raftctl.discovery.endpoints import Endpoints
+from raftd.base.reasons import Reason
 from raftd.blobs.ref import compute_ref
 from raftd.errors import Overloaded
 from raftd.pb import scheduler_pb2 as pb
@@ -251,7 +252,9 @@ async def test_long_reasons_count_towards_the_size_of_a_response(
         client = Client(leader)
         await client.submit(*[pb.Submission(kind="noop", request_id=name, delay_ms=10**8) for name in "abc"])
         await eventually(client.replies, 10, "they are accepted")
-        await leader.member.node.propose([Cancel(one, reason="x" * 1_000) for one in (1, 2, 3)], timeout=10)
+        await leader.member.node.propose(
+            [Cancel(one, reason=Reason("test", text="x" * 1_000)) for one in (1, 2, 3)], timeout=10
+        )
         await eventually(lambda: len(client.ended()) == 3, 10, "their ends")
         assert max(len(response.ended) for response in client.responses) == 1
         client.call.cancel()

@@ -134,7 +134,7 @@ async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> Non
         await submit(leader, make_task("a"))
         code, trailing = await rpc_failure(leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
-        assert leader.member.state.tasks[1].reason == ""
+        assert leader.member.state.tasks[1].reason is None
         await executor.detach()
 
 

@@ -1,0 +1,97 @@
+"""Renders stored reasons as messages. The wording is not part of any format.
+
+Messages name no CLI options or SDK parameters: each client derives its own advice from the code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+from raftd.base.reasons import Reason, ReasonCode, format_location
+
+_CLAUSES: Mapping[str, list[str]] = {
+    ReasonCode.CANCELLED: ["cancelled", " by {by}"],
+    ReasonCode.CLIENT_LOST: ["no heartbeat from its client for {timeout}"],
+    ReasonCode.FAILURE_LIMIT: ["job {job} reached its limit of {limit} failed tasks"],
+    ReasonCode.INVITATION_EXPIRED: ["the invitation for {name} expired"],
+    ReasonCode.INVITATION_REVOKED: ["the invitation for {name} was revoked"],
+    ReasonCode.SCHEDULE_REPLACED: ["replaced by {schedule}"],
+    ReasonCode.NODE_DRAINED: ["its node is being drained"],
+    ReasonCode.PAUSED: ["it is paused"],
+    ReasonCode.RETRACTED: ["it can run elsewhere"],
+    ReasonCode.QUEUE_TIMEOUT: ["it did not start within its queue timeout of {timeout}"],
+    ReasonCode.RUN_TIMEOUT: ["exceeded its run timeout", " of {timeout}"],
+    ReasonCode.CRASH_LIMIT: ["its process or node died {count} times"],
+    ReasonCode.OUT_OF_MEMORY_LIMIT: ["nodes {nodes} ran out of memory and were lost while running this task"],
+    ReasonCode.NODE_LOST: ["node {node} was lost"],
+    ReasonCode.NODE_RESTARTED: ["node {node} was restarted"],
+    ReasonCode.NODE_STOPPED: ["node {node} has stopped"],
+    ReasonCode.NODE_OUT_OF_MEMORY: ["node {node} went down after its machine ran out of memory"],
+    ReasonCode.MISSING_MODULE: [
+        "module {module} is missing on {nodes}",
+        ", and another one on {other_nodes}",
+    ],
+    ReasonCode.INVALID_SCHEDULE: ["the leader cannot read this schedule"],
+    ReasonCode.INVALID_RESULT: ["its result or an output file is invalid"],
+    ReasonCode.RESULT_TOO_LARGE: ["its inline result has {size_bytes} bytes (limit: {limit_bytes})"],
+    ReasonCode.TOO_MANY_OUTPUTS: ["it returned {count} files (limit: {limit})"],
+    ReasonCode.DEPENDENCY_SUCCEEDED: ["it runs only if {dependency} fails, but {dependency} succeeded"],
+    ReasonCode.DEPENDENCY_FAILED: ["it depends on {dependency}, which failed"],
+    ReasonCode.DEPENDENCY_CANCELLED: ["it depends on {dependency}, which was cancelled"],
+    ReasonCode.DEPENDENCY_JOB_FAILED: [
+        "it depends on {dependency}, which did not succeed",
+        " ({failed} of {total} tasks failed, {cancelled} cancelled)",
+    ],
+    ReasonCode.INPUT_NOT_FOUND: [
+        "{source} returned no file that matches {pattern!r}",
+        ", only {names}",
+        " and {more} more",
+    ],
+    ReasonCode.INPUT_LOST: [
+        (
+            "output file {file!r} of {source} is lost; resubmit that task and use the new id, "
+            "or upload the same file as a blob"
+        )
+    ],
+    ReasonCode.INPUT_NOT_IN_BACKUP: [
+        "output file {file!r} of {source} is not in the restored backup; resubmit that task and use the new id"
+    ],
+    ReasonCode.TOO_MANY_INPUTS: ["it has {count} input files (limit: {limit})"],
+    ReasonCode.INPUT_NAMES_TOO_LONG: [
+        "its {count} input file names are too long; return directories instead"
+    ],
+    ReasonCode.SOURCE_TOO_LARGE: ["{source} returned more than {limit} files; name individual tasks instead"],
+    ReasonCode.PATTERNS_TOO_LONG: ["the file patterns for {source} are too long; use shorter ones"],
+    ReasonCode.PATTERN_RANGE_TOO_WIDE: ["the character range in {pattern!r} may be too wide; use ? instead"],
+    ReasonCode.TOO_MANY_COMPARISONS: [
+        "too many patterns to match against the files of {source}; use exact names"
+    ],
+    ReasonCode.FAN_OUT_LIMIT: [
+        (
+            "other tasks already receive too many files of {source} (limit: {limit}); "
+            "combine the files in one task, and depend on that"
+        )
+    ],
+}
+"""Each code's message. A clause is omitted if one of its fields is missing. Other codes show only the node's text."""
+
+
+def describe_reason(reason: Reason | None) -> str:
+    """Return a reason's message, or "" for None. Accepts any code and fields, because nodes choose them."""
+    if reason is None:
+        return ""
+    fields = dict(reason.fields)
+    with suppress(KeyError, ValueError):
+        fields["timeout"] = f"{float(fields['timeout_ms']) / 1000:.10g} s"
+    parts = (_render(reason.code, fields), _render(fields.get("cause", ""), fields), reason.text)
+    message = ": ".join(filter(None, parts)) or reason.code.replace("_", " ")
+    return message + format_location(fields)
+
+
+def _render(code: str, fields: Mapping[str, str]) -> str:
+    message = ""
+    for clause in _CLAUSES.get(code, ()):
+        with suppress(KeyError):
+            message += clause.format_map(fields)
+    return message

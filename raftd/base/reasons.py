@@ -1,0 +1,143 @@
+"""Why a task or an attempt failed or was stopped: a code with fields, and optional free text.
+
+Code branches only on codes and fields. Rules never store a sentence, so a message can be reworded without a new format:
+``raftd.base.reason_messages`` renders it on each read. Like ``Measured``, the record follows the schema evolution
+rules of ``raftd.scheduler.state.model``, and lives here because slots need it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum, auto
+
+from msgspec import Struct
+
+MAX_REASON_CHARS = 1_000
+"""The limit on a reason's field values and text together."""
+_MAX_FIELDS = 8
+_MAX_NAME_CHARS = 32
+_MAX_VALUE_CHARS = 300
+
+LOCATION_FIELDS = ("item", "line")
+"""Where a call was interrupted: its ``map`` item and its source line. Any reason may have these fields."""
+
+
+class ReasonCode(StrEnum):
+    """The codes that this version produces (docs/reference/reasons.md). Newer nodes may report others."""
+
+    # Cancellations and stop requests
+    CANCELLED = auto()
+    CLIENT_LOST = auto()
+    FAILURE_LIMIT = auto()
+    INVITATION_EXPIRED = auto()
+    INVITATION_REVOKED = auto()
+    SCHEDULE_REPLACED = auto()
+    NODE_DRAINED = auto()
+    PAUSED = auto()
+    RETRACTED = auto()
+
+    # Failures that the scheduler detects
+    QUEUE_TIMEOUT = auto()
+    RUN_TIMEOUT = auto()
+    CRASH_LIMIT = auto()
+    OUT_OF_MEMORY_LIMIT = auto()
+    NODE_LOST = auto()
+    NODE_RESTARTED = auto()
+    NODE_STOPPED = auto()
+    NODE_OUT_OF_MEMORY = auto()
+    MISSING_MODULE = auto()
+    INVALID_SCHEDULE = auto()
+    INVALID_RESULT = auto()
+    RESULT_TOO_LARGE = auto()
+    TOO_MANY_OUTPUTS = auto()
+
+    # Dependencies and their files
+    DEPENDENCY_SUCCEEDED = auto()
+    DEPENDENCY_FAILED = auto()
+    DEPENDENCY_CANCELLED = auto()
+    DEPENDENCY_JOB_FAILED = auto()
+    INPUT_NOT_FOUND = auto()
+    INPUT_LOST = auto()
+    INPUT_NOT_IN_BACKUP = auto()
+    TOO_MANY_INPUTS = auto()
+    INPUT_NAMES_TOO_LONG = auto()
+    SOURCE_TOO_LARGE = auto()
+    PATTERNS_TOO_LONG = auto()
+    PATTERN_RANGE_TOO_WIDE = auto()
+    TOO_MANY_COMPARISONS = auto()
+    FAN_OUT_LIMIT = auto()
+
+    # Reported by the node that ran the attempt
+    TASK_ERROR = auto()
+    EXIT_STATUS = auto()
+    KILLED_BY_SIGNAL = auto()
+    PROCESS_DIED = auto()
+    LAUNCH_FAILED = auto()
+    INSTALL_FAILED = auto()
+    SETUP_FAILED = auto()
+    RESULT_NOT_STORED = auto()
+    MEMORY_REQUEST_EXCEEDED = auto()
+    MEMORY_LIMIT_EXCEEDED = auto()
+    OUT_OF_MEMORY = auto()
+    STALLED = auto()
+    STOPPED = auto()
+    NOT_STARTED = auto()
+    LEASE_EXPIRED = auto()
+    NODE_SHUTTING_DOWN = auto()
+    NODE_UNHEALTHY = auto()
+    DISK_ERROR = auto()
+    SOME_CALLS_FAILED = auto()
+    ALL_CALLS_FAILED = auto()
+    LEFTOVERS_KILLED = auto()
+
+
+class Reason(Struct, frozen=True, gc=False, array_like=True):
+    """Why a task or an attempt failed or was stopped. Create it with ``Reason.of``.
+
+    Attributes:
+        code: a ``ReasonCode`` value, or any other string that a node reports.
+        fields: (name, value) pairs, sorted by name.
+        text: free text from a node. It may quote the task's output, so nothing may parse it.
+    """
+
+    code: str
+    fields: tuple[tuple[str, str], ...] = ()
+    text: str = ""
+
+    @staticmethod
+    def of(code: ReasonCode, text: str = "", /, **fields: str | int) -> Reason:
+        """Return a reason within the size limits."""
+        return Reason(code.value, text=text).with_fields(**fields)
+
+    def with_fields(self, /, **fields: str | int) -> Reason:
+        """Return a copy with additional fields, within the size limits. Empty fields are omitted."""
+        merged = dict(self.fields) | {name: str(value) for name, value in fields.items() if value != ""}
+        return Reason(self.code, tuple(sorted(merged.items())), self.text).truncated()
+
+    def with_note(self, note: str, separator: str = "; ") -> Reason:
+        """Return a copy with a note appended to the text."""
+        return Reason(self.code, self.fields, f"{self.text}{separator}{note}" if self.text else note)
+
+    def truncated(self) -> Reason:
+        """Return a copy within the size limits. Fields take precedence over the text."""
+        fields, free_chars = [], MAX_REASON_CHARS
+        for name, value in self.fields[:_MAX_FIELDS]:
+            kept = value[: min(free_chars, _MAX_VALUE_CHARS)]
+            fields.append((name[:_MAX_NAME_CHARS], kept))
+            free_chars -= len(kept)
+        return Reason(self.code[:_MAX_NAME_CHARS], tuple(fields), self.text[:free_chars])
+
+
+def code_of(reason: Reason | None) -> str:
+    """Return a reason's code, or "" if there is no reason."""
+    return "" if reason is None else reason.code
+
+
+def format_location(fields: Mapping[str, str]) -> str:
+    """Format ``LOCATION_FIELDS`` as a suffix such as `` [item 7 at job.py:12 in work]``, or "" if there are none."""
+    parts = []
+    if item := fields.get("item"):
+        parts.append(f"item {item}")
+    if line := fields.get("line"):
+        parts.append(f"at {line}")
+    return f" [{' '.join(parts)}]" if parts else ""
