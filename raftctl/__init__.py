@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 __version__ = "1.0.0.dev0"
 
 __all__ = [
-    "Accepted", "Affected", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome", "Backoff",
-    "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "Caller", "Change", "ChangePending",
-    "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition", "ConfigError", "Cut",
-    "DeadlinePassed", "Demand", "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions", "Explanation",
-    "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask", "InvalidArguments",
-    "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal", "Leadership",
-    "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken", "Needs",
-    "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict",
+    "Accepted", "Affected", "AmbiguousName", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome",
+    "Backoff", "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "Caller", "Change",
+    "ChangePending", "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition", "ConfigError",
+    "Cut", "DeadlinePassed", "Demand", "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions",
+    "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask",
+    "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal",
+    "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken",
+    "Needs", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict",
     "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused",
     "PayloadTooLarge", "PeerProgress", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate",
     "RaftdError", "ReadInfo", "Refused", "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable",
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from raftctl.client.calls.caller import Caller
     from raftctl.client.calls.futures import Future
     from raftctl.client.errors import (
-        BlobDamaged, BlobNotFound, BlobUnreadable, ChangePending, ClientClosed, ClusterLost, ConfigError,
+        AmbiguousName, BlobDamaged, BlobNotFound, BlobUnreadable, ChangePending, ClientClosed, ClusterLost, ConfigError,
         DeadlinePassed, DiskFull, InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost,
         NameTaken, NoLeader, NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader, NotRunning,
         OutcomeUnknown, Overloaded, PathRefused, PayloadTooLarge, QueueFull, RaftdError, Refused, Rejected,

@@ -33,21 +33,19 @@ async def resolve_newest(
     options: GlobalOptions, client: AsyncClient, args: Iterable[str], **flags: bool
 ) -> list[str]:
     """Like `resolve_ids`, but keep only the newest match for each name and warn about the rest."""
-    resolutions = await selectors.resolve(client, args, **flags)
-    warn_ambiguous(options, resolutions, only_newest=True)
+    resolutions = await selectors.resolve(client, args, newest_only=True, **flags)
+    warn_ambiguous(options, resolutions)
     return list(dict.fromkeys(resolution.newest for resolution in resolutions))
 
 
-def warn_ambiguous(
-    options: GlobalOptions, resolutions: Iterable[selectors.Resolution], *, only_newest: bool = False
-) -> None:
-    """Warn about names that matched long-finished work or, with `only_newest`, had several matches."""
+def warn_ambiguous(options: GlobalOptions, resolutions: Iterable[selectors.Resolution]) -> None:
+    """Warn about names that matched long-finished work, or that skip unfinished work."""
     for resolution in resolutions:
         if resolution.age:
             output.notify(
                 options, f"note: {resolution.name} is {resolution.newest}, which finished {resolution.age}"
             )
-        if only_newest and resolution.ambiguity_warning:
+        if resolution.ambiguity_warning:
             output.notify(options, f"note: {resolution.ambiguity_warning}")
 
 

@@ -140,6 +140,7 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             Unavailable: see `submit`.
             UnknownName: a name in `Submission.after` matches nothing. No task is submitted.
+            AmbiguousName: such a name has older unfinished submissions. No task is submitted.
         """
         resolved = [await selectors.resolve_after(self, item) for item in submissions]
         return await self._submit_many(resolved, timeout)
@@ -285,13 +286,13 @@ class AsyncClient(Caller, FileTransfers):
         Pending tasks are cancelled immediately. Running tasks receive SIGTERM, then SIGKILL if they do not exit.
 
         Args:
-            *work: tasks (``t17``), jobs (``j3``), names, or futures from `call`.
+            *work: tasks (``t17``), jobs (``j3``), futures from `call`, or names, which select all your unfinished
+                work with that name.
             missing_ok: report unknown ids in the result instead of raising.
 
         Raises:
             TaskNotFound, JobNotFound: an id is unknown. Raised after acting on all the other ids.
             UnknownName: none of your submissions has that name.
-            Rejected: a program keeps submitting under that name.
         """
 
         async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
@@ -403,6 +404,9 @@ class AsyncClient(Caller, FileTransfers):
         response = await self._sender.call(lambda s: s.scheduler.WhoAmI, pb.WhoAmIRequest())
         return m.WhoAmI(response.role, response.owner)
 
+    async def _read_name(self, request: pb.ResolveNameRequest) -> pb.ResolveNameResponse:
+        return await self._sender.call(lambda s: s.scheduler.ResolveName, request)
+
     async def task(self, task_id: m.Selector, *, stale: bool = False) -> m.Task:
         """Return a task with its attempts.
 
@@ -419,7 +423,7 @@ class AsyncClient(Caller, FileTransfers):
     async def _task_record(self, task: m.Selector) -> m.Task:
         if isinstance(task, m.Task):
             return task
-        return await self.task(await selectors.resolve_task(self, task, runs=True))
+        return await self.task(await selectors.resolve_task(self, task, runs=True, will_wait=True))
 
     async def _read_task(self, task_id: str, *, stale: bool = False) -> tuple[m.Task, int]:
         request = pb.GetRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
@@ -676,8 +680,7 @@ class AsyncClient(Caller, FileTransfers):
         """Wait for tasks to finish.
 
         Args:
-            task_ids: one or more tasks, jobs and names. A name selects your newest submission with that name, plus any
-                unfinished ones. Older ones that are being cancelled are omitted from the result.
+            task_ids: one or more tasks, jobs and names. A name selects your newest submission with that name.
             job_id: a job whose `Job.task_ids` contains all the tasks. This reduces network traffic.
             timeout: seconds to wait. None waits forever.
             on_ended: called with each task as it finishes or, for a job in `task_ids`, when the whole job does.
@@ -691,6 +694,7 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             WaitTimedOut: the timeout expired. The tasks continue.
             TaskNotFound, JobNotFound, UnknownName: a task, job or name does not exist.
+            AmbiguousName: older submissions with that name are unfinished.
         """
         targets: list[str] = []
 
@@ -700,18 +704,17 @@ class AsyncClient(Caller, FileTransfers):
             return [finished[task_id] for task_id in ids if task_id in finished]
 
         async with wait_timeout(to_s(timeout), targets):
-            resolutions = await selectors.resolve(self, selectors.as_list(task_ids), runs=True)
-            targets += [ident for item in resolutions for ident in item.ids]
-            if not any(map(is_job, targets)) and not any(item.name for item in resolutions):
+            items = selectors.as_list(task_ids)
+            resolutions = await selectors.resolve_unambiguous(self, items, runs=True, will_wait=True)
+            targets += [item.newest for item in resolutions]
+            if not any(map(is_job, targets)):
                 return await wait_tasks(targets, await selectors.resolve_job(self, job_id) if job_id else "")
             if job_id:
-                raise errors.InvalidRequest("job_id cannot be used with jobs or names", "omit job_id")
-            wait_set = selectors.WaitSet(self, resolutions)
-            results: dict[str, list[m.Task]] = {}
-            while ids := await wait_set.next():
-                results |= {task.task_id: [task] for task in await wait_tasks([*filter(is_task_id, ids)])}
-                results |= {job: await self._wait_job_tasks(job, on_ended) for job in filter(is_job, ids)}
-        return list({task.task_id: task for ident in wait_set.counted for task in results[ident]}.values())
+                raise errors.InvalidRequest("job_id cannot be used with jobs", "omit job_id")
+            results = {task.task_id: [task] for task in await wait_tasks([*filter(is_task_id, targets)])}
+            for job in filter(is_job, dict.fromkeys(targets)):
+                results[job] = await self._wait_job_tasks(job, on_ended)
+        return list({task.task_id: task for ident in targets for task in results[ident]}.values())
 
     async def _wait_job_tasks(self, job_id: str, on_ended: Callable[[m.Task], None] | None) -> list[m.Task]:
         """Wait for a job and return its tasks in index order."""
@@ -740,8 +743,10 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             WaitTimedOut: the timeout expired. The job continues.
             JobNotFound: the job does not exist.
+            AmbiguousName: see `wait`.
         """
-        job_id = await selectors.resolve_job(self, job_id)
+        resolutions = await selectors.resolve_unambiguous(self, [job_id], prefer_jobs=True, will_wait=True)
+        job_id = await selectors.job_of(self, selectors.only(job_id, resolutions).newest)
         async with wait_timeout(to_s(timeout), [job_id]):
             return await self._watcher.wait_job(job_id, partial(self._read_job, job_id))
 

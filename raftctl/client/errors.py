@@ -9,6 +9,7 @@
     │   ├── MajorityLost                also a NoQuorum                                      exit 4
     │   └── ClusterLost                 also a concurrent.futures.BrokenExecutor             exit 4
     ├── UnknownName                     also a NotFound                                      exit 3
+    ├── AmbiguousName                   also a Rejected                                      exit 6
     ├── TaskFailed                      there is no result                                   exit 5
     │   └── TaskCancelled               also a concurrent.futures.CancelledError
     ├── WaitTimedOut                    also a TimeoutError; the task continues              exit 124
@@ -23,7 +24,7 @@ from __future__ import annotations
 from concurrent.futures import BrokenExecutor, CancelledError
 
 from raftd.errors import *  # noqa:F403  # the SDK also raises node errors
-from raftd.errors import ExitCode, NoQuorum, NotFound, RaftdError, Unavailable
+from raftd.errors import ExitCode, NoQuorum, NotFound, RaftdError, Rejected, Unavailable
 
 
 class NodeUnreachable(Unavailable):
@@ -40,6 +41,12 @@ class MajorityLost(NoQuorum):
 
 class UnknownName(NotFound):
     """No task, job or schedule has this name."""
+
+    code = ""
+
+
+class AmbiguousName(Rejected):
+    """Waiting for a name's newest submission, or depending on it, would miss older ones that are unfinished."""
 
     code = ""
 

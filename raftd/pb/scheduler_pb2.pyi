@@ -2336,6 +2336,108 @@ class GetJobResponse(_message.Message):
 Global___GetJobResponse: _TypeAlias = GetJobResponse  # noqa: Y015
 
 @_typing.final
+class ResolveNameRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    WITH_UNFINISHED_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    with_unfinished: _builtins.bool
+    """also return unfinished_ids and running_ids"""
+    page_token: _builtins.str
+    @_builtins.property
+    def options(self) -> Global___ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        options: Global___ReadOptions | None = ...,
+        with_unfinished: _builtins.bool = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "options", b"options", "page_token", b"page_token", "with_unfinished", b"with_unfinished"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolveNameRequest: _TypeAlias = ResolveNameRequest  # noqa: Y015
+
+@_typing.final
+class ResolveNameResponse(_message.Message):
+    """The caller's submissions with the name, or else those of whoever used it last. A submission is a job ("j3"), or a task
+    ("t17") whose name is not just its job's. Lists are sorted newest first; a retry does not change the order.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NEWEST_ID_FIELD_NUMBER: _builtins.int
+    FINISHED_AT_MS_FIELD_NUMBER: _builtins.int
+    SCHEDULE_ID_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    OWNED_BY_CALLER_FIELD_NUMBER: _builtins.int
+    INCLUDES_CALLER_FIELD_NUMBER: _builtins.int
+    CONFLICT_IDS_FIELD_NUMBER: _builtins.int
+    MORE_CONFLICTS_FIELD_NUMBER: _builtins.int
+    UNFINISHED_IDS_FIELD_NUMBER: _builtins.int
+    RUNNING_IDS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    READ_FIELD_NUMBER: _builtins.int
+    newest_id: _builtins.str
+    """Empty if the name is unknown. A schedule is represented by its last run, if that is retained."""
+    finished_at_ms: _builtins.int
+    """when newest_id finished; 0 if it has not"""
+    schedule_id: _builtins.str
+    """the active schedule with this name, or else the one that newest_id belongs to"""
+    owner: _builtins.str
+    owned_by_caller: _builtins.bool
+    includes_caller: _builtins.bool
+    """the caller is a task, and newest_id is that task or its job"""
+    more_conflicts: _builtins.bool
+    next_page_token: _builtins.str
+    @_builtins.property
+    def conflict_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first few unfinished submissions that waiting for newest_id would miss. Omits schedules (but not their runs),
+        work that is being cancelled, and the calling task.
+        """
+
+    @_builtins.property
+    def unfinished_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """one page of all unfinished submissions"""
+
+    @_builtins.property
+    def running_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """those of unfinished_ids that occupy a slot"""
+
+    @_builtins.property
+    def read(self) -> Global___ReadInfo: ...
+    def __init__(
+        self,
+        *,
+        newest_id: _builtins.str = ...,
+        finished_at_ms: _builtins.int = ...,
+        schedule_id: _builtins.str = ...,
+        owner: _builtins.str = ...,
+        owned_by_caller: _builtins.bool = ...,
+        includes_caller: _builtins.bool = ...,
+        conflict_ids: _abc.Iterable[_builtins.str] | None = ...,
+        more_conflicts: _builtins.bool = ...,
+        unfinished_ids: _abc.Iterable[_builtins.str] | None = ...,
+        running_ids: _abc.Iterable[_builtins.str] | None = ...,
+        next_page_token: _builtins.str = ...,
+        read: Global___ReadInfo | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read", b"read"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_ids", b"conflict_ids", "finished_at_ms", b"finished_at_ms", "includes_caller", b"includes_caller", "more_conflicts", b"more_conflicts", "newest_id", b"newest_id", "next_page_token", b"next_page_token", "owned_by_caller", b"owned_by_caller", "owner", b"owner", "read", b"read", "running_ids", b"running_ids", "schedule_id", b"schedule_id", "unfinished_ids", b"unfinished_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolveNameResponse: _TypeAlias = ResolveNameResponse  # noqa: Y015
+
+@_typing.final
 class ListJobsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

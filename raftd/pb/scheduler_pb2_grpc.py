@@ -104,6 +104,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.ListRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListResponse.FromString,
                 _registered_method=True)
+        self.ResolveName = channel.unary_unary(
+                '/raftd.v2.Scheduler/ResolveName',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ResolveNameRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ResolveNameResponse.FromString,
+                _registered_method=True)
         self.ListAttempts = channel.unary_stream(
                 '/raftd.v2.Scheduler/ListAttempts',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.ListAttemptsRequest.SerializeToString,
@@ -270,6 +275,13 @@ class SchedulerServicer(object):
 
     def List(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResolveName(self, request, context):
+        """Finds the newest and the unfinished submissions with a name.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -446,6 +458,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.List,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.ListResponse.SerializeToString,
+            ),
+            'ResolveName': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResolveName,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ResolveNameRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.ResolveNameResponse.SerializeToString,
             ),
             'ListAttempts': grpc.unary_stream_rpc_method_handler(
                     servicer.ListAttempts,
@@ -896,6 +913,33 @@ class Scheduler(object):
             '/raftd.v2.Scheduler/List',
             raftd_dot_pb_dot_scheduler__pb2.ListRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.ListResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResolveName(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v2.Scheduler/ResolveName',
+            raftd_dot_pb_dot_scheduler__pb2.ResolveNameRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.ResolveNameResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -46,6 +46,8 @@ class SchedulerStub:
     GetJob: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.GetJobRequest, _scheduler_pb2.GetJobResponse]
     ListJobs: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ListJobsRequest, _scheduler_pb2.ListJobsResponse]
     List: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ListRequest, _scheduler_pb2.ListResponse]
+    ResolveName: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ResolveNameRequest, _scheduler_pb2.ResolveNameResponse]
+    """Finds the newest and the unfinished submissions with a name."""
     ListAttempts: _aio.UnaryStreamMultiCallable[_scheduler_pb2.ListAttemptsRequest, _scheduler_pb2.ListAttemptsResponse]
     """Streams the attempts of all retained tasks in columnar form. This is a stale read; use Watch to catch up."""
     Status: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StatusRequest, _scheduler_pb2.StatusResponse]
@@ -189,6 +191,14 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         request: _scheduler_pb2.ListRequest,
         context: _aio.ServicerContext[_scheduler_pb2.ListRequest, _abc.Awaitable[_scheduler_pb2.ListResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.ListResponse]: ...
+
+    @_abc_1.abstractmethod
+    def ResolveName(
+        self,
+        request: _scheduler_pb2.ResolveNameRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.ResolveNameRequest, _abc.Awaitable[_scheduler_pb2.ResolveNameResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.ResolveNameResponse]:
+        """Finds the newest and the unfinished submissions with a name."""
 
     @_abc_1.abstractmethod
     def ListAttempts(

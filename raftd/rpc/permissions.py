@@ -31,6 +31,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Scheduler/GetJob": _VIEWERS,
     "Scheduler/List": _VIEWERS,
     "Scheduler/ListJobs": _VIEWERS,
+    "Scheduler/ResolveName": _VIEWERS,
     "Scheduler/ListAttempts": _VIEWERS,
     "Scheduler/Status": _VIEWERS,
     "Scheduler/Explain": _VIEWERS,

@@ -49,6 +49,11 @@ class Principal(Struct, frozen=True, omit_defaults=True):
         """Whether ``owner`` is authenticated. It can still be empty, for an attempt whose task has no owner."""
         return bool(self.invitation) or self.attempt is not None
 
+    @property
+    def effective_owner(self) -> str:
+        """The owner whose tasks count as the caller's own: the authenticated one, or else the self-reported user."""
+        return self.owner if self.has_verified_owner else self.user
+
     def to_header(self) -> str:
         """Serialize the principal for the metadata of a forwarded RPC."""
         return msgpack.encode(self).hex()

@@ -33,7 +33,7 @@ def calls(**by_service: str) -> set[str]:
 
 # These sets say what each role needs. They are written by role, and must not be derived from the product's table.
 VIEWER = calls(
-    Scheduler="Get GetJob List ListJobs ListAttempts Status Explain GetDemand Watch Logs WhoAmI",
+    Scheduler="Get GetJob List ListJobs ResolveName ListAttempts Status Explain GetDemand Watch Logs WhoAmI",
     Admin="NodeInfo Members WatchMembers WatchRaft ReadLog",
     Blobs="Get Stat",
 )

@@ -3,56 +3,52 @@
 ``t17``, ``j3``  A task id or a job id. A bare number is a task id, except in job commands.
 ``t3-t9``        A range of tasks or jobs. The prefixes are optional.
 ``last``         The latest submission from this terminal, or else by this user: a task, or the job of an array or
-                 graph, plus the dependents that a retry requeued. In job commands, the latest job.
-``map``          Anything else is a name. It selects the user's newest submission with that name, and all older
-                 unfinished ones.
+                 graph. In job commands, the latest job.
+``map``          Anything else is a name, which the cluster resolves. It selects the user's newest submission with that
+                 name, the unfinished ones, or both, depending on the operation.
 ``t1,j2,map``    A list of the above, unless the whole string is an existing name.
 """
 
 import asyncio
-import os
 import re
+import shlex
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing, suppress
 from typing import Protocol
 
 from msgspec.structs import replace
 
 from raftctl.base.durations import format_age
-from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_id, is_job, parse_id
+from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_id, is_job
 from raftctl.base.record import Record
-from raftctl.client.errors import InvalidRequest, NotFound, Rejected, TaskNotFound, Unavailable, UnknownName
+from raftctl.client import wire
+from raftctl.client.errors import (
+    AmbiguousName,
+    InvalidRequest,
+    NotFound,
+    TaskNotFound,
+    UnknownName,
+)
 from raftctl.client.models import (
     ACCEPT_POLL_S,
     Affected,
-    Condition,
     Dependency,
     Job,
     Selector,
     Submission,
     Task,
-    TaskState,
     WhoAmI,
     is_unacknowledged,
     now_ms,
     selector_text,
 )
 from raftctl.discovery import last
+from raftd.pb import scheduler_pb2 as pb
 
 BATCH_SIZE = 10_000
-CANCEL_ROUNDS = 3
-
-MAX_JOBS = 500
-"""The number of recent jobs searched for a name that none of their tasks carries, such as a finished graph's."""
 
 AGE_WARNING_MS = 3_600_000
 """Warn if a name resolves to work that finished longer ago than this: a newer record may have been purged."""
-
-NEWEST_ONLY = (Condition.EACH, Condition.FAILED)
-"""Conditions that apply only to a name's newest match. Otherwise ``failed`` would require all matches to fail."""
-
-_UNFINISHED = (TaskState.PENDING, TaskState.RUNNING, TaskState.SCHEDULED)
 
 
 class TaskReader(Protocol):
@@ -65,6 +61,7 @@ class TaskReader(Protocol):
     @property
     def jobs(self) -> Callable[..., AsyncGenerator[Job, None]]: ...
     def _save_last(self) -> None: ...
+    async def _read_name(self, request: pb.ResolveNameRequest) -> pb.ResolveNameResponse: ...
     async def whoami(self) -> WhoAmI: ...
     async def task(self, task_id: str, *, stale: bool = False) -> Task: ...
     async def job(self, job_id: str, *, stale: bool = False) -> Job: ...
@@ -76,41 +73,39 @@ class Resolution(Record):
 
     Attributes:
         newest: the id for commands that need exactly one.
-        others: the remaining ids, oldest first.
-        name, owner: the search criteria. These and the following fields are set only for names.
-        unfinished: the unfinished ids, in cancellation order. This includes older jobs that `newest` resumes, because
-            an operation on a job does not affect the tasks that it reuses.
-        ignored: the ids in `others` that are being cancelled, so their outcome does not count.
-        last_task: the number of the last task submitted with `newest`.
+        name, owner: whose name matched. These and the following fields are set only for names.
+        unfinished: the unfinished submissions, oldest first. Empty with ``newest_only``.
+        running: those of `unfinished` that occupy a slot.
+        conflicts: the last few unfinished submissions that using only `newest` would miss, oldest first.
+        more_conflicts: whether there are more.
         age: how long ago `newest` finished, if that exceeds `AGE_WARNING_MS`.
     """
 
     newest: str
-    others: tuple[str, ...] = ()
     name: str = ""
     owner: str = ""
     unfinished: tuple[str, ...] = ()
-    ignored: frozenset[str] = frozenset()
-    last_task: int = 0
+    running: frozenset[str] = frozenset()
+    conflicts: tuple[str, ...] = ()
+    more_conflicts: bool = False
     age: str = ""
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """All selected ids."""
-        return (*self.others, self.newest) if self.name else (self.newest, *self.others)
+        """The ids to display: `unfinished` and `newest`."""
+        return (*(ident for ident in self.unfinished if ident != self.newest), self.newest)
 
-    def dependencies(self, condition: Condition) -> list[Dependency]:
-        """Return dependencies on the selected work. Older work that is being cancelled only has to finish."""
-        ids = [self.newest] if condition in NEWEST_ONLY else self.ids
-        return [Dependency(ident, Condition.ANY if ident in self.ignored else condition) for ident in ids]
+    @property
+    def targets(self) -> tuple[str, ...]:
+        """The ids to modify: `unfinished`, or else `newest`, whose reply then reports that it has finished."""
+        return self.unfinished or (self.newest,)
 
     @property
     def ambiguity_warning(self) -> str:
-        """The warning to show when only `newest` is used; empty if nothing would be skipped."""
-        others = [ident for ident in self.others if self.name and ident not in self.ignored]
-        listing = " ".join(others[:5]) + " ..." * (len(others) > 5)
+        """The warning to show when only `newest` is used; empty if nothing would be missed."""
+        listing = " ".join(self.conflicts) + " and more" * self.more_conflicts
         warning = f"{self.name} selects only {self.newest}; also unfinished with this name: {listing}"
-        return warning if others else ""
+        return warning if self.conflicts else ""
 
 
 async def resolve(
@@ -119,6 +114,8 @@ async def resolve(
     *,
     own: bool = False,
     runs: bool = False,
+    newest_only: bool = False,
+    will_wait: bool = False,
     prefer_jobs: bool = False,
     stale: bool = False,
 ) -> list[Resolution]:
@@ -127,11 +124,13 @@ async def resolve(
     Args:
         own: match only the user's own names, instead of falling back to those of other owners.
         runs: resolve a schedule's name to its runs only.
+        newest_only: do not list a name's unfinished submissions.
+        will_wait: reject a name that selects the calling task, which would deadlock.
         prefer_jobs: interpret bare numbers and ``last`` as jobs.
         stale: allow stale reads from any node.
 
     Raises:
-        InvalidRequest: a selector is empty, or a range is invalid.
+        InvalidRequest: a selector is empty, a range is invalid, or a task would wait for itself.
         UnknownName: a name matches nothing.
         NotFound: there is no submission for ``last``, or `runs` is set and a schedule has not run yet.
     """
@@ -147,33 +146,59 @@ async def resolve(
             resolutions.append(await resolve_last(client, stale=stale))
         elif match := re.fullmatch(ID_RANGE, selector):
             resolutions += map(Resolution, _expand_range(match, "j" if prefer_jobs else "t"))
-        elif latest := await find_newest(
-            client, selector, (await client.whoami()).owner, runs=runs, stale=stale
-        ):
-            resolutions.append(await _resolve_name(client, latest, runs=runs, stale=stale))
-        elif latest := await find_newest(client, selector, "", runs=runs, stale=stale):
-            if own:
-                ident = get_id(latest)
-                message = f"you have no task or job named {selector!r}; {ident} belongs to another owner"
-                raise UnknownName(message, f"its id, if you are an operator: {ident}")
-            resolutions.append(await _resolve_name(client, latest, runs=runs, stale=stale))
+        elif found := await _find_name(client, selector, with_unfinished=not newest_only, stale=stale):
+            _validate_name(selector, found, own=own, runs=runs, will_wait=will_wait)
+            resolutions.append(_to_resolution(selector, found, runs=runs))
         elif "," in selector:
             resolutions += await resolve(
-                client, selector.split(","), own=own, runs=runs, prefer_jobs=prefer_jobs, stale=stale
+                client,
+                selector.split(","),
+                own=own,
+                runs=runs,
+                newest_only=newest_only,
+                will_wait=will_wait,
+                prefer_jobs=prefer_jobs,
+                stale=stale,
             )
         else:
             raise unknown_name_error(selector)
     return resolutions
 
 
+async def resolve_unambiguous(
+    client: TaskReader, selectors: Iterable[Selector], **flags: bool
+) -> list[Resolution]:
+    """Resolve selectors for a wait or a dependency, where a name selects its newest submission. See `resolve`.
+
+    Raises:
+        AmbiguousName: older submissions with that name are unfinished.
+    """
+    resolutions = await resolve(client, selectors, newest_only=True, **flags)
+    for item in resolutions:
+        if item.conflicts:
+            all_ids = ",".join((*item.conflicts, item.newest))
+            if item.more_conflicts:
+                all_ids = f"those from: raftctl task list {shlex.quote(item.name)} -q"
+            raise AmbiguousName(
+                item.ambiguity_warning, f"the id {item.newest} or, for all of them, {all_ids}"
+            )
+    return resolutions
+
+
 async def resolve_one(client: TaskReader, selector: Selector, **flags: bool) -> str:
     """Resolve a selector to a single id, warning if a name is ambiguous. See `resolve`."""
-    resolution, *others = await resolve(client, [selector], **flags)
-    if others:
-        raise InvalidRequest(f"{selector} matches several tasks or jobs", f"one id, e.g. {resolution.newest}")
+    resolution = only(selector, await resolve(client, [selector], newest_only=True, **flags))
     if resolution.ambiguity_warning:
         warnings.warn(resolution.ambiguity_warning, stacklevel=3)
     return resolution.newest
+
+
+def only(selector: Selector, resolutions: Sequence[Resolution]) -> Resolution:
+    """Return a selector's only resolution. Raises InvalidRequest for a list or a range."""
+    resolution, *others = resolutions
+    if others:
+        raise InvalidRequest(f"{selector} matches several tasks or jobs", f"one id, e.g. {resolution.newest}")
+    return resolution
 
 
 async def resolve_task(client: TaskReader, selector: Selector, **flags: bool) -> str:
@@ -186,6 +211,11 @@ async def resolve_task(client: TaskReader, selector: Selector, **flags: bool) ->
 async def resolve_job(client: TaskReader, selector: Selector, *, stale: bool = False) -> str:
     """Resolve a selector to one job id. A task selects its job."""
     ident = await resolve_one(client, selector, prefer_jobs=True, stale=stale)
+    return await job_of(client, ident, stale=stale)
+
+
+async def job_of(client: TaskReader, ident: str, *, stale: bool = False) -> str:
+    """Return a job id unchanged, or a task's job id. Raises InvalidRequest for a standalone task."""
     if job_id := ident if is_job(ident) else (await client.task(ident, stale=stale)).job_id:
         return job_id
     raise InvalidRequest(f"{ident} is a task that belongs to no job", f"raftctl task info {ident}")
@@ -208,8 +238,8 @@ async def resolve_after(client: TaskReader, submission: Submission) -> Submissio
         return submission
     after = []
     for dependency in submission.after:
-        for resolution in await resolve(client, [dependency.id]):
-            after += resolution.dependencies(dependency.condition)
+        resolutions = await resolve_unambiguous(client, [dependency.id])
+        after += [Dependency(item.newest, dependency.condition) for item in resolutions]
     return replace(submission, after=after)
 
 
@@ -238,122 +268,68 @@ def get_id(item: Task | Job) -> str:
 def last_run_id(schedule: Task) -> str:
     """Return the id of a schedule's latest run. Raises NotFound if it has not run yet."""
     if schedule.schedule is None or schedule.schedule.last_run is None:
-        raise NotFound(f"schedule {schedule.task_id} has never run", f"raftctl task info {schedule.task_id}")
+        raise _no_run_error(schedule.task_id)
     return schedule.schedule.last_run
+
+
+def _no_run_error(schedule_id: str) -> NotFound:
+    return NotFound(f"schedule {schedule_id} has no runs", f"raftctl task info {schedule_id}")
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
 
 
-async def find_newest(
-    client: TaskReader, name: str, owner: str, *, runs: bool = False, stale: bool = False
-) -> Task | Job | None:
-    """Return the newest task, job or schedule with this name, or None.
-
-    Args:
-        owner: restrict the search to this owner, unless empty.
-        runs: include scheduled runs.
-    """
-    candidate: Task | None = None
-    tasks = client.tasks(name=name, owner=owner, without_runs=not runs, newest_first=True, stale=stale)
-    async with aclosing(tasks):
-        async for task in tasks:
-            if not _is_retry_in_array(task):
-                candidate = task
-                break
-            candidate = candidate or task  # in case its job was purged
-    min_number = 0 if candidate is None or _is_retry_in_array(candidate) else parse_id(candidate.task_id)
-    async with aclosing(client.jobs(owner=owner, newest_first=True, limit=MAX_JOBS, stale=stale)) as jobs:
-        async for job in jobs:
-            if _last_number(job) < min_number:
-                break
-            if job.name == name:
-                return job
-    if candidate is not None and is_job(ident := _submission_id(candidate)):
-        return await client.job(ident, stale=stale)
-    return candidate
+async def _find_name(
+    client: TaskReader, name: str, *, with_unfinished: bool, stale: bool
+) -> pb.ResolveNameResponse | None:
+    """Look up a name, or return None if it is unknown. Only thousands of unfinished submissions need a second page."""
+    read = client._read_name  # noqa: SLF001  # in the protocol above, but not in the public API
+    request = pb.ResolveNameRequest(
+        name=name, with_unfinished=with_unfinished, options=pb.ReadOptions(stale=stale)
+    )
+    found = page = await read(request)
+    while page.next_page_token:
+        request.page_token = page.next_page_token
+        page = await read(request)
+        if (
+            page.owner != found.owner
+        ):  # e.g. the rest was purged, and the name now matches another owner's work
+            break
+        found.unfinished_ids.extend(page.unfinished_ids)
+        found.running_ids.extend(page.running_ids)
+    return found if found.newest_id else None
 
 
-def _is_retry_in_array(task: Task) -> bool:
-    return task.array_index is not None and not task.job_id
+def _validate_name(
+    name: str, found: pb.ResolveNameResponse, *, own: bool, runs: bool, will_wait: bool
+) -> None:
+    """Raise if a name's match does not satisfy the flags of `resolve`."""
+    if own and not found.owned_by_caller:
+        ident = found.schedule_id or found.newest_id
+        message = f"you have no task or job named {name!r}; {ident} belongs to another owner"
+        raise UnknownName(message, f"its id, if you are an operator: {ident}")
+    if runs and found.newest_id == found.schedule_id:
+        raise _no_run_error(found.schedule_id)
+    if will_wait and found.includes_caller:
+        message = f"a task cannot wait for itself: {name!r} selects {found.newest_id}"
+        raise InvalidRequest(message, "the ids of the other tasks, or give them another name")
 
 
-def _submission_id(task: Task) -> str:
-    """Return the job id for an array task, and otherwise the task id: graph tasks are named individually."""
-    return task.job_id if task.job_id and task.array_index is not None else task.task_id
-
-
-async def _resolve_name(client: TaskReader, latest: Task | Job, *, runs: bool, stale: bool) -> Resolution:
-    """Build a name's resolution from its newest submission and all unfinished work with that name."""
-    name, owner, ident = latest.name, latest.owner, get_id(latest)
-    tasks = [task async for task in client.tasks(name=name, owner=owner, states=_UNFINISHED, stale=stale)]
-    jobs = [job async for job in client.jobs(unfinished=True, owner=owner, stale=stale) if job.name == name]
-    just_finished = set(filter(is_job, map(_submission_id, tasks))) - set(map(get_id, jobs))
-    jobs += [await client.job(job_id, stale=stale) for job_id in just_finished]
-    if runs:
-        tasks = [task for task in tasks if task.schedule is None]
-        if isinstance(latest, Task) and latest.schedule is not None:
-            is_new = latest.schedule.last_run is None and (tasks or jobs)
-            ident = get_id((tasks or jobs)[-1]) if is_new else last_run_id(latest)
-    else:  # a manual run with the same name does not shadow the schedule
-        ident = next((task.task_id for task in tasks if task.schedule is not None), ident)
-    standalone, superseded = await _split_by_job(client, tasks, jobs, ident, stale=stale)
-    items: list[Task | Job] = [*jobs, *standalone]
-    items.sort(key=_last_number)
-    others = [item for item in items if get_id(item) != ident and get_id(item) not in superseded]
-    now, finished_ms = now_ms(latest.read), latest.finished_at_ms or 0
-    is_old = finished_ms and now - finished_ms > AGE_WARNING_MS and ident == get_id(latest)
-    # Cancel running work last, because that frees slots, and newer work first, because it may depend on older work.
-    items.sort(key=lambda item: (_is_running(item), -_last_number(item)))
+def _to_resolution(name: str, found: pb.ResolveNameResponse, *, runs: bool) -> Resolution:
+    newest = found.newest_id if runs else found.schedule_id or found.newest_id
+    unfinished = [ident for ident in found.unfinished_ids if not (runs and ident == found.schedule_id)]
+    now, finished_ms = now_ms(wire.READ_INFO.from_message(found.read)), found.finished_at_ms
+    is_old = newest == found.newest_id and 0 < finished_ms < now - AGE_WARNING_MS
     return Resolution(
-        ident,
-        tuple(map(get_id, others)),
+        newest,
         name,
-        owner,
-        unfinished=tuple(map(get_id, items)),
-        ignored=frozenset(get_id(item) for item in others if _is_cancelled(item)),
-        last_task=_last_number(latest),
+        found.owner,
+        unfinished=tuple(reversed(unfinished)),
+        running=frozenset(found.running_ids),
+        conflicts=tuple(reversed(found.conflict_ids)),
+        more_conflicts=found.more_conflicts,
         age=format_age(finished_ms, now) if is_old else "",
     )
-
-
-async def _split_by_job(
-    client: TaskReader, tasks: Sequence[Task], jobs: Sequence[Job], latest: str, *, stale: bool
-) -> tuple[list[Task], set[str]]:
-    """Return the tasks that none of `jobs` covers, and the jobs whose unfinished tasks all belong to `latest`.
-
-    After ``--resume``, the newest job reruns the older job's failures, so the older outcome must not count.
-    """
-    job_ids = {job.job_id for job in jobs}
-    standalone = {task.task_id: task for task in tasks if task.job_id not in job_ids}
-    if not standalone and len(jobs) < 2:
-        return [], set()
-    unfinished, remaining = {task.task_id for task in tasks}, {}
-    for job in jobs:
-        task_ids = await client.current_task_ids(job.job_id, stale=stale)
-        remaining[job.job_id] = unfinished.intersection(task_ids)
-        for task_id in remaining[job.job_id]:
-            if parse_id(task_id) >= job.first_task_id:  # cancelling a job spares the tasks it reuses
-                standalone.pop(task_id, None)
-    superseded = {job_id for job_id, ids in remaining.items() if ids and ids <= remaining.get(latest, set())}
-    return [*standalone.values()], superseded
-
-
-def _last_number(item: Task | Job) -> int:
-    if isinstance(item, Task):
-        return parse_id(item.task_id)
-    return item.first_task_id + item.total - item.reused_count - 1
-
-
-def _is_running(item: Task | Job) -> bool:
-    return item.state is TaskState.RUNNING if isinstance(item, Task) else item.running > 0
-
-
-def _is_cancelled(item: Task | Job) -> bool:
-    """Return whether a user cancelled the work. Timeouts and ``--max-failures`` also stop it, but count as failures."""
-    if isinstance(item, Task):
-        return item.last_attempt is not None and item.last_attempt.cancelling
-    return item.stopping and not 0 < item.max_failures <= item.failed
 
 
 # --- bulk operations --------------------------------------------------------------------------------------------------
@@ -365,36 +341,22 @@ BatchOperation = Callable[[Sequence[str]], Awaitable[Iterable[Affected]]]
 async def apply_to(client: TaskReader, selectors: Iterable[Selector], send: BatchOperation) -> list[Affected]:
     """Apply an operation to the selected work. For a name, skip finished work unless all of it has finished."""
     resolutions = await resolve(client, selectors, own=True)
-    ids = [ident for item in resolutions for ident in item.unfinished[::-1] or item.ids]
+    ids = [ident for item in resolutions for ident in item.targets]
     return list((await _send_all(ids, send)).values())
 
 
 async def cancel(
     client: TaskReader, selectors: Iterable[Selector], send: BatchOperation, *, prefer_jobs: bool = False
 ) -> list[list[Affected]]:
-    """Cancel the selected work, including concurrent submissions under the same names. Return the replies per selector.
-
-    Raises:
-        Rejected: new work is still being submitted under a name after `CANCEL_ROUNDS` rounds.
-    """
+    """Like `apply_to`, but in an order that starts none of the work. Return the replies per selector."""
     groups = [await resolve(client, [selector], own=True, prefer_jobs=prefer_jobs) for selector in selectors]
-    ids = [ident for resolutions in groups for item in resolutions for ident in (*item.unfinished, *item.ids)]
-    replies = await _send_all(ids, send)
-    for resolutions in groups:
-        for name in [item.name for item in resolutions if item.name]:
-            for round_number in range(1, CANCEL_ROUNDS + 1):
-                [current] = await resolve(client, [name], own=True)
-                if not (new_ids := [ident for ident in current.unfinished if ident not in replies]):
-                    break
-                if round_number == CANCEL_ROUNDS:
-                    message = f"a program keeps submitting {name!r}: cancelled only work before {new_ids[0]}"
-                    raise Rejected(message, "stop that program, and cancel again")
-                replies |= await _send_all(new_ids, send)
-                resolutions.extend(map(Resolution, reversed(new_ids)))
-    return [
-        [replies[ident] for item in resolutions for ident in dict.fromkeys((*item.ids, *item.unfinished))]
-        for resolutions in groups
-    ]
+    resolutions = [item for group in groups for item in group]
+    # The leader can start tasks between batches. Cancel newer work first, because it may depend on older work, and
+    # running work last, because that frees slots.
+    ids = [ident for item in resolutions for ident in reversed(item.targets)]
+    running = {ident for item in resolutions for ident in item.running}
+    replies = await _send_all(sorted(ids, key=lambda ident: ident in running), send)
+    return [[replies[ident] for item in group for ident in item.targets] for group in groups]
 
 
 async def _send_all(ids: Iterable[str], send: BatchOperation) -> dict[str, Affected]:
@@ -402,77 +364,6 @@ async def _send_all(ids: Iterable[str], send: BatchOperation) -> dict[str, Affec
     starts = range(0, len(unique_ids), BATCH_SIZE)
     replies = [reply for start in starts for reply in await send(unique_ids[start : start + BATCH_SIZE])]
     return dict(zip(unique_ids, replies, strict=True))
-
-
-# --- waiting ---------------------------------------------------------------------------------------------------------
-
-
-class WaitSet:
-    """The growing set of tasks and jobs that a wait covers. Wait for the ids from `next` until it returns none.
-
-    No unfinished task is missed: tasks are listed in ascending order, new ones have higher ids, and finishing is final.
-    """
-
-    def __init__(self, client: TaskReader, resolutions: Sequence[Resolution]) -> None:
-        self._client = client
-        self._resolutions = list(resolutions)
-        self._started = False
-        self._is_counted: dict[str, bool] = {}
-
-    @property
-    def counted(self) -> list[str]:
-        """The ids returned so far whose outcome counts."""
-        return [ident for ident, is_counted in self._is_counted.items() if is_counted]
-
-    async def next(self) -> list[str]:
-        """Return the selected ids on the first call, and afterwards those newly submitted under the same names."""
-        while True:
-            with suppress(Unavailable):  # waits outlast outages; reads fail slowly, so no backoff is needed
-                active = (item for item in self._resolutions if item.name or not self._started)
-                updates = [await self._refresh(resolution) for resolution in active]
-                break
-        self._resolutions, self._started = [resolution for resolution, _ in updates], True
-        targets: dict[str, bool] = {}
-        for resolution, ids in updates:
-            for ident in ids:
-                if is_job(ident) or ident not in self._is_counted:  # a retry can reopen a finished job
-                    targets[ident] = targets.get(ident, False) or ident not in resolution.ignored
-        self._is_counted |= targets
-        return list(targets)
-
-    async def _refresh(self, resolution: Resolution) -> tuple[Resolution, Sequence[str]]:
-        ids: Sequence[str] = resolution.ids
-        if self._started:
-            resolution, ids = await self._find_new(resolution)
-        self_id = os.environ.get("RAFTD_TASK_ID")
-        if resolution.name and self_id and (await self._client.whoami()).role == "attempt":
-            ids = [target for ident in ids for target in await self._exclude_self(self_id, ident)]
-        return resolution, ids
-
-    async def _find_new(self, previous: Resolution) -> tuple[Resolution, list[str]]:
-        """Resolve a name again, and also return its new or unfinished ids, except schedules and their endless runs."""
-        client, name, owner = self._client, previous.name, previous.owner
-        latest = await find_newest(client, name, owner)
-        if latest is None:
-            return previous, []
-        resolution = await _resolve_name(client, latest, runs=False, stale=False)
-        ids = [ident for ident in resolution.unfinished if is_job(ident) and ident in resolution.ids]
-        if isinstance(latest, Job) and resolution.last_task > previous.last_task:
-            ids.append(latest.job_id)
-        tasks = client.tasks(name=name, owner=owner, without_runs=True, newest_first=True)
-        async with aclosing(tasks):
-            async for task in tasks:  # includes tasks that were submitted and failed during the last round
-                if parse_id(task.task_id) <= previous.last_task:
-                    break
-                if not task.cron and (not _is_retry_in_array(task) or task.task_id in resolution.unfinished):
-                    ids.append(_submission_id(task))
-        return resolution, ids[::-1]
-
-    async def _exclude_self(self, self_id: str, ident: str) -> list[str]:
-        """Exclude the current task, which would wait for itself. Expand its job into the sibling tasks."""
-        if not is_job(ident) or self_id not in await self._client.current_task_ids(ident):
-            return [] if ident == self_id else [ident]
-        return [task.task_id async for task in self._client.tasks(job_id=ident) if task.task_id != self_id]
 
 
 # --- ranges and ``last`` ---------------------------------------------------------------------------------------------
@@ -491,13 +382,10 @@ def _expand_range(match: re.Match[str], default_prefix: str) -> list[str]:
 
 
 async def _resolve_last(client: TaskReader, *, stale: bool) -> Resolution:
-    """Resolve ``last`` to the latest submission from this terminal, or else by this user.
-
-    For a retry, `Resolution.others` holds the requeued dependents.
-    """
-    last_task, revived = await _load_last_task(client, stale=stale)
+    """Resolve ``last`` to the latest submission from this terminal, or else by this user."""
+    last_task, _ = await _load_last_task(client, stale=stale)
     if last_task is not None:
-        return Resolution(last_task.job_id or last_task.task_id, tuple(revived))
+        return Resolution(last_task.job_id or last_task.task_id)
     owner = (await client.whoami()).owner
     async for task in client.tasks(owner=owner, without_runs=True, newest_first=True, limit=1, stale=stale):
         return Resolution(task.job_id or task.task_id)

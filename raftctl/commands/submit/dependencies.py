@@ -24,7 +24,7 @@ class DependencyResolver:
     def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
         self._options = options
         self._client = client
-        self._cache: dict[tuple[str, bool], list[selectors.Resolution]] = {}
+        self._cache: dict[str, list[str]] = {}
 
     async def resolve(self, after: Iterable[str], after_each: Iterable[str] = ()) -> tuple[Dependency, ...]:
         """Resolve ``--after`` and ``--after-each`` values to dependencies.
@@ -33,34 +33,34 @@ class DependencyResolver:
 
         Raises:
             UnknownName: a name matches no task or job.
+            AmbiguousName: older submissions with that name are unfinished.
         """
         parts = [split_condition(part) for text in after for part in re.split(_GROUP_SEPARATOR, text)]
         parts += [(selector, Condition.EACH) for selector in after_each]
         dependencies = []
         for selector, condition in parts:
-            for resolution in await self._lookup(selector, only_newest=condition in selectors.NEWEST_ONLY):
-                dependencies += resolution.dependencies(condition)
+            dependencies += [Dependency(ident, condition) for ident in await self._lookup(selector)]
         return tuple(dependencies)
 
     async def resolve_inputs(self, text: str) -> list[str]:
         """Resolve ``map:*.csv``, or ``map`` for all output files, to `Submission.inputs` entries.
 
         Raises:
-            UnknownName: the name matches no task or job.
+            UnknownName, AmbiguousName: see `resolve`.
         """
         # Names may contain colons, so try the prefix before each colon, then the whole string.
         first, *rest = [match.start() for match in re.finditer(r":|\Z", text)]
         for end in (first, *rest):
             with contextlib.suppress(UnknownName):
-                resolutions = await self._lookup(text[:end], only_newest=True)
-                return [resolution.newest + text[end:] for resolution in resolutions]
+                return [ident + text[end:] for ident in await self._lookup(text[:end])]
         raise selectors.unknown_name_error(text[:first])
 
-    async def _lookup(self, selector: str, *, only_newest: bool) -> list[selectors.Resolution]:
-        if (key := (selector, only_newest)) not in self._cache:
-            self._cache[key] = await selectors.resolve(self._client, [selector])
-            warn_ambiguous(self._options, self._cache[key], only_newest=only_newest)
-        return self._cache[key]
+    async def _lookup(self, selector: str) -> list[str]:
+        if selector not in self._cache:
+            resolutions = await selectors.resolve_unambiguous(self._client, [selector])
+            warn_ambiguous(self._options, resolutions)
+            self._cache[selector] = [resolution.newest for resolution in resolutions]
+        return self._cache[selector]
 
 
 def split_condition(text: str) -> tuple[str, Condition]:

@@ -18,7 +18,6 @@ from raftctl.cli.selectors import IdKind, resolve_ids, resolve_newest
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import JobNotFound, RaftdError, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
-from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_hidden, reject_schedule
 from raftctl.commands.task import listing
 from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused
@@ -120,7 +119,7 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl wait last --timeout 10m
     """
-    finished = await wait_for_selectors(options, client, await selectors.resolve(client, ids, runs=True))
+    finished = await wait_for_selectors(options, client, ids)
     await emit_tasks(options, client, finished)
     exit_if_failed(finished)
 

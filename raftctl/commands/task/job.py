@@ -90,14 +90,7 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job wait last --timeout 1h
     """
-    resolutions = []
-    for resolution in await selectors.resolve(client, ids, runs=True, prefer_jobs=True):
-        resolutions += (
-            [resolution]
-            if resolution.name
-            else await selectors.resolve(client, await resolve_ids(client, resolution.ids, IdKind.JOBS))
-        )
-    finished = await wait_for_selectors(options, client, resolutions)
+    finished = await wait_for_selectors(options, client, ids, IdKind.JOBS)
     if options.for_scripts or options.quiet:
         await _emit_details(options, client, list(map(selectors.get_id, finished)), finished)
     exit_if_failed(finished)

@@ -1,20 +1,20 @@
 """Waiting for tasks and jobs and reporting their outcome. Commands share one implementation, `wait_for`."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
 import typer
 
 from raftctl import views
-from raftctl.base.identifiers import is_job, parse_id
+from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task, task_group
-from raftctl.cli.selectors import warn_ambiguous
+from raftctl.cli.selectors import IdKind, resolve_ids, warn_ambiguous
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
 from raftctl.client.reads import selectors
@@ -41,21 +41,22 @@ MAX_FAILURES = 10_000
 
 
 async def wait_for_selectors(
-    options: GlobalOptions, client: AsyncClient, resolutions: Sequence[selectors.Resolution]
+    options: GlobalOptions, client: AsyncClient, args: Sequence[str], kind: IdKind = IdKind.ALL
 ) -> list[Task | Job]:
-    """Wait for everything that the selectors match. Return the tasks and jobs that determine the outcome."""
+    """Wait for the selected tasks and jobs, and return them. A name selects its newest submission."""
+    resolutions = await selectors.resolve_unambiguous(
+        client, args, runs=True, will_wait=True, prefer_jobs=kind is IdKind.JOBS
+    )
     warn_ambiguous(options, resolutions)
     for resolution in resolutions:
         if resolution.name:
             await _warn_older_failure(options, client, resolution)
-    tracker = selectors.WaitSet(client, resolutions)
-    items = await wait_for(options, client, await tracker.next(), next_ids=tracker.next)
-    finished = {selectors.get_id(item): item for item in items}
-    counted = [finished[ident] for ident in tracker.counted]
+    ids = await resolve_ids(client, [resolution.newest for resolution in resolutions], kind)
+    finished = await wait_for(options, client, ids)
     if not (options.for_scripts or options.quiet):
         with suppress(RaftdError):  # a hint must not change the outcome
-            await _suggest_download(options, client, counted)
-    return counted
+            await _suggest_download(options, client, finished)
+    return finished
 
 
 async def _suggest_download(options: GlobalOptions, client: AsyncClient, items: Sequence[Task | Job]) -> None:
@@ -82,11 +83,10 @@ async def _warn_older_failure(
         limit=1,
     )
     async for task in failed:
-        is_older = parse_id(task.task_id) < resolution.last_task
-        if is_older and {task.task_id, task.job_id}.isdisjoint(resolution.ids) and not task.replaced_by:
+        if resolution.newest not in (task.task_id, task.job_id):
             notify(
                 options,
-                f"note: ignoring {task.task_id}, an older failed task with this name; "
+                f"note: ignoring {task.task_id}, another failed task with this name; "
                 "to get one outcome for several tasks, submit them as an array",
             )
 
@@ -100,7 +100,6 @@ async def wait_for(
     cancel: bool = False,
     submitted: Sequence[tuple[Submission, str]] = (),
     printer: ArrayPrinter | None = None,
-    next_ids: Callable[[], Awaitable[list[str]]] | None = None,
 ) -> list[Task | Job]:
     """Wait for tasks and jobs to finish, and return them. Shows progress and prints a summary of each.
 
@@ -111,7 +110,6 @@ async def wait_for(
         submitted: the tasks that this command submitted, as for `warn_unschedulable`. Errors then mention that the
             submission succeeded.
         printer: with `follow`, replaces the default printer for a job's tasks.
-        next_ids: returns additional ids to wait for. Called whenever everything has finished, until it returns none.
 
     Raises:
         WaitTimedOut: the work did not finish within ``--timeout``.
@@ -131,11 +129,8 @@ async def wait_for(
                 await _follow(options, client, ids, finished, printer or ArrayPrinter(options, client))
             else:
                 await _watch(options, client, ids, finished)
-            while next_ids is not None and (new_ids := await next_ids()):
-                ids = [*ids, *new_ids]
-                await _watch(options, client, new_ids, finished)
     except TimeoutError:
-        first, *rest = unfinished() or ids or ["the work"]
+        first, *rest = unfinished() or ids
         raise timeout_error(first, timeout_s, other_count=len(rest), follow=follow) from None
     # `head` closes the pipe when it has read enough.
     except (asyncio.CancelledError, BrokenPipeError) as reason:

@@ -72,6 +72,13 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # mutable, hence unhashable
                 break
         return keys[:limit]
 
+    def last_below(self, key: K) -> K | None:
+        """Return the largest key less than ``key``, or None."""
+        i = bisect_left(self._maxes, key)
+        if i < len(self._blocks) and (offset := bisect_left(self._blocks[i], key)):
+            return self._blocks[i][offset - 1]
+        return self._maxes[i - 1] if i else None
+
     def count_below(self, key: K) -> int:
         """Return the number of keys less than ``key``."""
         i = bisect_left(self._maxes, key)

@@ -1,18 +1,15 @@
-"""A name selects the newest submission with that name, plus all older unfinished ones."""
+"""What a name selects in each command and SDK method."""
 
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
-from raftctl import AsyncClient, Client, Submission
-from raftctl.client.models import Task
-from raftctl.client.process.user import current_user
+from raftctl import Affected, AmbiguousName, AsyncClient, Client, Submission
 from raftctl.client.reads import selectors
-from raftd.errors import InvalidRequest, Rejected
+from raftd.errors import ExitCode, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.commands import Cancel, MarkStopping
-from raftd.scheduler.state.model import StopReason
+from raftd.scheduler.reads import queries
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
@@ -27,22 +24,69 @@ def dependencies(shell: Shell, word: str) -> dict[str, str]:
     return {one["id"]: one["condition"] for one in shell("task", "info", "last", "-o", "json").value["after"]}
 
 
-def test_commands_take_all_of_a_name_or_say_that_they_do_not(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_waits_and_dependencies_reject_a_name_with_older_unfinished_work(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
     submit(shell, "--array 1-2", "", "")
     cluster.end("t4", inline=b"new")
-    for command in ("wait", "job wait"):
-        assert shell(*command.split(), "x", "--timeout", "10ms").code == 124
-    assert dependencies(shell, "x") == {"j1": "ok", "t3": "ok"}
+    for command in (
+        "wait x",
+        "job wait x",
+        "submit noop --after x",
+        "submit noop --after x:failed",
+        "submit noop --array 1-2 --after-each x",
+        "run -d --in x:file true",
+    ):
+        ran = shell(*command.split())
+        assert (ran.code, "j1,t3,t4" in ran.err) == (ExitCode.REJECTED, True), command
     ran = shell("result", "x")
-    assert (ran.out, ran.err) == (
-        "new",
-        "note: x selects only t4; also unfinished with this name: j1 t3\n",
-    )
-    for command in ("task priority x 3", "pause x", "resume x"):
+    assert (ran.out, "j1 t3" in ran.err) == ("new", True)
+    shell("cancel", "x")
+    assert shell("wait", "x").code == 0
+
+
+def test_hint_lists_a_batch_that_is_too_long_for_the_error(shell: Shell) -> None:
+    submit(shell, *[""] * 7)
+    command = shell("wait", "x").err.rpartition("raftctl ")[2]
+    assert len(shell(*command.split()).out.split()) == 7
+
+
+@pytest.mark.parametrize("page_size", [1, 100])
+def test_changes_apply_to_all_unfinished_work(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, page_size: int
+) -> None:
+    monkeypatch.setattr(queries, "MAX_SCANNED", page_size)
+    submit(shell, "--array 1-2", "", "")
+    cluster.end("t4")
+    for command in ("task priority x 3", "pause x", "resume x", "cancel x"):
         ran = shell(*command.split(), "-q")
         assert (ran.code, ran.out) == (0, "j1\nt3\n"), command
-    assert shell("cancel", "x", "-q").out == "j1\nt3\nt4\n"
-    assert shell("wait", "x").code == 0
+    assert shell("cancel", "x", "-q").out == "t4\n"
+
+
+async def test_cancel_sends_dependents_first_and_running_work_last(cluster: ThreadedCluster) -> None:
+    sent: list[str] = []
+
+    async def send(ids: Sequence[str]) -> list[Affected]:
+        sent.extend(ids)
+        return await client.cancel(*ids)
+
+    async with AsyncClient(cluster.endpoints) as client:
+        for after in ([], [], ["t1:any"]):
+            await client.submit(Submission("noop", name="x", after=after))
+        cluster.start("t2")
+        await selectors.cancel(client, ["x"], send)
+    assert sent == ["t3", "t1", "t2"]
+    assert cluster.rpc_count("ResolveName") == 1
+
+
+def test_schedule_and_its_run_count_as_one(shell: Shell) -> None:
+    submit(shell, "--cron @yearly")
+    shell("retry", "x")
+    submit(shell, "--cron @yearly --replace")
+    assert shell("wait", "x", "--timeout", "10ms").code == ExitCode.WAIT_TIMED_OUT
+    assert shell("cancel", "x", "-q").out == "t2\nt3\n"
+    assert shell("wait", "x", "-o", "name").out == "t2\n"
 
 
 def test_only_commands_that_change_nothing_take_the_name_of_another(
@@ -55,32 +99,16 @@ def test_only_commands_that_change_nothing_take_the_name_of_another(
         assert (ran.code, "t1 belongs to another owner" in ran.err) == (3, True), command
 
 
-def test_older_work_does_not_count_if_it_is_being_cancelled(
+def test_resubmitted_name_is_usable_while_the_cancelled_task_stops(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit(shell, "", "")
+    submit(shell, "")
     cluster.start("t1")
     monkeypatch.setattr(cluster.nodes["n1"].slots, "stop", lambda *_, **__: None)
-    attempt = cluster.nodes["n1"].member.state.tasks[1].attempts[-1]
-    cluster.propose(MarkStopping(1, attempt.number, attempt.token, StopReason.TIMED_OUT))
-    assert dependencies(shell, "x") == {"t1": "ok", "t2": "ok"}
-    cluster.propose(Cancel(1))
-    assert dependencies(shell, "x") == {"t1": "any", "t2": "ok"}
-    cluster.end("t2")
-    with Client(cluster.endpoints) as client:
-        [task] = client.wait(
-            "x", on_ended=lambda one: cluster.end("t1", pb.TASK_STATE_FAILED) if one.task_id == "t2" else None
-        )
-        assert (task.task_id, client.task("t1").state) == ("t2", "cancelled")
-
-
-def test_a_job_that_the_newest_continues_does_not_count(shell: Shell, cluster: ThreadedCluster) -> None:
-    submit(shell, "--array 1-2")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    shell("retry", "x", "--failed")
-    assert dependencies(shell, "x") == {"j2": "ok"}
     shell("cancel", "x")
-    assert shell("task", "list", "--state", "pending", "-q").out == ""
+    submit(shell, "")
+    assert dependencies(shell, "x") == {"t2": "ok"}
+    assert shell("task", "list", "--state", "running", "-q").out == "t1\n"
 
 
 def test_a_wait_notes_an_older_failure_and_a_high_age(
@@ -94,50 +122,29 @@ def test_a_wait_notes_an_older_failure_and_a_high_age(
     assert (ran.code, "ignoring t1" in ran.err, "x is t2, which finished" in ran.err) == (0, True, True)
 
 
-def test_a_wait_counts_what_has_come_and_failed_meanwhile(shell: Shell, cluster: ThreadedCluster) -> None:
-    def submit_more(task: Task) -> None:
-        if task.task_id == "t1":
-            cluster.submit(2, name="x", owner=current_user())
-            cluster.end("t2", pb.TASK_STATE_FAILED)
-            cluster.end("t3")
+def attempt_client(cluster: ThreadedCluster, task_id: str) -> Client:
+    return Client(replace(cluster.endpoints, token=cluster.start(task_id).credentials["RAFTCTL_TOKEN"]))
 
+
+@pytest.mark.parametrize("options", ["", "--array 1-2"])
+def test_task_cannot_wait_for_itself(shell: Shell, cluster: ThreadedCluster, options: str) -> None:
+    submit(shell, options)
+    with attempt_client(cluster, "t1") as client:
+        for wait in (client.wait, client.wait_job, client.result):
+            with pytest.raises(InvalidRequest, match="itself"):
+                wait("x")
+        assert client.task(client.submit(Submission("noop", after="x"))).waiting_for
+
+
+def test_task_can_wait_for_a_child_with_its_own_name(shell: Shell, cluster: ThreadedCluster) -> None:
     submit(shell, "")
-    cluster.end("t1")
-    with Client(cluster.endpoints) as client:
-        assert [one.state for one in client.wait("x", on_ended=submit_more)] == [
-            "succeeded",
-            "failed",
-            "succeeded",
-        ]
-
-
-@pytest.mark.parametrize("options", [("", ""), ("--array 1-2",)])
-def test_a_task_does_not_wait_for_itself(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
-) -> None:
-    submit(shell, *options)
-    cluster.end("t2")
-    monkeypatch.setenv("RAFTD_TASK_ID", "t1")
-    with Client(replace(cluster.endpoints, token=cluster.start("t1").credentials["RAFTCTL_TOKEN"])) as client:
+    with attempt_client(cluster, "t1") as client:
+        client.submit(Submission("noop", name="x"))
+        cluster.end("t2")
         assert [task.task_id for task in client.wait("x")] == ["t2"]
 
 
-def test_cancel_gives_up_if_a_program_keeps_submitting(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    whoami = AsyncClient.whoami
-
-    async def submit_first(client: AsyncClient) -> Any:
-        await client.submit(Submission("noop", name="x"))
-        return await whoami(client)
-
-    monkeypatch.setattr(AsyncClient, "whoami", submit_first)
-    with Client(cluster.endpoints) as client, pytest.raises(Rejected, match="keeps submitting"):
-        client.cancel("x")
-    assert [task.state for task in cluster.tasks.values()].count(pb.TASK_STATE_CANCELLED) == 3
-
-
-def test_the_sdk_takes_the_same_words(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_sdk_resolves_names_like_the_cli(shell: Shell, cluster: ThreadedCluster) -> None:
     submit(shell, "--array 1-2", "")
     cluster.end("t3", inline=b"new")
     with Client(cluster.endpoints) as client:
@@ -145,8 +152,11 @@ def test_the_sdk_takes_the_same_words(shell: Shell, cluster: ThreadedCluster) ->
             assert client.result("x") == b"new"
         with pytest.raises(InvalidRequest, match="is a job"):
             client.result("j1")
-        assert [one.count for one in client.cancel("x")] == [2, 0]
-        assert [client.retry(word).task_id for word in ("x", "t1")] == ["t4", "t5"]
-        assert [one.id for one in client.cancel("last", "t4")] == ["t5", "t4"]
-        for word, ids in {"t3": "t3", "j1": "t5 t2", "t1-t2,x": "t1 t2 t4"}.items():
-            assert [task.task_id for task in client.wait(word)] == ids.split()
+        for wait in (client.wait, client.wait_job):
+            with pytest.raises(AmbiguousName, match="j1"):
+                wait("x")
+        with pytest.raises(AmbiguousName, match="j1"):
+            client.submit(Submission("noop", after="x"))
+        assert [(reply.id, reply.count) for reply in client.cancel("x")] == [("j1", 2)]
+        for selector, ids in {"x": "t3", "j1": "t1 t2", "x,j1,t1": "t3 t1 t2"}.items():
+            assert [task.task_id for task in client.wait(selector)] == ids.split()

@@ -71,7 +71,7 @@ def test_all_selectors_have_the_same_outcome(
             return repr(error)
 
     expected = outcome("j1" if is_job else "t1")
-    assert cluster.rpc_count("WhoAmI") == 0, "an id needs no lookup"
+    assert cluster.rpc_count("ResolveName") == 0, "an id needs no lookup"
     for selector in (accepted, "x", "last", client.job("j1") if is_job else client.task("t1")):
         assert outcome(selector) == expected
 

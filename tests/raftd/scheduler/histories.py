@@ -333,6 +333,7 @@ class Historian:
             request_id = f"r{random.getrandbits(64)}"
         spec = TaskSpec(
             kind=random.choice(("noop", "sleep", "render-tile")),
+            name=("", "a", "b")[state.next_task_id % 3],
             args=("{}",) * random.randrange(3),
             priority=random.choice((0, 0, 5, -5, 2**31 - 1)),
             retries=random.choice((0, 1, 3)),

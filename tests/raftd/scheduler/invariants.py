@@ -26,6 +26,7 @@ from raftd.scheduler.state.model import (
     Task,
     TaskState,
 )
+from raftd.scheduler.state.name_index import NameIndex
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Assigned, NodeChanged
 from raftd.scheduler.state.resources import parse_memory_mib
@@ -537,6 +538,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     users.update(_uncreated_payloads(state))
     _require(kept.blob_refcounts == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_refcounts)
     _check_replica_index(state)
+    _check_name_index(state, tasks.values())
     _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
     _require(kept.job_limits == fresh.job_limits, "IndexesDerived", "job limits: {}", kept.job_limits)
     _require(kept.limits == fresh.limits, "IndexesDerived", "limits: {}", kept.limits)
@@ -555,6 +557,17 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     _require(kept.occupied == fresh.occupied, "IndexesDerived", "occupied: {}", kept.occupied)
     for task_state in TaskState:
         _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)
+
+
+def _check_name_index(state: State, tasks: Iterable[Task]) -> None:
+    kept, fresh = state.names, NameIndex(state.jobs, state.tasks)
+    for job in state.jobs.values():
+        fresh.add_job(job)
+    for task in tasks:
+        fresh.add_task(task)
+    _require_same_index("finished names", kept.finished, fresh.finished)
+    _require_same_index("unfinished names", kept.unfinished, fresh.unfinished)
+    _require(kept.job_ids == fresh.job_ids, "IndexesDerived", "named jobs: {}", kept.job_ids)
 
 
 def _check_replica_index(state: State) -> None:

@@ -238,6 +238,20 @@ MUTANTS = (
         tests=("tests/raftd/services/scheduler/test_submit_batching.py",),
     ),
     Mutant(
+        "resolve a name to another owner's newer work",
+        "a name selects the caller's own submissions first",
+        (Edit("raftd/scheduler/state/name_index.py", "own_keys or keys", "keys"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/reads/test_names.py",),
+    ),
+    Mutant(
+        "resolve a name past a job that is failing",
+        "waiting for a name skips only cancelled work",
+        (Edit("raftd/scheduler/reads/names.py", " or 0 < item.max_failures <= item.failed", ""),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/reads/test_names.py",),
+    ),
+    Mutant(
         "accept a column without values",
         "a rule refuses what it cannot apply",
         (

@@ -64,7 +64,7 @@ REPEATED = {
 
 READS = (
     "Get GetJob ListJobs List Status Explain GetDemand Watch Logs NodeInfo Members WatchMembers GetSettings "
-    "Stat GetCopies GetInvitations WatchRaft ReadLog ListAttempts Backup WhoAmI Stack"
+    "Stat GetCopies GetInvitations WatchRaft ReadLog ListAttempts Backup WhoAmI Stack ResolveName"
 )
 
 

@@ -62,7 +62,7 @@ def test_its_name_means_the_schedule_or_its_runs(shell: Shell, cluster: Threaded
     assert shell("task", "list", "--state", "cancelled", "-q").out == "t4\n"
     fire(cluster)
     assert shell("submit", "noop", "--after", "backup").code == 2
-    assert shell("cancel", "backup").out == "t5 cancelled\nt1 cancelled\n"
+    assert shell("cancel", "backup").out == "t1 cancelled\nt5 cancelled\n"
 
 
 def test_a_schedule_is_tried_and_replaced_by_its_name(shell: Shell, cluster: ThreadedCluster) -> None:

@@ -69,6 +69,7 @@ def test_ordered_keys_behave_like_a_sorted_list(moves: list[tuple[bool, int]], s
             ordered.remove(key)
             plain.remove(key)
         assert ordered.first == min(plain, default=None)
+        assert ordered.last_below(key) == max((other for other in plain if other < key), default=None)
     assert list(ordered) == sorted(plain)
     assert list(reversed(ordered)) == sorted(plain, reverse=True)
     assert len(ordered) == len(plain)
@@ -93,3 +94,4 @@ def test_many_ordered_keys_stay_in_order_through_splits_and_empty_blocks() -> No
     for key in range(5_000, 15_000):
         ordered.remove(key)
     assert list(ordered) == [*range(5_000), *range(15_000, 20_000)]
+    assert [ordered.last_below(key) for key in (*ordered, 20_000)] == [None, *ordered]

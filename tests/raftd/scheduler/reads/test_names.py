@@ -1,0 +1,102 @@
+"""Name resolution against the replicated state."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+from raftd.scheduler.reads.names import MAX_CONFLICTS, NameMatch, resolve_name
+from raftd.scheduler.state.commands import GraphTask
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Job, Task, TaskSpec
+from tests.raftd.scheduler.world import SchedulerWorld, graph, submission
+
+
+@pytest.fixture
+def world() -> SchedulerWorld:
+    return SchedulerWorld(["n1"], slots=2)
+
+
+def submit(
+    world: SchedulerWorld, name: str = "x", owner: str = "anna", array: ArraySpec | None = None
+) -> None:
+    world.accept(submission(world.new_request_id(), TaskSpec("noop", name=name, owner=owner), array))
+
+
+def resolve(world: SchedulerWorld, name: str = "x", owner: str = "anna", **options: Any) -> NameMatch:
+    match = resolve_name(world.state, name, owner, **options)
+    assert match is not None
+    return match
+
+
+def ids(items: Iterable[Task | Job]) -> str:
+    return " ".join(f"j{item.id}" if isinstance(item, Job) else f"t{item.id}" for item in items)
+
+
+def test_newest_submission_may_be_finished(world: SchedulerWorld) -> None:
+    submit(world)
+    submit(world, array=ArraySpec(1, 2))
+    submit(world)
+    submit(world, "y")
+    world.run(4)
+    match = resolve(world, limit=9)
+    assert (ids([match.newest]), ids(match.unfinished), ids(match.conflicts)) == ("t4", "j1 t1", "j1 t1")
+    assert resolve_name(world.state, "z", "anna") is None
+
+
+def test_own_submission_shadows_newer_ones_of_other_owners(world: SchedulerWorld) -> None:
+    owners = ("anna", "", "ben", "cleo")
+    for owner in owners:
+        submit(world, owner=owner)
+    for task_id, owner in enumerate(owners, 1):
+        match = resolve(world, owner=owner, limit=9)
+        assert (match.owner, ids(match.unfinished), match.conflicts) == (owner, f"t{task_id}", ())
+    assert resolve(world, owner="dan").owner == "cleo"
+
+
+def test_graph_task_is_a_submission_unless_named_like_its_job(world: SchedulerWorld) -> None:
+    tasks = [GraphTask(TaskSpec("noop", name=name, owner="anna")) for name in ("x", "graph", "x", "")]
+    world.accept(graph("g", *tasks))
+    assert ids(resolve(world, "graph", limit=9).unfinished) == "j1"
+    assert ids(resolve(world, limit=9).unfinished) == "t3 t1"
+    assert resolve_name(world.state, "", "anna") is None
+
+
+def test_stopping_task_conflicts_unless_cancelled(world: SchedulerWorld) -> None:
+    submit(world)
+    submit(world)
+    world.occupy(1)
+    world.time_out(1)
+    assert ids(resolve(world).conflicts) == "t1"
+    world.cancel(1)
+    assert not resolve(world).conflicts
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+def test_stopping_job_conflicts_unless_cancelled(world: SchedulerWorld, is_cancelled: bool) -> None:
+    submit(world, array=ArraySpec(1, 2, max_failures=1))
+    submit(world)
+    world.occupy(1, slot=1)
+    if is_cancelled:
+        world.cancel_job(1)
+    else:
+        world.run(2, AttemptOutcome.FAILED)
+    assert world.state.jobs[1].stopping
+    assert ids(resolve(world).conflicts) == ("" if is_cancelled else "j1")
+
+
+def test_omitted_conflicts_are_reported(world: SchedulerWorld) -> None:
+    for count in range(MAX_CONFLICTS + 2):
+        submit(world)
+        match = resolve(world)
+        assert len(match.conflicts) + match.more_conflicts == count
+    assert match.more_conflicts
+
+
+def test_pages_skip_nothing_while_tasks_come_and_go(world: SchedulerWorld) -> None:
+    for array in (None, None, ArraySpec(1, 2), None):
+        submit(world, array=array)
+    first = resolve(world, limit=2)
+    world.cancel_job(1)
+    submit(world)
+    second = resolve(world, limit=2, before=first.next_before)
+    assert (ids(first.unfinished), ids(second.unfinished), second.next_before) == ("t5 j1", "t2 t1", None)
