@@ -25,9 +25,10 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import BlobNotFound, BlobUnreadable
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules.restore import redact_environments
+from raftd.scheduler.state.frozen import FrozenState
 from raftd.scheduler.state.indexes import result_blobs
 from raftd.scheduler.state.model import BlobRecord
-from raftd.scheduler.state.replicated import FrozenState, State
+from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
 
 STATE_PART_BYTES = 1024 * 1024

@@ -26,9 +26,10 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration
 from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.state.frozen import FrozenState
 from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import BlobRef
-from raftd.scheduler.state.replicated import FrozenState, State
+from raftd.scheduler.state.replicated import State
 from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
 from raftd.storage.snapshot_files import open_snapshots
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from raftd import __version__
 from raftd.base.formats import check_format
 from raftd.errors import StorageError
+from raftd.scheduler.state.frozen import FrozenState, Head
 from raftd.scheduler.state.model import (
     BlobName,
     BlobRecord,
@@ -30,7 +31,7 @@ from raftd.scheduler.state.model import (
     encode,
     encoded_bytes,
 )
-from raftd.scheduler.state.replicated import FrozenState, Head, State
+from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, pack, pack_request, unpack_request
 
 _LENGTH_BYTES = 4

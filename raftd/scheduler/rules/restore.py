@@ -22,9 +22,10 @@ from raftd.scheduler.state.file_names import (
     SURROUNDINGS_VARIABLE,
     split_surroundings,
 )
+from raftd.scheduler.state.frozen import FrozenState
 from raftd.scheduler.state.members import Genesis
 from raftd.scheduler.state.model import Keys, Node, StopReason, Task, TaskSpec
-from raftd.scheduler.state.replicated import ApplyContext, FrozenState
+from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, as_task, pack
 
 SKIPPED_IDS = 1_000_000

@@ -1,0 +1,73 @@
+"""The contents of a snapshot, which ``State.freeze`` produces and ``State.thaw`` consumes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftd.scheduler.state.members import Genesis, MemberRecord
+from raftd.scheduler.state.model import (
+    BlobName,
+    BlobRecord,
+    Invitation,
+    Job,
+    Keys,
+    LargeArray,
+    Node,
+    Record,
+    Settings,
+    Task,
+)
+from raftd.scheduler.state.tables import PackedTask
+from raftd.scheduler.state.wall_clock import Dates
+
+
+class Counters(Record):
+    """Monotonic counters.
+
+    Attributes:
+        token: the ``counter`` of the last fencing token issued.
+        next_request: the sequence number of the next request record.
+        oldest_request: the sequence number of the oldest unexpired request record.
+    """
+
+    token: int = 0
+    next_task_id: int = 1
+    next_job_id: int = 1
+    next_request: int = 1
+    oldest_request: int = 1
+
+
+class Head(Record):
+    """The snapshot of all ``State`` attributes other than the tables."""
+
+    genesis: Genesis
+    applied_index: int
+    cluster_time_ms: int
+    counters: Counters
+    settings: Settings
+    kinds: tuple[str, ...]
+    members: tuple[MemberRecord, ...]
+    removed_stores: tuple[int, ...]
+    dates: Dates
+    invitations: tuple[Invitation, ...]
+    format: int
+    keys: Keys
+    withdrawn_owners: tuple[str, ...]
+    lacking_output: tuple[tuple[str, int], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenState:
+    """A point-in-time view of the state, for snapshots.
+
+    Table chunks are shared with the live state and must not be modified.
+    """
+
+    head: Head
+    nodes: tuple[Node, ...]
+    jobs: tuple[dict[int, Job], ...]
+    tasks: tuple[dict[int, Task | PackedTask], ...]
+    requests: tuple[dict[int, bytes], ...]
+    blobs: tuple[dict[int, BlobRecord], ...]
+    blob_names: tuple[BlobName, ...]
+    arrays: tuple[LargeArray, ...] = ()
