@@ -8,12 +8,11 @@ from pathlib import Path
 
 from raftd.base.filesystem import RealFileSystem
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.storage.segment import SECTOR_BYTES, WalRecord, decode_header, scan_record
 from raftd.storage.snapshot_files import open_snapshots
 from tests.e2e.writes import isolate_during_writes
 from tests.support.process_cluster import STABLE_LEADER_CONFIG, ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
-
-SECTOR_BYTES = 512
 
 
 def segments(cluster: ProcessCluster, node: str) -> list[Path]:
@@ -24,6 +23,21 @@ def segments(cluster: ProcessCluster, node: str) -> list[Path]:
 def used_bytes(segment: Path) -> int:
     """Return a segment's length without its zero padding."""
     return len(segment.read_bytes().rstrip(b"\0"))
+
+
+def tear_last_large_record(segment: Path) -> None:
+    """Zero a segment from the final sector of its last multi-sector record.
+
+    Smaller records may follow that one, such as a lease expiry. They cannot be torn, because sector writes are atomic.
+    """
+    data = segment.read_bytes()
+    _, chain = decode_header(data)
+    offset, number, final_sectors = SECTOR_BYTES, 1, []
+    while isinstance(record := scan_record(data, offset, number=number, chain=chain), WalRecord):
+        if record.end - offset > SECTOR_BYTES:
+            final_sectors.append(record.end - SECTOR_BYTES)
+        offset, number, chain = record.end, number + 1, record.chain
+    segment.write_bytes(data[: final_sectors[-1]].ljust(len(data), b"\0"))
 
 
 def test_a_flipped_bit_stops_only_its_node_and_the_error_has_advice(cluster: ClusterFactory) -> None:
@@ -59,11 +73,7 @@ def test_a_torn_last_record_is_removed_and_the_node_starts(
     victim = made.leader()
     written = isolate_during_writes(made, victim, payload=bytes(range(1, 251)) * 10)
     made.run("kill", victim)
-    segment = segments(made, victim)[-1]
-    end = used_bytes(segment)
-    with segment.open("r+b") as file:
-        file.seek((end - 1) // SECTOR_BYTES * SECTOR_BYTES)
-        file.write(bytes(SECTOR_BYTES))
+    tear_last_large_record(segments(made, victim)[-1])
     made.run("heal")
     made.run("node", "start", victim)
     assert "torn write at the end of the log" in made.run("node", "logs", victim).stdout
