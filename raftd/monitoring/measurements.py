@@ -83,7 +83,7 @@ class LeaderStats:
                 self._on_start(task)
 
     def _on_start(self, task: Task) -> None:
-        attempts = task.attempts
+        attempts = task.attempts_since_retry
         if len(attempts) > 1 and any(attempt.occupied_at_ms for attempt in attempts[:-1]):
             return  # not the first start
         eligible_ms = task.not_before_ms or task.submitted_at_ms

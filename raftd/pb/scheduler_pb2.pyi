@@ -243,7 +243,6 @@ class Array(_message.Message):
     MAX_RUNNING_FIELD_NUMBER: _builtins.int
     PARAMETERS_FIELD_NUMBER: _builtins.int
     PARTIAL_FIELD_NUMBER: _builtins.int
-    REUSED_FIELD_NUMBER: _builtins.int
     first_index: _builtins.int
     last_index: _builtins.int
     """inclusive"""
@@ -261,10 +260,6 @@ class Array(_message.Message):
     def parameters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Parameter]:
         """A parameter sweep: one task per combination of values, indexed from 0."""
 
-    @_builtins.property
-    def reused(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReusedTask]:
-        """The owner's earlier tasks that cover the remaining indexes. The job's dependents also depend on these."""
-
     def __init__(
         self,
         *,
@@ -275,40 +270,14 @@ class Array(_message.Message):
         max_running: _builtins.int = ...,
         parameters: _abc.Iterable[Global___Parameter] | None = ...,
         partial: _builtins.bool = ...,
-        reused: _abc.Iterable[Global___ReusedTask] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_index", b"first_index", "further_indexes", b"further_indexes", "last_index", b"last_index", "max_failures", b"max_failures", "max_running", b"max_running", "parameters", b"parameters", "partial", b"partial", "reused", b"reused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_index", b"first_index", "further_indexes", b"further_indexes", "last_index", b"last_index", "max_failures", b"max_failures", "max_running", b"max_running", "parameters", b"parameters", "partial", b"partial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Array: _TypeAlias = Array  # noqa: Y015
-
-@_typing.final
-class ReusedTask(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TASK_ID_FIELD_NUMBER: _builtins.int
-    INDEX_FIELD_NUMBER: _builtins.int
-    task_id: _builtins.str
-    index: _builtins.int
-    """in the new array; absent if the task succeeded and has been evicted"""
-    def __init__(
-        self,
-        *,
-        task_id: _builtins.str = ...,
-        index: _builtins.int | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_index", b"_index", "index", b"index"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_index", b"_index", "index", b"index", "task_id", b"task_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__index: _TypeAlias = _typing.Literal["index"]  # noqa: Y015
-    _WhichOneofArgType__index: _TypeAlias = _typing.Literal["_index", b"_index"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__index) -> _WhichOneofReturnType__index | None: ...
-
-Global___ReusedTask: _TypeAlias = ReusedTask  # noqa: Y015
 
 @_typing.final
 class Parameter(_message.Message):
@@ -1006,18 +975,15 @@ class RetryItem(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     REQUEST_AGE_MS_FIELD_NUMBER: _builtins.int
     JOB_ID_FIELD_NUMBER: _builtins.int
-    FAILED_ONLY_FIELD_NUMBER: _builtins.int
     MEMORY_MIB_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     request_id: _builtins.str
     """as in Submission"""
     request_age_ms: _builtins.int
     job_id: _builtins.str
-    """instead of task_id: resubmit this array's finished tasks as a new job"""
-    failed_only: _builtins.bool
-    """with job_id: only tasks that did not succeed"""
+    """instead of task_id: all of this job's failed and cancelled tasks"""
     memory_mib: _builtins.int
-    """memory request for the new tasks; 0 = unchanged"""
+    """new memory request, which does not apply to dependents; 0 = unchanged"""
     def __init__(
         self,
         *,
@@ -1025,12 +991,11 @@ class RetryItem(_message.Message):
         request_id: _builtins.str = ...,
         request_age_ms: _builtins.int | None = ...,
         job_id: _builtins.str = ...,
-        failed_only: _builtins.bool = ...,
         memory_mib: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "failed_only", b"failed_only", "job_id", b"job_id", "memory_mib", b"memory_mib", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "job_id", b"job_id", "memory_mib", b"memory_mib", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -1064,11 +1029,13 @@ class RetryResponse(_message.Message):
 
     REPLIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubmitReply]: ...
+    def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___RetryReply]:
+        """in the order of the items"""
+
     def __init__(
         self,
         *,
-        replies: _abc.Iterable[Global___SubmitReply] | None = ...,
+        replies: _abc.Iterable[Global___RetryReply] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1077,6 +1044,93 @@ class RetryResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RetryResponse: _TypeAlias = RetryResponse  # noqa: Y015
+
+@_typing.final
+class RetryReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    @_builtins.property
+    def result(self) -> Global___RetryResult: ...
+    @_builtins.property
+    def refusal(self) -> Global___Refusal:
+        """nothing was requeued"""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        result: Global___RetryResult | None = ...,
+        refusal: Global___Refusal | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal", "reply", b"reply", "result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal", "reply", b"reply", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["result", "refusal"]  # noqa: Y015
+    _WhichOneofArgType_reply: _TypeAlias = _typing.Literal["reply", b"reply"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_reply) -> _WhichOneofReturnType_reply | None: ...
+
+Global___RetryReply: _TypeAlias = RetryReply  # noqa: Y015
+
+@_typing.final
+class RetryResult(_message.Message):
+    """The counts include dependents. The retry is incomplete if evicted_count or skipped_count is not 0."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEUED_COUNT_FIELD_NUMBER: _builtins.int
+    PAUSED_COUNT_FIELD_NUMBER: _builtins.int
+    BLOCKED_COUNT_FIELD_NUMBER: _builtins.int
+    EVICTED_COUNT_FIELD_NUMBER: _builtins.int
+    SKIPPED_COUNT_FIELD_NUMBER: _builtins.int
+    SKIP_ERROR_FIELD_NUMBER: _builtins.int
+    JOB_IDS_FIELD_NUMBER: _builtins.int
+    TASK_IDS_FIELD_NUMBER: _builtins.int
+    requeued_count: _builtins.int
+    """may be 0, if an earlier item or a concurrent retry requeued the tasks"""
+    paused_count: _builtins.int
+    """requeued tasks that are paused"""
+    blocked_count: _builtins.int
+    """dependents that stay cancelled because of another dependency, or another owner"""
+    evicted_count: _builtins.int
+    """unsuccessful tasks that have no record"""
+    skipped_count: _builtins.int
+    """tasks that cannot run, for example because an input is lost"""
+    @_builtins.property
+    def skip_error(self) -> Global___Refusal:
+        """why the first of those was skipped"""
+
+    @_builtins.property
+    def job_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the jobs with requeued tasks"""
+
+    @_builtins.property
+    def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the requeued standalone tasks, or a schedule's new run"""
+
+    def __init__(
+        self,
+        *,
+        requeued_count: _builtins.int = ...,
+        paused_count: _builtins.int = ...,
+        blocked_count: _builtins.int = ...,
+        evicted_count: _builtins.int = ...,
+        skipped_count: _builtins.int = ...,
+        skip_error: Global___Refusal | None = ...,
+        job_ids: _abc.Iterable[_builtins.str] | None = ...,
+        task_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["skip_error", b"skip_error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_count", b"blocked_count", "evicted_count", b"evicted_count", "job_ids", b"job_ids", "paused_count", b"paused_count", "requeued_count", b"requeued_count", "skip_error", b"skip_error", "skipped_count", b"skipped_count", "task_ids", b"task_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RetryResult: _TypeAlias = RetryResult  # noqa: Y015
 
 @_typing.final
 class PurgeRequest(_message.Message):
@@ -1169,8 +1223,6 @@ class Accepted(_message.Message):
     FIRST_TASK_ID_FIELD_NUMBER: _builtins.int
     TASK_COUNT_FIELD_NUMBER: _builtins.int
     DUPLICATE_FIELD_NUMBER: _builtins.int
-    FIRST_REVIVED_ID_FIELD_NUMBER: _builtins.int
-    REVIVED_COUNT_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     job_id: _builtins.str
@@ -1179,11 +1231,8 @@ class Accepted(_message.Message):
     task_count: _builtins.int
     duplicate: _builtins.bool
     """the request id was already known: this is the original reply, and nothing was submitted"""
-    first_revived_id: _builtins.int
-    """for a retry: the new tasks that replace dependents cancelled by the failure"""
-    revived_count: _builtins.int
     note: _builtins.str
-    """a warning: a retry skipped tasks, or the job exceeds tasks_kept"""
+    """a warning: the job exceeds tasks_kept"""
     def __init__(
         self,
         *,
@@ -1192,13 +1241,11 @@ class Accepted(_message.Message):
         first_task_id: _builtins.int = ...,
         task_count: _builtins.int = ...,
         duplicate: _builtins.bool = ...,
-        first_revived_id: _builtins.int = ...,
-        revived_count: _builtins.int = ...,
         note: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate", b"duplicate", "first_revived_id", b"first_revived_id", "first_task_id", b"first_task_id", "job_id", b"job_id", "note", b"note", "revived_count", b"revived_count", "task_count", b"task_count", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate", b"duplicate", "first_task_id", b"first_task_id", "job_id", b"job_id", "note", b"note", "task_count", b"task_count", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1804,7 +1851,6 @@ class Task(_message.Message):
     SCHEDULED_AT_MS_FIELD_NUMBER: _builtins.int
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
-    REPLACED_BY_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     SHELL_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
@@ -1853,8 +1899,6 @@ class Task(_message.Message):
     stdout: _builtins.str
     """as in Submission, with placeholders expanded"""
     stderr: _builtins.str
-    replaced_by: _builtins.str
-    """if it did not succeed: the retry that replaces it"""
     paused: _builtins.bool
     """it starts no new attempt; a schedule skips its runs"""
     @_builtins.property
@@ -1956,13 +2000,12 @@ class Task(_message.Message):
         scheduled_at_ms: _builtins.int = ...,
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
-        replaced_by: _builtins.str = ...,
         paused: _builtins.bool = ...,
         shell: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015
@@ -2016,8 +2059,6 @@ Global___Schedule: _TypeAlias = Schedule  # noqa: Y015
 
 @_typing.final
 class Job(_message.Message):
-    """The counts include reused tasks, and count each task's latest retry in its place."""
-
     DESCRIPTOR: _descriptor.Descriptor
 
     JOB_ID_FIELD_NUMBER: _builtins.int
@@ -2042,7 +2083,6 @@ class Job(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
-    REUSED_COUNT_FIELD_NUMBER: _builtins.int
     EVICTED_COUNT_FIELD_NUMBER: _builtins.int
     SHELL_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
@@ -2058,7 +2098,7 @@ class Job(_message.Message):
     cancelled: _builtins.int
     max_failures: _builtins.int
     first_task_id: _builtins.int
-    """its own tasks are t<first_task_id> ... t<first_task_id + total - reused_count - 1>"""
+    """its tasks are t<first_task_id> ... t<first_task_id + total - 1>"""
     changed_index: _builtins.int
     stopping: _builtins.bool
     """cancelled, or max_failures reached: no more tasks will start"""
@@ -2072,9 +2112,8 @@ class Job(_message.Message):
     """the owner of its tasks"""
     paused: _builtins.bool
     """some or all of its unfinished tasks are paused"""
-    reused_count: _builtins.int
     evicted_count: _builtins.int
-    """its own and reused tasks that were evicted or purged; only GetJob sets it"""
+    """its tasks that were evicted or purged"""
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """an array's arguments, with placeholders; omitted by ListJobs"""
@@ -2112,13 +2151,12 @@ class Job(_message.Message):
         owner: _builtins.str = ...,
         usage: Global___Usage | None = ...,
         paused: _builtins.bool = ...,
-        reused_count: _builtins.int = ...,
         evicted_count: _builtins.int = ...,
         shell: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "cancelled", b"cancelled", "changed_index", b"changed_index", "evicted_count", b"evicted_count", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "paused", b"paused", "pending", b"pending", "reused_count", b"reused_count", "running", b"running", "shell", b"shell", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "cancelled", b"cancelled", "changed_index", b"changed_index", "evicted_count", b"evicted_count", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "paused", b"paused", "pending", b"pending", "running", b"running", "shell", b"shell", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2274,11 +2312,7 @@ class GetJobRequest(_message.Message):
 
     JOB_ID_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
-    WITH_REUSED_FIELD_NUMBER: _builtins.int
-    WITH_TASK_IDS_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
-    with_reused: _builtins.bool
-    with_task_ids: _builtins.bool
     @_builtins.property
     def options(self) -> Global___ReadOptions: ...
     def __init__(
@@ -2286,12 +2320,10 @@ class GetJobRequest(_message.Message):
         *,
         job_id: _builtins.str = ...,
         options: Global___ReadOptions | None = ...,
-        with_reused: _builtins.bool = ...,
-        with_task_ids: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "options", b"options", "with_reused", b"with_reused", "with_task_ids", b"with_task_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2303,33 +2335,19 @@ class GetJobResponse(_message.Message):
 
     JOB_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
-    REUSED_FIELD_NUMBER: _builtins.int
-    TASK_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def job(self) -> Global___Job: ...
     @_builtins.property
     def read(self) -> Global___ReadInfo: ...
-    @_builtins.property
-    def reused(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReusedTask]:
-        """as in Array; requires with_reused"""
-
-    @_builtins.property
-    def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The tasks that count towards the job, in index order; requires with_task_ids. Empty if these are exactly its own
-        tasks.
-        """
-
     def __init__(
         self,
         *,
         job: Global___Job | None = ...,
         read: Global___ReadInfo | None = ...,
-        reused: _abc.Iterable[Global___ReusedTask] | None = ...,
-        task_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read", "reused", b"reused", "task_ids", b"task_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2747,7 +2765,6 @@ class ListRequest(_message.Message):
 
     STATES_FIELD_NUMBER: _builtins.int
     JOB_ID_FIELD_NUMBER: _builtins.int
-    AS_SUBMITTED_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
@@ -2760,9 +2777,7 @@ class ListRequest(_message.Message):
     SEARCH_FIELD_NUMBER: _builtins.int
     MAX_AGE_MS_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
-    """only tasks that count towards this job; see Job"""
-    as_submitted: _builtins.bool
-    """with job_id: its original tasks instead, even if they were replaced"""
+    """only this job's tasks"""
     page_size: _builtins.int
     """default 100, at most 1000; a page with large tasks can have fewer"""
     page_token: _builtins.str
@@ -2793,7 +2808,6 @@ class ListRequest(_message.Message):
         *,
         states: _abc.Iterable[Global___TaskState.ValueType] | None = ...,
         job_id: _builtins.str = ...,
-        as_submitted: _builtins.bool = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         options: Global___ReadOptions | None = ...,
@@ -2808,7 +2822,7 @@ class ListRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "max_age_ms", b"max_age_ms", "options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "as_submitted", b"as_submitted", "job_id", b"job_id", "max_age_ms", b"max_age_ms", "name", b"name", "name_pattern", b"name_pattern", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "states", b"states", "task_ids", b"task_ids", "without_runs", b"without_runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "job_id", b"job_id", "max_age_ms", b"max_age_ms", "name", b"name", "name_pattern", b"name_pattern", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "states", b"states", "task_ids", b"task_ids", "without_runs", b"without_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_age_ms: _TypeAlias = _typing.Literal["max_age_ms"]  # noqa: Y015
     _WhichOneofArgType__max_age_ms: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms"]  # noqa: Y015
@@ -3401,7 +3415,7 @@ class WatchRequest(_message.Message):
     to_index: _builtins.int
     """end the stream after all changes up to this log index; 0 = never"""
     without_tasks: _builtins.bool
-    """With job_id: send only job-level changes, such as completion, and the completion of its retries and reused tasks."""
+    """With job_id: send only job-level changes, such as completion."""
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -3436,9 +3450,9 @@ class Change(_message.Message):
     time_ms: _builtins.int
     change: _builtins.str
     """The event type.
-    Tasks: submitted, running, succeeded, failed, cancelled, retrying, stopping, paused, resumed.
+    Tasks: submitted, running, succeeded, failed, cancelled, retrying, requeued, stopping, paused, resumed.
     Schedules: fired, reset, skipped.
-    Jobs (named in `message`): job_submitted, job_stopping, job_finished, job_paused, job_resumed.
+    Jobs (named in `message`): job_submitted, job_stopping, job_finished, job_requeued, job_paused, job_resumed.
     Nodes: node_up, node_updated, node_unreachable, node_lost, node_stopped, node_removed, leader.
     Cluster: invited, uninvited, settings, key_replaced, backup.
     """

@@ -208,7 +208,7 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Retry(self, request, context):
-        """Resubmits finished tasks as new tasks.
+        """Requeues failed and cancelled tasks and the dependents that they cancelled, or triggers a schedule.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -30,7 +30,7 @@ class SchedulerStub:
     SubmitGraph: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SubmitGraphRequest, _scheduler_pb2.SubmitGraphResponse]
     """Atomically submits a task graph (DAG) as one job."""
     Retry: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.RetryRequest, _scheduler_pb2.RetryResponse]
-    """Resubmits finished tasks as new tasks."""
+    """Requeues failed and cancelled tasks and the dependents that they cancelled, or triggers a schedule."""
     Purge: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.PurgeRequest, _scheduler_pb2.PurgeResponse]
     """Deletes finished tasks before their retention period expires."""
     Cancel: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.CancelRequest, _scheduler_pb2.CancelResponse]
@@ -115,7 +115,7 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         request: _scheduler_pb2.RetryRequest,
         context: _aio.ServicerContext[_scheduler_pb2.RetryRequest, _abc.Awaitable[_scheduler_pb2.RetryResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.RetryResponse]:
-        """Resubmits finished tasks as new tasks."""
+        """Requeues failed and cancelled tasks and the dependents that they cancelled, or triggers a schedule."""
 
     @_abc_1.abstractmethod
     def Purge(

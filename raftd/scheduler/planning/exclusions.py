@@ -95,7 +95,7 @@ class _Workload:
         if isinstance(task, Task) and task.failures and now_ms < task.not_before_ms + retry_wait_ms:
             return True
         # A nearly full disk passes its probe, and would use up the task's crash limit within seconds.
-        for attempt in task.attempts if isinstance(task, Task) else ():
+        for attempt in task.attempts_since_retry if isinstance(task, Task) else ():
             is_recent = now_ms < attempt.ended_at_ms + MAX_BACKOFF_MS
             if (
                 is_recent
@@ -116,16 +116,22 @@ class _Workload:
             del self.missing[next(iter(self.missing))]
         missing_on = _unexpired(expiry_ms, now_ms)
         # Earlier attempts may have failed on a different module.
-        tried = {attempt.node for attempt in task.attempts if attempt.measured.missing_module} | missing_on
+        tried = {
+            attempt.node for attempt in task.attempts_since_retry if attempt.measured.missing_module
+        } | missing_on
         # The attempt history is truncated, so subtract unrelated returns from the total instead of counting.
         returned = [
-            attempt.measured for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED
+            attempt.measured
+            for attempt in task.attempts_since_retry
+            if attempt.outcome is AttemptOutcome.NOT_STARTED
         ]
         unrelated = sum(not (measured.missing_module or measured.input_unreadable) for measured in returned)
         returns = task.returns - task.input_waits - unrelated
         if returns + 1 < MAX_RETURNS and any(_other_nodes(state, classify(task.spec), tried, now_ms)):
             return replace(report, outcome=AttemptOutcome.NOT_STARTED, result=None, blob_holders=())
-        missing_on |= {attempt.node for attempt in task.attempts if attempt.measured.missing_module == module}
+        missing_on |= {
+            attempt.node for attempt in task.attempts_since_retry if attempt.measured.missing_module == module
+        }
         nodes = ", ".join(sorted(missing_on))
         if other_nodes := sorted(tried - missing_on):
             nodes += f", and another one on {', '.join(other_nodes)}"
@@ -166,12 +172,12 @@ class Exclusions:
         # A node that returned the task will probably do so again, for example because its version cannot decode it.
         nodes = {
             attempt.node
-            for attempt in task.attempts
+            for attempt in task.attempts_since_retry
             if attempt.outcome in (*_FAILURES, AttemptOutcome.NOT_STARTED)
             and not attempt.measured.input_unreadable
         }
         # Read errors are often transient. Once a node comes up twice, give the earlier ones another chance.
-        for attempt in reversed(task.attempts):
+        for attempt in reversed(task.attempts_since_retry):
             if attempt.measured.input_unreadable:
                 if attempt.node in nodes:
                     break

@@ -119,7 +119,7 @@ class Prefetcher:
                     self._dirty[effect.node] = None
                 case NodeChanged():
                     self._dirty[effect.node.name] = None
-                case TaskChanged() if effect.task.attempts:
+                case TaskChanged() if effect.task.attempts_since_retry:
                     if effect.task.attempts[-1].outcome is not None:
                         self.run_times.observe(effect.task)
 
@@ -289,7 +289,7 @@ def _may_prefetch(task: Task) -> bool:
     return (
         task.spec.slots == 1
         and task.spec.needs is None
-        and (all(attempt.outcome is AttemptOutcome.WITHDRAWN for attempt in task.attempts))
+        and (all(attempt.outcome is AttemptOutcome.WITHDRAWN for attempt in task.attempts_since_retry))
     )
 
 

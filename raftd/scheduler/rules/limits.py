@@ -149,7 +149,7 @@ def validate_queue(state: State, count: int) -> Rejection | None:
 def array_bytes(array: ArraySpec, spec: TaskSpec, settings: Settings) -> int:
     """Return a valid array's peak size in the state, excluding its shared spec."""
     count = min(array.size, settings.max_array)
-    size_bytes = values_bytes(array, count) + encoded_bytes(array if count < array.size else array.reused)
+    size_bytes = values_bytes(array, count) + (encoded_bytes(array) if count < array.size else 0)
     if any(has_placeholder(text, array) for text in spec.inputs):
         size_bytes += count * input_sizes((spec,))[0]  # per-task inputs require per-task specs
     return size_bytes

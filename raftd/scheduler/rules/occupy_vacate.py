@@ -103,8 +103,8 @@ TRANSITIONS: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
         ),
         TaskState.SCHEDULED: (TaskState.FAILED, TaskState.CANCELLED),
         TaskState.SUCCEEDED: (),
-        TaskState.FAILED: (),
-        TaskState.CANCELLED: (),
+        TaskState.FAILED: (TaskState.PENDING,),  # manual retry
+        TaskState.CANCELLED: (TaskState.PENDING,),
     }
 )
 """The legal successors of each task state."""
@@ -223,7 +223,11 @@ def _crash_limit_reason(crashes: int, last: Reason | None) -> Reason:
 
 def _oom_failure_reason(task: Task) -> Reason | None:
     """Return the failure reason after an out-of-memory node loss, or None if the task may be requeued."""
-    oom_nodes = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY}
+    oom_nodes = {
+        attempt.node
+        for attempt in task.attempts_since_retry
+        if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY
+    }
     nodes = sorted(oom_nodes | {task.attempts[-1].node})
     if len(nodes) < MAX_NODES_OUT_OF_MEMORY:
         return None
@@ -494,7 +498,6 @@ def _apply_settlement(
         finished_at_ms=ctx.now_ms if terminal else 0,
         changed_index=ctx.index,
         stored=(),
-        keeps_files=settlement.state is TaskState.FAILED,
     )
 
 

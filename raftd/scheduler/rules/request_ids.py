@@ -6,7 +6,8 @@ Requests usually carry the age of their id. Their records expire after the reten
 rejected as too old.
 
 The age is omitted if the client does not know it, as with a user-chosen id. Such a record is kept until the retention
-period has passed and all its tasks have been evicted. After that, the id is treated as new.
+period has passed and all its tasks have been evicted. After that, the id is treated as new. A retry creates no tasks,
+so its record lasts only for the retention period.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from raftd.scheduler.state.model import (
     ArraySpec,
     Dependency,
     RequestRecord,
+    RetryResult,
     Settings,
     TaskSpec,
     encode,
@@ -89,12 +91,9 @@ def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> by
     return _digest("graph", name, tuple(tasks), max_failures)
 
 
-def retry_digest(
-    task_id: int, job_id: int | None = None, failed_only: bool = False, memory_mib: int = 0
-) -> bytes:
+def retry_digest(task_id: int | None, job_id: int | None = None, memory_mib: int = 0) -> bytes:
     """Return the content digest of a ``Retry`` command."""
-    parts = ("retry", task_id) if job_id is None else ("retry job", job_id, failed_only)
-    return _digest(*parts, memory_mib) if memory_mib else _digest(*parts)
+    return _digest("retry", task_id, job_id, memory_mib)
 
 
 def _digest(*parts: object) -> bytes:
@@ -115,7 +114,7 @@ def deduplicate(ctx: ApplyContext, command: IdempotentCommand) -> Accepted | Rej
                 f"request id {strip_owner(command.request_id)!r} was used for another request",
                 "use a new request id, or resend the original request",
             )
-        return Accepted(record.first_task_id, record.count, record.job_id, True, record.revived_count)
+        return Accepted(record.first_task_id, record.count, record.job_id, duplicate=True)
     if command.created_ms and ctx.now_ms - command.created_ms > settings.request_retention_ms:
         return Rejection(
             "request_expired",
@@ -132,9 +131,9 @@ def record_request(
     first_task_id: int,
     count: int,
     job_id: int | None = None,
-    revived_count: int = 0,
+    retry: RetryResult | None = None,
 ) -> Accepted:
-    """Record the tasks that an accepted request created, and return its reply."""
+    """Record the tasks that an accepted request created or retried, and return its reply."""
     ctx.state.requests.add(
         RequestRecord(
             command.request_id,
@@ -146,7 +145,7 @@ def record_request(
             # later duplicate.
             expires_at_ms=ctx.now_ms + ctx.state.settings.request_retention_ms,
             has_age=command.created_ms > 0,
-            revived_count=revived_count,
+            retry=retry,
         )
     )
-    return Accepted(first_task_id, count, job_id, False, revived_count)
+    return Accepted(first_task_id, count, job_id)

@@ -2,7 +2,7 @@
 
 Finished tasks are evicted, oldest first, under three limits:
 
-- Age: ``Settings.tasks_kept_ms`` after the last job that needs the task has finished (``state.expiry``).
+- Age: ``Settings.tasks_kept_ms`` after the task, or its whole job, has finished (``state.expiry``).
 - Count: ``Settings.tasks_kept`` per owner, so that one user's tasks do not displace another's.
 - Size: ``Settings.max_queue_memory_bytes`` in total, evicting from the owner who uses the most.
 
@@ -108,7 +108,7 @@ def _are_files_needed(state: State, job: Job) -> bool:
 
 def _expire_requests(state: State, budget: int) -> None:
     while budget and (oldest := state.requests.oldest) is not None:
-        if oldest.expires_at_ms >= state.cluster_time_ms:
+        if oldest.expires_at_ms >= state.cluster_time_ms or oldest.request_id in state.retries:
             return
         if _must_retain(state, oldest):
             state.requests.retain_oldest()
@@ -125,6 +125,8 @@ def _must_retain(state: State, record: RequestRecord) -> bool:
     if record.has_age:
         # A late duplicate carries its age too, and is rejected as expired without the record.
         return False
+    if record.retry is not None:
+        return False  # no task carries its id, so no eviction would ever release it
     return record.job_id in state.jobs if record.job_id is not None else record.first_task_id in state.tasks
 
 

@@ -45,7 +45,7 @@ from raftd.scheduler.rules.occupy_vacate import flush_slots, occupy, occupy_new,
 from raftd.scheduler.rules.pause_priority import set_paused, set_priority
 from raftd.scheduler.rules.restore import reset_cluster
 from raftd.scheduler.rules.retention import enforce_retention, purge
-from raftd.scheduler.rules.retries import retry
+from raftd.scheduler.rules.retries import continue_retries, retry
 from raftd.scheduler.rules.schedules import fire
 from raftd.scheduler.rules.settings import set_settings, use_format
 from raftd.scheduler.rules.submission import submit, submit_graph
@@ -157,10 +157,11 @@ def _flush(ctx: ApplyContext) -> None:
     """
     while ctx.has_changes:
         flush_slots(ctx)
-        for flushed in ctx.flush_jobs():
-            enforce_max_failures(ctx, flushed)
-            if flushed.uncreated:
-                materialize_next(ctx, flushed)
+        for job, has_new_failure in ctx.flush_jobs():
+            if has_new_failure:  # old failures must not stop a job that has since been retried
+                enforce_max_failures(ctx, job)
+            if job.uncreated:
+                materialize_next(ctx, job.id)
         update_dependents(ctx)
 
 
@@ -211,6 +212,9 @@ class StateMachine:
             replies.append(_RULES[cls](ctx, command))
             ctx.by = ""  # do not attribute the side effects in ``_flush`` to the user
         _flush(ctx)
+        if state.retries:
+            continue_retries(ctx)
+            _flush(ctx)
         enforce_retention(state, len(batch.commands), ctx.created_count)
         return ApplyResult(tuple(replies), tuple(ctx.effects))
 

@@ -34,7 +34,6 @@ from raftd.scheduler.rules.limits import (
 )
 from raftd.scheduler.rules.request_ids import deduplicate, record_request
 from raftd.scheduler.rules.retries import validate_retry
-from raftd.scheduler.rules.reuse import reuse_tasks, validate_reused
 from raftd.scheduler.rules.schedules import add_schedule, find_schedule, validate_schedule
 from raftd.scheduler.rules.submit_batching import can_merge, expand_specs, unmerge
 from raftd.scheduler.rules.task_creation import (
@@ -139,8 +138,6 @@ def _create_array(
             array.max_running,
         )
         add_resolved(ctx, command.request_id, resolution, job_id)
-    if array.reused:
-        reuse_tasks(ctx.state, job_id, array.reused)
     return record_request(ctx, command, first_task_id, array.size, job_id)
 
 
@@ -178,9 +175,7 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
     spec, settings = command.spec, state.settings
     rejection = _validate_task(state, spec) or guard_schedule(command) or validate_schedule(state, command)
     if rejection is None and command.array is not None:
-        rejection = validate_array(command.array, spec, settings) or validate_reused(
-            state, command.array, spec.owner
-        )
+        rejection = validate_array(command.array, spec, settings)
     if rejection is None and command.variants:
         rejection = validate_sizes(specs, settings) if can_merge(command) else _NOT_MERGEABLE
     if rejection is not None:

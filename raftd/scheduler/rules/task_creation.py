@@ -14,8 +14,8 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from raftd.base.reasons import Reason
-from raftd.scheduler.rules.cancellation import finish_pending, stop_job
-from raftd.scheduler.rules.dependencies import Resolution, resolve_dependencies
+from raftd.scheduler.rules.cancellation import cancel_uncreated, finish_pending
+from raftd.scheduler.rules.dependencies import Resolution, update_template
 from raftd.scheduler.state.model import (
     MAX_TIME_MS,
     ArraySpec,
@@ -30,7 +30,7 @@ from raftd.scheduler.state.model import (
     encoded_bytes,
 )
 from raftd.scheduler.state.replicated import ApplyContext
-from raftd.scheduler.state.replies import JobChange, Rejection, TaskChange, TaskChanged
+from raftd.scheduler.state.replies import JobChange, TaskChange, TaskChanged
 from raftd.scheduler.state.sizes import values_bytes
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
@@ -182,18 +182,15 @@ def add_array(
     state.next_task_id = first_task_id + array.size
     if large_array is not None:
         state.add_large_array(LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count)))
-        if cancel_reason:
-            stop_job(ctx, state.jobs[job_id], cancel_reason)
-    elif cancel_reason:
+    if cancel_reason:
+        cancel_uncreated(ctx, state.jobs[job_id], revivable=True)
         for task in tasks:
             finish_pending(ctx, task, TaskState.CANCELLED, cancel_reason, revivable=True)
     return job_id
 
 
-def add_resolved(
-    ctx: ApplyContext, request_id: str, tasks: Sequence[ResolvedTask], job_id: int | None
-) -> None:
-    """Create tasks with consecutive ids. They keep their array index even without a job, since programs read it."""
+def add_resolved(ctx: ApplyContext, request_id: str, tasks: Sequence[ResolvedTask], job_id: int) -> None:
+    """Create tasks with consecutive ids."""
     state = ctx.state
     for (spec, index, values), resolution in tasks:
         after = ctx.intern(resolution.unmet)
@@ -228,25 +225,15 @@ def _add_initial(
     return [first, *copies]
 
 
-def materialize_next(ctx: ApplyContext, job: Job) -> None:
-    """Top up a large array's records to replace the tasks that have finished."""
+def materialize_next(ctx: ApplyContext, job_id: int, target_count: int | None = None) -> None:
+    """Top up a large array to ``target_count`` unfinished records; by default, to ``Settings.max_array``."""
     state = ctx.state
-    job = state.jobs[job.id]  # the job may have been stopped since the caller read it
-    count = min(job.uncreated, state.settings.max_array - job.unfinished_count)
-    if job.stopping or count <= 0:
+    update_template(ctx, state.jobs[job_id])
+    job, template = state.jobs[job_id], state.arrays[job_id]
+    count = min(job.uncreated_pending, (target_count or state.settings.max_array) - job.unfinished_count)
+    if count <= 0:
         return
-    template = state.arrays[job.id]
-    # An evicted dependency must have been satisfied, or the earlier tasks would have been cancelled and the job would
-    # be stopping. The exception is one they still wait for: it is being retried, and they will be cancelled.
-    existing = [dep for dep in template.after if dep.target in (state.jobs if dep.job else state.tasks)]
-    if any(state.indexes.find_dependents(dep.target, dep.job) for dep in {*template.after} - {*existing}):
-        return
-    resolution = resolve_dependencies(state, existing)
-    assert not isinstance(resolution, Rejection)  # only evicted dependencies would be rejected
-    if resolution.cancel_reason:
-        stop_job(ctx, job, resolution.cancel_reason)
-        return
-    after = ctx.intern(resolution.unmet)
+    after = ctx.intern(template.after)
     start = job.total - job.uncreated
     for position in range(start, start + count):
         index = template.array.index_at(position)

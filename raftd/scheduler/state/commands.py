@@ -194,22 +194,20 @@ class OccupyNew(Record, tag=10):
 
 
 class Retry(Record, tag=11):
-    """Resubmit a finished task, resubmit a job's finished tasks as a new job, or trigger a scheduled run.
+    """Requeue a failed or cancelled task, or all such tasks of a job, or trigger a scheduled run.
 
     Attributes:
-        task_id: 0 when retrying a job.
+        task_id: None when retrying a job.
         request_id, digest, created_ms: as in ``Submit``; the digest is ``request_ids.retry_digest``.
         job_id: None when retrying a task.
-        failed_only: skip the job's successful tasks.
-        memory_mib: overrides the new tasks' memory request unless 0. Requeued dependents keep their own.
+        memory_mib: overrides the target's memory request unless 0. Requeued dependents keep their own.
     """
 
-    task_id: int
+    task_id: int | None
     request_id: str
     digest: bytes
     created_ms: int
     job_id: int | None = None
-    failed_only: bool = False
     memory_mib: int = 0
 
 

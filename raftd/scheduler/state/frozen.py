@@ -13,6 +13,7 @@ from raftd.scheduler.state.model import (
     Keys,
     LargeArray,
     Node,
+    PendingRetry,
     Record,
     Settings,
     Task,
@@ -54,6 +55,7 @@ class Head(Record):
     keys: Keys
     withdrawn_owners: tuple[str, ...]
     lacking_output: tuple[tuple[str, int], ...]
+    retries: tuple[PendingRetry, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,19 +55,17 @@ class Registered(Struct, frozen=True, gc=False):
 
 
 class Accepted(Struct, frozen=True, gc=False):
-    """Reply to a submission or retry, identifying the created tasks.
+    """Reply to a submission or retry, identifying the created tasks or the retry's target.
 
     Attributes:
         duplicate: whether this replays the reply to a request that was already accepted.
-        revived_count: the number of cancelled dependents that a retry requeued. Their ids follow ``task_ids``.
-        note: a notice about paused and skipped retries. Omitted from duplicate replies.
+        note: a warning that the service adds for the user.
     """
 
     first_task_id: int
     count: int
     job_id: int | None = None
     duplicate: bool = False
-    revived_count: int = 0
     note: str = ""
 
     @property
@@ -234,6 +232,8 @@ class TaskChange(StrEnum):
     RUNNING = "running"
     RETRYING = "retrying"
     """The task was requeued after an attempt."""
+    REQUEUED = "requeued"
+    """A user's retry made a failed or cancelled task pending again."""
     STOPPING = "stopping"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -273,7 +273,8 @@ class JobChange(StrEnum):
     PAUSED = "paused"
     RESUMED = "resumed"
     FINISHED = "finished"
-    """The job's own tasks have all finished. Emitted again if its retries and reused tasks finish later."""
+    REQUEUED = "requeued"
+    """A retry reopened the finished job. It will finish again."""
 
 
 class ClusterChange(StrEnum):

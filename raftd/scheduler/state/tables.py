@@ -333,6 +333,10 @@ class TaskTable:
         """Return the ids of the unfinished tasks in a range."""
         return [task.id for task in self.summaries(task_ids) if not task.state.terminal]
 
+    def unsuccessful(self, task_ids: range) -> list[int]:
+        """Return the ids of the failed and cancelled tasks in a range."""
+        return [task.id for task in self.summaries(task_ids) if task.state.unsuccessful]
+
     def freeze(self) -> tuple[dict[int, Task | PackedTask], ...]:
         """Return the chunks as a point-in-time view. Decode their records with ``as_task``."""
         return self._table.freeze()
@@ -415,6 +419,10 @@ class RequestTable:
         self._table.put(key, encode(replace(record, request_id="", number=self.next_number)))
         self._keys.append(key)
         self.next_number += 1
+
+    def update(self, record: RequestRecord) -> None:
+        """Replace an existing record, keeping its sequence number."""
+        self._table.put(*pack_request(record))
 
     def evict_oldest(self) -> None:
         """Evict the oldest unexpired record, raising `IndexError` if there is none."""

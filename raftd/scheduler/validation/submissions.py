@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.dependencies import validate_conditions
+from raftd.scheduler.rules.dependencies import topological_order, validate_conditions
 from raftd.scheduler.rules.guards import (
     guard_array,
     guard_graph,
@@ -187,18 +187,8 @@ def find_cycle(edges: Sequence[Sequence[int]]) -> tuple[int, ...]:
     Args:
         edges: for each position, the positions it depends on.
     """
-    in_degree = [len(upstreams) for upstreams in edges]
-    dependents: list[list[int]] = [[] for _ in edges]
-    for position, upstreams in enumerate(edges):
-        for upstream in upstreams:
-            dependents[upstream].append(position)
-    ready = [position for position, count in enumerate(in_degree) if not count]
-    for position in ready:
-        for dependent in dependents[position]:
-            in_degree[dependent] -= 1
-            if not in_degree[dependent]:
-                ready.append(dependent)
-    current = next((position for position, count in enumerate(in_degree) if count), None)
+    unsorted = set(range(len(edges))).difference(topological_order(edges))
+    current = min(unsorted, default=None)
     if current is None:
         return ()
     # Every position left over by the topological sort depends on another such position, so following those edges must
@@ -208,7 +198,7 @@ def find_cycle(edges: Sequence[Sequence[int]]) -> tuple[int, ...]:
     while current not in seen:
         seen[current] = len(path)
         path.append(current)
-        current = next(upstream for upstream in edges[current] if in_degree[upstream])
+        current = next(upstream for upstream in edges[current] if upstream in unsorted)
     return tuple(path[seen[current] :])
 
 

@@ -165,7 +165,7 @@ class ClusterView(MemberService):
                 failed=row.job.failed,
                 cancelled=row.job.cancelled,
                 left_ms=row.left_ms,
-                paused=row.job.paused,
+                paused=row.paused,
             )
             for row in list_progress(state, self._member.cluster_clock.now_ms(), limit)
         ]

@@ -19,14 +19,22 @@ from msgspec.structs import replace
 
 from raftd.base.cron import fire_times
 from raftd.blobs.ref import SMALL_BLOB_BYTES
-from raftd.codec.api import decode_graph, decode_retry, decode_submission, encode_submit_reply
-from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError
+from raftd.codec.api import (
+    RETRY_RESULT,
+    decode_graph,
+    decode_retry,
+    decode_submission,
+    encode_rejection,
+    encode_submit_reply,
+)
+from raftd.errors import DiskFull, InvalidRequest, OutcomeUnknown, Overloaded, QueueFull, RaftdError
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, remaining_s, to_rejection
 from raftd.rpc.principal import current_principal, revalidate_principal
 from raftd.scheduler.reads.job_progress import sample_spec
-from raftd.scheduler.rules.request_ids import created_ms
+from raftd.scheduler.rules.request_ids import created_ms, strip_owner
+from raftd.scheduler.rules.retries import explain_skip
 from raftd.scheduler.rules.submission import accepts_all, validate_request
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, submission_count
 from raftd.scheduler.rules.upstream_files import input_sources
@@ -36,6 +44,7 @@ from raftd.scheduler.state.model import (
     MAX_TIME_MS,
     ArraySpec,
     BlobRef,
+    RetryResult,
     Schedule,
     TaskSpec,
 )
@@ -135,7 +144,7 @@ class SubmissionHandler(MemberService):
         return pb.SubmitGraphResponse(reply=encode_submit_reply(graph.request_id, reply))
 
     async def retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
-        """Resubmit finished tasks as new tasks.
+        """Requeue failed and cancelled tasks, and respond once all of them are pending.
 
         They keep their owner even if an operator retries them; otherwise the owner's code would run as the operator.
         """
@@ -147,17 +156,18 @@ class SubmissionHandler(MemberService):
     async def _retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
         now_ms = self._member.cluster_clock.now_ms()
         requests = [decode_retry(item, self._created_ms(item, now_ms)) for item in request.items]
-        state = self._member.state
-        jobs = filter(None, (state.jobs.get(retry.job_id or 0) for retry in requests))
-        check_task_count(sum([min(job.total, state.settings.max_array) for job in jobs]))
-        rejected = await self._check_state(requests)
-        replies = await self._propose(requests, rejected, 128 * len(requests), remaining_s(context))
-        return pb.RetryResponse(
-            replies=[
-                encode_submit_reply(command.request_id, add_eviction_warning(self._member.state, reply))
-                for command, reply in zip(requests, replies, strict=True)
-            ]
-        )
+        # Upstream work goes first, because a task cannot be requeued while its dependency is still failed.
+        ordered = sorted(dict.fromkeys(requests), key=lambda retry: _first_task_id(self._member.state, retry))
+        rejected = await self._check_state(ordered)
+        replies = await self._propose(ordered, rejected, 128 * len(ordered), remaining_s(context))
+        messages = {}
+        for command, reply in zip(ordered, replies, strict=True):
+            while not isinstance(reply, Rejection) and command.request_id in self._member.state.retries:
+                # Every entry advances a retry, but the cluster may be idle. A duplicate has no other effect.
+                await self._propose_batches((command,), 128, remaining_s(context))
+            messages[command] = _retry_reply(self._member.state, command.request_id, reply)
+            await self._maybe_yield()
+        return pb.RetryResponse(replies=[messages[command] for command in requests])
 
     def _assign_ids(self, requests: Iterable[IdentifiedMessage]) -> None:
         """Assign missing request ids and scope all ids to the caller.
@@ -401,6 +411,28 @@ class SubmissionHandler(MemberService):
             await asyncio.sleep(0)
 
 
+def _first_task_id(state: State, command: commands.Retry) -> int:
+    job = state.jobs.get(command.job_id or 0)
+    return (command.task_id or 0) if job is None else job.first_task_id
+
+
+def _retry_reply(state: State, request_id: str, reply: Reply) -> pb.RetryReply:
+    """Encode a completed retry's totals, or the reason why it requeued nothing."""
+    if isinstance(reply, Rejection):
+        return pb.RetryReply(request_id=strip_owner(request_id), refusal=encode_rejection(reply))
+    record = state.requests.get(request_id)
+    if record is None:
+        raise OutcomeUnknown("the retry's request id expired before its response", hint="raftctl job list")
+    result = record.retry or RetryResult(1, task_ids=(record.first_task_id,))  # a schedule's new run
+    message = RETRY_RESULT.to_message(result)
+    if result.skipped_count:
+        error = explain_skip(state, result.first_skipped_id)
+        if not result.requeued_count and not result.evicted_count:
+            return _retry_reply(state, request_id, error)
+        message.skip_error.CopyFrom(encode_rejection(error))
+    return pb.RetryReply(request_id=strip_owner(request_id), result=message)
+
+
 def _split_batches(requests: Sequence[Request]) -> list[Sequence[Request]]:
     """Split the requests into batches that each fit into one log entry."""
     starts = range(0, len(requests), MAX_CLIENT_COMMANDS)
@@ -426,18 +458,16 @@ def _estimate_reads(state: State, request: Request) -> int:
     """Estimate how many task records applying a request reads. A few bytes can reference thousands."""
     count, specs = 0, request_specs(request)
     if isinstance(request, commands.Submit):
-        if request.array is not None:
-            count = len(request.array.reused)
-        elif not request.spec.inputs:
+        if not request.spec.inputs:
             return 0
     elif isinstance(request, commands.Retry):
         if (job := state.jobs.get(request.job_id or 0)) is not None:
-            count, specs = job.total + len(job.reused), [sample_spec(state, job)]
-        elif (task := state.tasks.get(request.task_id)) is not None:
+            count, specs = job.total, [sample_spec(state, job)]
+        elif (task := state.tasks.get(request.task_id or 0)) is not None:
             specs = [task.spec]
     inputs = [pattern for spec in specs for pattern in spec.inputs]
     jobs = filter(None, [state.jobs.get(source.target) for source in input_sources(inputs) if source.job])
-    return count + len(inputs) + sum([job.total + len(job.reused) for job in jobs if job.finished_at_ms])
+    return count + len(inputs) + sum([job.total for job in jobs if job.finished_at_ms])
 
 
 def _large_payloads(request: Request) -> list[bytes]:

@@ -111,7 +111,7 @@ def check_python(state: State, version: str) -> None:
 def validate_ownership(state: State, request: Request) -> Rejection | None:
     """Reject a request that retries another owner's task or reads its files."""
     if isinstance(request, commands.Retry):
-        return ownership.validate_access(state, job_name(request.job_id) or task_name(request.task_id))
+        return ownership.validate_access(state, job_name(request.job_id) or task_name(request.task_id or 0))
     sources = input_sources([pattern for spec in request_specs(request) for pattern in spec.inputs])
     targets = [job_name(source.target) if source.job else task_name(source.target) for source in sources]
     return next(filter(None, (ownership.validate_access(state, id_) for id_ in targets)), None)
@@ -121,14 +121,14 @@ def add_eviction_warning(state: State, reply: Reply) -> Reply:
     """Add a warning to the reply if the accepted job exceeds the retention limit."""
     if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
         return reply
-    total, limit = job.total + len(job.reused), state.settings.tasks_kept
+    total, limit = job.total, state.settings.tasks_kept
     if total <= limit:
         return reply
     note = (
         f"j{job.id} has {total} tasks, but the cluster keeps only your last {limit} finished tasks, so its first "
         f"results will be evicted; to keep them: raftctl settings tasks_kept={total + limit}"
     )
-    return replace(reply, note=f"{reply.note}; {note}".removeprefix("; "))
+    return replace(reply, note=note)
 
 
 def add_kind_hint(member: ServingMember, reply: Reply, kinds: Iterable[str]) -> Reply:

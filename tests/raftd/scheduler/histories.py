@@ -75,7 +75,6 @@ from raftd.scheduler.state.model import (
     Keys,
     Needs,
     NodeRole,
-    ReusedTask,
     Schedule,
     Settings,
     StopReason,
@@ -358,7 +357,7 @@ class Historian:
                 max_running=random.choice((0, 0, 1, 2, 3)),
             )
             if random.random() < 0.4:
-                array = self._array_with_values(state, spec.owner)
+                array = ArraySpec.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
         if random.random() < 0.15:
             spec = replace(spec, **random.choice(_EXTREME_SPECS))
         elif random.random() < 0.1:
@@ -366,14 +365,6 @@ class Historian:
         command = submission(request_id, spec, array, self._dependencies(state))
         variants = [self._variant(command) for _ in range(random.choice((0, 0, 0, 1, 3)))]
         return replace(command, payload_holders=("n1", "n2"), variants=tuple(variants))
-
-    def _array_with_values(self, state: State, owner: str) -> ArraySpec:
-        """Return a two-row sweep that sometimes reuses an earlier task, as ``--resume`` does."""
-        array = ArraySpec.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
-        owned_ids = [task.id for task in state.tasks.values() if task.spec.owner == owner]
-        if owned_ids and self._random.random() < 0.5:
-            return replace(array.only([0]), reused=(ReusedTask(self._random.choice(owned_ids), 1),))
-        return array
 
     def _variant(self, first: Submit) -> Variant:
         """Return another submission to batch with a command, even if a leader would not merge the two."""
@@ -462,7 +453,7 @@ class Historian:
         job_id = random.choice((1, 2, 3, max(state.next_job_id - 1, 0), _U64))
         roll = random.random()
         memory_mib = 64 if 0.4 < roll < 0.6 else 0
-        return job_resubmission(request_id, job_id, failed_only=roll < 0.5, memory_mib=memory_mib)
+        return job_resubmission(request_id, job_id, memory_mib=memory_mib)
 
     def _purge(self, state: State) -> Command:
         random = self._random

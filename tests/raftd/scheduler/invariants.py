@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
 from raftd.codec.snapshot import encode_snapshot
-from raftd.scheduler.reads.job_progress import current_task_ids, with_retries
 from raftd.scheduler.state.indexes import Indexes, blob_key, referenced_blobs, task_key
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
@@ -28,7 +27,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.name_index import NameIndex
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Assigned, NodeChanged
+from raftd.scheduler.state.replies import Assigned, NodeChanged, TaskChange, TaskChanged
 from raftd.scheduler.state.resources import parse_memory_mib
 from raftd.scheduler.state.tables import RequestTable, unpack_request
 
@@ -57,7 +56,7 @@ def check(state: State) -> None:
     runs_in_turn(tasks)
     requests_indexed(state)
     dependencies_unmet(state, tasks)
-    retries_counted(state, tasks)
+    retries_recorded(state)
     indexes_derived(state, tasks)
     expiry_derived(state, tasks)
     members_unique(state)
@@ -149,8 +148,8 @@ def runs_in_turn(tasks: Tasks) -> None:
         is_valid = is_schedule == (task.schedule is not None) and not (is_schedule and task.attempts)
         _require(is_valid, "RunsInTurn", "the schedule {} is not consistent", task)
         schedule = tasks.get(task.spec.schedule_id or 0)
-        # A retried run has its own request id.
-        if schedule and schedule.schedule and task.request_id.startswith(f"{schedule.request_id}@"):
+        # A user may retry an old run. Only that and a failed attempt set ``not_before_ms``.
+        if schedule and schedule.schedule and not task.not_before_ms:
             is_last = task.id == schedule.schedule.last_run
             _require(is_last or task.state.terminal, "RunsInTurn", "t{} has not ended", task.id)
 
@@ -344,9 +343,21 @@ def jobs_count(state: State, tasks: Tasks) -> None:
         kept = job.total - job.forgotten - job.uncreated
         _require(total == job.total and kept == counted.total(), "JobsCount", "{} has {}", job, counted)
         pending = counted[TaskState.PENDING] + counted[TaskState.RESERVED]
-        pending += 0 if job.stopping else job.uncreated
+        pending += job.uncreated_pending
         _require(
             (job.pending, job.running) == (pending, counted[TaskState.RUNNING]),
+            "JobsCount",
+            "{} has {}",
+            job,
+            counted,
+        )
+        is_stalled = job.uncreated_pending and not job.unfinished_count
+        _require(not is_stalled, "JobsCount", "nothing will materialize the rest of {}", job)
+        unsuccessful = (
+            counted[TaskState.FAILED] + counted[TaskState.CANCELLED] + job.uncreated - job.uncreated_pending
+        )
+        _require(
+            0 <= job.unsuccessful_count - unsuccessful <= job.forgotten,
             "JobsCount",
             "{} has {}",
             job,
@@ -401,11 +412,11 @@ def requests_indexed(state: State) -> None:
 def dependencies_unmet(state: State, tasks: Tasks) -> None:
     """DependenciesUnmet: a pending task's dependencies are distinct and unfinished.
 
-    Only pending and cancelled tasks have dependencies.
+    Only pending and unsuccessful tasks have dependencies.
     """
     for task in tasks.values():
         _require(
-            not task.after or task.state in (TaskState.PENDING, TaskState.CANCELLED),
+            not task.after or task.state is TaskState.PENDING or task.state.unsuccessful,
             "DependenciesUnmet",
             "t{} waits: {}",
             task.id,
@@ -415,9 +426,6 @@ def dependencies_unmet(state: State, tasks: Tasks) -> None:
             if one.job:
                 job = state.jobs.get(one.target)
                 is_unfinished = job is not None and bool(job.pending or job.running)
-                is_unfinished |= any(
-                    one.target in other.counts_in and not other.state.terminal for other in tasks.values()
-                )
             else:
                 target = tasks.get(one.target)
                 is_unfinished = target is not None and not target.state.terminal
@@ -428,49 +436,30 @@ def dependencies_unmet(state: State, tasks: Tasks) -> None:
         )
 
 
-def retries_counted(state: State, tasks: Tasks) -> None:
-    """RetriesCounted: a retry replaces one unsuccessful task, and jobs count these retries."""
-    replaced = [task for task in tasks.values() if task.replaced_by is not None]
-    for task in replaced:
-        is_valid = task.state in (TaskState.FAILED, TaskState.CANCELLED) and not task.revivable
-        _require(is_valid, "RetriesCounted", "{} was replaced", task)
-    is_once = len({task.replaced_by for task in replaced}) == len(replaced)
-    _require(is_once, "RetriesCounted", "a retry has replaced two of {}", replaced)
-    retrying = Counter(
-        job_id for task in tasks.values() if not task.state.terminal for job_id in task.counts_in
-    )
-    for job in state.jobs.values():
-        is_valid = (
-            job.retrying == retrying[job.id]
-            and job.unsuccessful_count >= job.cancelled + job.more_cancelled >= 0
+def retries_recorded(state: State) -> None:
+    """RetriesRecorded: a pending retry has a request record, and distinct tasks left to visit."""
+    for retry in state.retries.values():
+        record = state.requests.get(retry.request_id)
+        _require(
+            record is not None and record.retry is not None, "RetriesRecorded", "{} has no record", retry
         )
-        _require(is_valid, "RetriesCounted", "{} has {} retries", job, retrying[job.id])
-        if job.last_retry_id or job.reused:
-            public_job = with_retries(state, job)
-            state_counts = Counter(
-                tasks[one].state.public_state for one in current_task_ids(state, job) if one in tasks
-            )
-            is_valid = all(
-                count <= getattr(public_job, one.name.lower()) for one, count in state_counts.items()
-            )
-            _require(is_valid, "RetriesCounted", "{} has {}", public_job, state_counts)
+        _require(0 < len(retry.worklist) == len(set(retry.worklist)), "RetriesRecorded", "invalid {}", retry)
+
+
+def requeues_bounded(state: State, effects: Sequence[object]) -> None:
+    """RequeuesBounded: one entry requeues at most ``max_array`` tasks."""
+    count = sum(
+        isinstance(effect, TaskChanged) and effect.change is TaskChange.REQUEUED for effect in effects
+    )
+    _require(count <= state.settings.max_array, "RequeuesBounded", "one entry requeued {} tasks", count)
 
 
 def expiry_derived(state: State, tasks: Tasks) -> None:
-    """ExpiryDerived: a job or standalone task ages from the end of the last job that needs any of its tasks."""
+    """ExpiryDerived: a job or standalone task ages from its end, unless a retry could still requeue it."""
     jobs = list(state.jobs.values())
     finished = [task for task in tasks.values() if task.state.terminal]
     times = {task.id: task.finished_at_ms for task in finished if task.job_id is None}
-    times |= {job.first_task_id: 0 for job in jobs}
-    for job in jobs:
-        needed = [reused.task_id for reused in job.reused]
-        needed += [task.id for task in finished if job.id in task.counts_in]
-        needed += [original.first_task_id for original in jobs if original.id == job.retry_of]
-        groups = [
-            next((j.first_task_id for j in jobs if task_id in j.task_ids), task_id) for task_id in needed
-        ]
-        for group in times.keys() & {job.first_task_id, *groups}:
-            times[group] = max(times[group], MAX_TIME_MS if job.is_unfinished else job.finished_at_ms)
+    times |= {job.first_task_id: job.finished_at_ms or MAX_TIME_MS for job in jobs}
     starts = {(job.id, True): job.first_task_id for job in jobs}
     starts |= {(task_id, False): task_id for task_id in tasks}
     for task in finished:  # a task that a retry would requeue outlives its dependencies
@@ -502,8 +491,6 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         fresh.relabel(None, node)
     kept = state.indexes
     for name in (
-        "counted_in_jobs",
-        "counted_standalone",
         "paused",
         "unfinished_jobs",
         "delayed",
@@ -536,6 +523,8 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
     users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)
     users.update(_uncreated_payloads(state))
+    templates = [template for template in state.arrays.values() if state.jobs[template.job_id].uncreated]
+    users.update(blob_key(digest) for template in templates for _, digest in template.spec.files)
     _require(kept.blob_refcounts == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_refcounts)
     _check_replica_index(state)
     _check_name_index(state, tasks.values())

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.reads.job_progress import current_task_ids
 from raftd.scheduler.rules.state_machine import OutOfOrder, StateMachine
 from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, SetSettings
 from raftd.scheduler.state.members import Standing
@@ -81,7 +80,7 @@ def test_no_task_expires_before_a_job_that_counts_it(seed: int, length: int) -> 
                 job.is_unfinished
                 or state.cluster_time_ms - job.finished_at_ms <= state.settings.tasks_kept_ms
             ):
-                assert deleted.isdisjoint(current_task_ids(state, job))
+                assert deleted.isdisjoint(job.task_ids)
 
 
 def active_tokens(state: State, stores: frozenset[int]) -> set[FencingToken]:

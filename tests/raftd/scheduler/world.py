@@ -49,6 +49,7 @@ from raftd.scheduler.state.model import (
     FencingToken,
     Needs,
     NodeRole,
+    RetryResult,
     Settings,
     StopReason,
     Task,
@@ -121,11 +122,9 @@ def resubmission(request_id: str, task_id: int) -> Retry:
     return Retry(task_id, request_id, request_ids.retry_digest(task_id), request_time_ms(request_id))
 
 
-def job_resubmission(
-    request_id: str, job_id: int, *, failed_only: bool = False, memory_mib: int = 0
-) -> Retry:
-    digest = request_ids.retry_digest(0, job_id, failed_only, memory_mib)
-    return Retry(0, request_id, digest, request_time_ms(request_id), job_id, failed_only, memory_mib)
+def job_resubmission(request_id: str, job_id: int, *, memory_mib: int = 0) -> Retry:
+    digest = request_ids.retry_digest(None, job_id, memory_mib)
+    return Retry(None, request_id, digest, request_time_ms(request_id), job_id, memory_mib)
 
 
 class SchedulerWorld:
@@ -161,6 +160,7 @@ class SchedulerWorld:
         self._last_token = invariants.check_step(self._last_token, self.state)
         invariants.never_overbooked(self.state, outcome.effects)
         invariants.paused_stay(outcome.effects)
+        invariants.requeues_bounded(self.state, outcome.effects)
         assert len(outcome.replies) == len(commands)
         self.effects = list(outcome.effects)
         return outcome
@@ -301,6 +301,22 @@ class SchedulerWorld:
         self.occupy(task_id, node)
         self.end(task_id, outcome, reason="boom" if outcome is AttemptOutcome.FAILED else None)
         return self.task(task_id).state
+
+    def retry(self, task_id: int) -> RetryResult:
+        return self.complete_retry(resubmission(self.new_request_id(), task_id))
+
+    def retry_job(self, job_id: int, *, memory_mib: int = 0) -> RetryResult:
+        return self.complete_retry(job_resubmission(self.new_request_id(), job_id, memory_mib=memory_mib))
+
+    def complete_retry(self, command: Retry) -> RetryResult:
+        """Resend a retry until it is complete, as the leader does, and return its totals."""
+        self.accept(command)
+        while command.request_id in self.state.retries:
+            self.accept(command)
+        record = self.state.requests.get(command.request_id)
+        assert record is not None
+        assert record.retry is not None
+        return record.retry
 
     def cancel(self, task_id: int) -> Reply:
         return self.do(Cancel(task_id=task_id))

@@ -251,7 +251,7 @@ class GeneratedHistory:
             submission("new", spec, array),
             submission("new", spec, array, (Dependency(1, True, Condition.EACH),)),
             graph("new", GraphTask(spec)),
-            job_resubmission("new", 1, failed_only=True),
+            job_resubmission("new", 1),
             registration("n4"),
             Occupy(3, "n2", 1, 0),
             Vacate(2, 1, second, AttemptOutcome.SUCCEEDED, None, None, ("n1",)),

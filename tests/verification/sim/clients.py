@@ -37,7 +37,6 @@ from raftd.scheduler.state.model import (
     Condition,
     Dependency,
     Needs,
-    ReusedTask,
     Schedule,
     TaskSpec,
     TaskState,
@@ -141,19 +140,16 @@ class Client:
         elif roll < 5:
             await self._pause(SetPaused(True, self._accepted[-1][1].first_task_id))
         elif roll < 8:
-            variant = random.random()
-            failed_only, memory_mib = variant < 0.8, 1024 if variant < 0.1 else 0
-            digest = retry_digest(0, job_id, failed_only, memory_mib)
-            await self._submit(
-                Retry(0, self._new_id(), digest, 0, job_id, failed_only, memory_mib), retry_rejections=False
-            )
+            memory_mib = 1024 if random.random() < 0.1 else 0
+            retry = Retry(None, self._new_id(), retry_digest(None, job_id, memory_mib), 0, job_id, memory_mib)
+            await self._submit(retry, retry_rejections=False)
         elif roll < 9:
             await self._submit_new(ArraySpec(0, len(task_ids) - 1), Dependency(job_id, True, Condition.EACH))
         elif roll < 10:
             target, is_job = random.choice(((job_id, True), (task_ids[0], False)))
             await self._submit_new(None, Dependency(target, is_job, Condition.FAILED))
         elif roll < 11:
-            await self._submit_new(ArraySpec(1, 2, reused=(ReusedTask(task_ids[0], 0),)))
+            await self._propose(Cancel(job_id=job_id), retry_rejections=False)
         else:
             await self._schedule()
 

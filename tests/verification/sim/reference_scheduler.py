@@ -42,6 +42,7 @@ from raftd.scheduler.state.model import (
     Placement,
     Settings,
     StopReason,
+    Task,
     TaskSpec,
     TaskState,
 )
@@ -86,6 +87,8 @@ class _Task:
     Attributes:
         started: whether the task has already started on a slot.
         costs: the expected values of ``Task.failures``, ``Task.crashes`` and ``Task.returns``.
+        released_ms: when its latest dependency was met, or it was requeued.
+        allowed_requeues: accepted retries of the task or its job, minus the requeues.
     """
 
     id: int
@@ -100,6 +103,8 @@ class _Task:
     finished_ms: int = 0
     purged: bool = False
     paused: bool = False
+    released_ms: int = 0
+    allowed_requeues: int = 0
 
 
 @dataclass(slots=True)
@@ -108,14 +113,6 @@ class _Job:
     unfinished_count: int
     has_failure_limit: bool
     finished_ms: int = 0
-    retries: list[_Task] = field(default_factory=list)
-    """Its retries and reused tasks. If there are any, its dependents may or may not be cancelled."""
-    reused_count: int = 0
-
-    @property
-    def target_ids(self) -> list[int]:
-        """The tasks affected by a job-level command: all except reused ones."""
-        return [*self.task_ids, *(task.id for task in self.retries if task.id >= self.task_ids.stop)]
 
 
 @dataclass(slots=True)
@@ -175,6 +172,9 @@ class ReferenceScheduler:
         self._check_cascades()
         for task in self._cancelled:
             self._require_cause(task, results)
+        for effect in effects:  # retries take effect after the entry's commands
+            if isinstance(effect, TaskChanged) and effect.change is TaskChange.REQUEUED:
+                self._requeue(effect.task)
 
     def is_purged(self, task_id: int) -> bool:
         """Return whether a client purged the task's record."""
@@ -205,7 +205,7 @@ class ReferenceScheduler:
                     self._stops[effect.token] = effect.reason
                 case SlotFreed():
                     self._charge_attempt(effect, vacated.get(effect.token))
-                case TaskChanged():
+                case TaskChanged() if effect.change is not TaskChange.REQUEUED:
                     self._on_task_changed(effect, expired)
                 case _:
                     pass
@@ -259,7 +259,7 @@ class ReferenceScheduler:
                 del self._stops[token]
             if not task.started and task.spec.delay_ms:
                 self._trace.count("delay passed")
-            if not task.started and task.after:
+            if not task.started and (task.after or task.released_ms):
                 self._trace.count("ran after its dependencies")
             task.started = True
         elif effect.change is TaskChange.FAILED and task.id not in self._freed:
@@ -279,7 +279,7 @@ class ReferenceScheduler:
         since_ms = max(
             task.submitted_ms + spec.delay_ms,
             *(self._finished_ms(dependency) for dependency in task.after),
-            0,
+            task.released_ms,
         )
         can_expire = task.id in expired and spec.queue_timeout_ms and not task.started
         if not can_expire or self._now_ms < since_ms + spec.queue_timeout_ms:
@@ -293,12 +293,11 @@ class ReferenceScheduler:
     # Commands.
 
     def _apply_command(self, command: Command, reply: Reply, replies: Sequence[Reply], state: State) -> None:
-        if isinstance(command, Submit | SubmitGraph | Retry):
+        if isinstance(command, Submit | SubmitGraph):
             self._record_submission(command, reply)
+        elif isinstance(command, Retry):
             if isinstance(reply, Accepted) and not reply.duplicate:
-                self._record_reused(reply, state)
-                if isinstance(command, Retry):
-                    self._record_retry(reply, state)
+                self._record_retry(command, reply)
         elif isinstance(command, Occupy | OccupyNew):
             if isinstance(reply, Occupied):
                 self._check_placement(command, reply, replies)
@@ -338,10 +337,10 @@ class ReferenceScheduler:
             case _:
                 pass
 
-    def _target_ids(self, command: Cancel | SetPaused) -> list[int]:
-        return [command.task_id or 0] if command.job_id is None else self._jobs[command.job_id].target_ids
+    def _target_ids(self, command: Cancel | SetPaused) -> Sequence[int]:
+        return [command.task_id or 0] if command.job_id is None else self._jobs[command.job_id].task_ids
 
-    def _record_submission(self, command: Submit | SubmitGraph | Retry, reply: Reply) -> None:
+    def _record_submission(self, command: Submit | SubmitGraph, reply: Reply) -> None:
         if isinstance(command, SubmitGraph):
             self._check_acyclic(command)
         if not isinstance(reply, Accepted) or reply.duplicate:
@@ -353,10 +352,10 @@ class ReferenceScheduler:
             self._record_task(task_id, spec, after, reply.job_id)
 
     def _expected_tasks(
-        self, command: Submit | SubmitGraph | Retry, reply: Accepted
+        self, command: Submit | SubmitGraph, reply: Accepted
     ) -> tuple[bool, list[tuple[TaskSpec, tuple[Dependency, ...]]]]:
         """Return whether the job has a failure limit, and each task's spec and dependencies."""
-        # tests/raftd/scheduler covers how array tasks are paired and which tasks a retry selects.
+        # tests/raftd/scheduler covers how array tasks are paired.
         created = [(task.spec, task.after) for task in map(self._tasks.__getitem__, reply.task_ids)]
         if isinstance(command, Submit):
             has_failure_limit = command.array is not None and command.array.max_failures > 0
@@ -366,43 +365,38 @@ class ReferenceScheduler:
             if command.replaces:  # the replacement inherits the paused flag
                 return False, [(structs.replace(command.spec, paused=created[0][0].paused), ())]
             return has_failure_limit, [(command.spec, command.after)] * reply.count
-        if isinstance(command, SubmitGraph):
-            self._trace.count("graph accepted")
-            first = reply.first_task_id
-            expected: list[tuple[TaskSpec, tuple[Dependency, ...]]] = []
-            for task in command.tasks:
-                edges = [Dependency(first + edge.position, False, edge.condition) for edge in task.after]
-                expected.append((task.spec, (*task.after_others, *edges)))
-            return command.max_failures > 0, expected
-        if command.job_id is not None:
-            self._trace.count("job retried")
-            return self._jobs[command.job_id].has_failure_limit, created
-        self._trace.count("submitted again")
-        original = self._tasks[command.task_id]
-        if original.spec.cron:
-            return False, created
-        if not original.state.terminal or original.purged:
-            raise ModelViolation(
-                "TasksConserved", f"t{original.id} was resubmitted although it is {original.state.name}"
-            )
-        return False, [(original.spec, self._tasks[reply.first_task_id].after)]
+        self._trace.count("graph accepted")
+        first = reply.first_task_id
+        expected: list[tuple[TaskSpec, tuple[Dependency, ...]]] = []
+        for task in command.tasks:
+            edges = [Dependency(first + edge.position, False, edge.condition) for edge in task.after]
+            expected.append((task.spec, (*task.after_others, *edges)))
+        return command.max_failures > 0, expected
 
-    def _record_reused(self, reply: Accepted, state: State) -> None:
-        if (record := state.jobs.get(reply.job_id or 0)) and record.reused:
-            job = self._jobs[record.id]
-            job.retries += [self._tasks[reused.task_id] for reused in record.reused]
-            job.reused_count = len(record.reused)
-            self._trace.count("tasks reused")
+    def _record_retry(self, command: Retry, reply: Accepted) -> None:
+        """Allow one requeue of each task in a retry's target."""
+        for task_id in reply.task_ids:
+            self._tasks[task_id].allowed_requeues += 1
+        self._trace.count("task retried" if command.job_id is None else "job retried")
 
-    def _record_retry(self, reply: Accepted, state: State) -> None:
-        """Record the tasks that a retry requeued. tests/raftd/scheduler covers their selection."""
-        for task_id in range(reply.first_task_id, reply.task_ids.stop + reply.revived_count):
-            task = self._tasks[task_id]
-            if task_id not in reply.task_ids:
-                self._record_task(task_id, task.spec, task.after, None)
-            for job_id in record.counts_in if (record := state.tasks.get(task_id)) else ():
-                if job_id in self._jobs:  # otherwise, a later command of this entry reuses the task
-                    self._jobs[job_id].retries.append(task)
+    def _requeue(self, actual: Task) -> None:
+        """Check that a requeue has a cause, and that the task still waits for what has not succeeded."""
+        task = self._tasks[actual.id]
+        if task.allowed_requeues:
+            task.allowed_requeues -= 1
+        elif task.state is TaskState.CANCELLED and task.after:
+            self._trace.count("dependent requeued")
+        else:
+            raise ModelViolation("TasksConserved", f"t{task.id} was requeued without a retry")
+        for dependency in task.after:
+            is_kept = dependency in actual.after or self._has_succeeded(dependency)
+            if dependency.condition is Condition.OK and not is_kept:
+                raise ModelViolation("DependenciesHold", f"t{task.id} was requeued without {dependency}")
+        task.state, task.costs, task.started, task.finished_ms = TaskState.PENDING, (0, 0, 0), False, 0
+        task.after, task.paused, task.released_ms = actual.after, actual.spec.paused, self._now_ms
+        if task.job_id is not None:
+            self._jobs[task.job_id].unfinished_count += 1
+            self._jobs[task.job_id].finished_ms = 0
 
     def _record_task(
         self, task_id: int, spec: TaskSpec, after: tuple[Dependency, ...], job_id: int | None
@@ -475,7 +469,6 @@ class ReferenceScheduler:
         if self._now_ms < task.submitted_ms + task.spec.delay_ms:
             raise ModelViolation("DependenciesHold", f"t{task.id} was placed before its delay had passed")
         for dependency in task.after:
-            self._trace.count("ran after a failure", dependency.condition is Condition.FAILED)
             if not self._finished_ms(dependency) or self._violates_condition(dependency):
                 raise ModelViolation(
                     "DependenciesHold",
@@ -533,12 +526,21 @@ class ReferenceScheduler:
                     job.finished_ms = self._now_ms
                     self._mark_dependents(True, task.job_id)
         for task in self._affected.values():
-            if self._cannot_run(task) and not self._waits_for_retries(task):
+            if self._cannot_run(task):
                 if task.state is not TaskState.CANCELLED:
                     raise ModelViolation(
                         "DependenciesHold", f"t{task.id} is {task.state.name}, but a dependency has failed"
                     )
                 self._trace.count("cancelled with its dependency")
+            elif task.state is not TaskState.CANCELLED:
+                self._drop_met_dependencies(task)
+
+    def _drop_met_dependencies(self, task: _Task) -> None:
+        """Keep a met dependency met, even if its target is retried later."""
+        for dependency in filter(self._finished_ms, task.after):
+            task.released_ms = max(task.released_ms, self._finished_ms(dependency))
+            self._trace.count("ran after a failure", dependency.condition is Condition.FAILED)
+        task.after = tuple([dependency for dependency in task.after if not self._finished_ms(dependency)])
 
     def _mark_dependents(self, job: bool, target: int) -> None:
         for task in self._dependents.get((job, target), ()):
@@ -556,18 +558,10 @@ class ReferenceScheduler:
                 (spec.owner, spec.name) for spec in replacements
             ]
         has_failure_limit = any(
-            job.has_failure_limit and task.id in job.target_ids for job in self._jobs.values()
+            job.has_failure_limit and task.id in job.task_ids for job in self._jobs.values()
         )
-        if (
-            not requested
-            and not has_failure_limit
-            and not self._cannot_run(task)
-            and not self._waits_for_retries(task)
-        ):
+        if not requested and not has_failure_limit and not self._cannot_run(task):
             raise ModelViolation("DependenciesHold", f"t{task.id} was cancelled without a reason")
-
-    def _waits_for_retries(self, task: _Task) -> bool:
-        return any(dependency.job and self._jobs[dependency.target].retries for dependency in task.after)
 
     def _cannot_run(self, task: _Task) -> bool:
         return any(
@@ -576,10 +570,8 @@ class ReferenceScheduler:
         )
 
     def _violates_condition(self, dependency: Dependency) -> bool:
-        if dependency.condition is Condition.FAILED:  # a failed job may since have been retried successfully
-            return self._has_succeeded(dependency) and not (
-                dependency.job and self._jobs[dependency.target].retries
-            )
+        if dependency.condition is Condition.FAILED:
+            return self._has_succeeded(dependency)
         return dependency.condition is Condition.OK and not self._has_succeeded(dependency)
 
     def _finished_ms(self, dependency: Dependency) -> int:
@@ -588,12 +580,8 @@ class ReferenceScheduler:
 
     def _has_succeeded(self, dependency: Dependency) -> bool:
         if dependency.job:
-            job = self._jobs[dependency.target]
-            tasks = (*map(self._tasks.__getitem__, job.task_ids), *job.retries)
-            return (
-                sum(task.state is TaskState.SUCCEEDED for task in tasks)
-                == len(job.task_ids) + job.reused_count
-            )
+            task_ids = self._jobs[dependency.target].task_ids
+            return all(self._tasks[task_id].state is TaskState.SUCCEEDED for task_id in task_ids)
         return self._tasks[dependency.target].state is TaskState.SUCCEEDED
 
     def _is_target_purged(self, dependency: Dependency) -> bool:

@@ -186,7 +186,8 @@ class SchedulerInvariants:
 
     def _on_task_changed(self, effect: TaskChanged) -> None:
         task, previous = effect.task, self._states.get(effect.task.id)
-        if previous is not None and previous.terminal:
+        is_retry = effect.change is TaskChange.REQUEUED and previous is not TaskState.SUCCEEDED
+        if previous is not None and previous.terminal != is_retry:
             raise ModelViolation(
                 "TasksConserved", f"t{task.id} changed from {previous.name} to {task.state.name}"
             )

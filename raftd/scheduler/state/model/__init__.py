@@ -11,7 +11,7 @@ only while the cluster is running. ``State.dates`` converts it to wall-clock tim
 from raftd.scheduler.state.model.blobs import BlobName, BlobRecord, BlobRef
 from raftd.scheduler.state.model.credentials import SUBMITTING_ROLES, Invitation, Keys
 from raftd.scheduler.state.model.encoding import Record, SparseRecord, encode, encoded_bytes
-from raftd.scheduler.state.model.jobs import ArraySpec, Job, LargeArray, Parameter, ReusedTask
+from raftd.scheduler.state.model.jobs import ArraySpec, Job, LargeArray, Parameter
 from raftd.scheduler.state.model.limits import (
     INLINE_PAYLOAD_BYTES,
     MAX_DURATION_MS,
@@ -20,7 +20,6 @@ from raftd.scheduler.state.model.limits import (
     MAX_GRACE_MS,
     MAX_KIND_CHARS,
     MAX_LABELS,
-    MAX_REUSED,
     MAX_SLOTS,
     MAX_TIME_MS,
 )
@@ -36,8 +35,10 @@ from raftd.scheduler.state.model.tasks import (
     FencingToken,
     JobId,
     Needs,
+    PendingRetry,
     ReceivedFile,
     RequestRecord,
+    RetryResult,
     Schedule,
     StopReason,
     Task,
@@ -49,10 +50,10 @@ from raftd.scheduler.state.model.tasks import (
 
 __all__ = [
     "INLINE_PAYLOAD_BYTES", "MAX_DURATION_MS", "MAX_FILES", "MAX_FILE_NAME_CHARS", "MAX_GRACE_MS", "MAX_KIND_CHARS",
-    "MAX_LABELS", "MAX_REUSED", "MAX_SLOTS", "MAX_TIME_MS", "SUBMITTING_ROLES", "WHOLE_GPU",
-    "ArraySpec", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord", "BlobRef", "Condition", "Dependency",
-    "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job", "JobId", "Keys", "LargeArray", "Needs",
-    "Node", "NodeRole", "Parameter", "Placement", "ReceivedFile", "Record", "RequestRecord", "ReusedTask", "Schedule",
+    "MAX_LABELS", "MAX_SLOTS", "MAX_TIME_MS", "SUBMITTING_ROLES", "WHOLE_GPU", "ArraySpec", "Attempt", "AttemptOutcome",
+    "Backoff", "BlobName", "BlobRecord", "BlobRef", "Condition", "Dependency", "Dismissal", "Eligibility",
+    "FencingToken", "Health", "Invitation", "Job", "JobId", "Keys", "LargeArray", "Needs", "Node", "NodeRole",
+    "Parameter", "PendingRetry", "Placement", "ReceivedFile", "Record", "RequestRecord", "RetryResult", "Schedule",
     "Settings", "SparseRecord", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value", "encode",
     "encoded_bytes",
 ]  # fmt: skip

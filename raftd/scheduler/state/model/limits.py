@@ -25,6 +25,3 @@ MAX_FILE_NAME_CHARS = 255
 
 MAX_FILES = 500
 """Maximum input files per task, and likewise output files. A directory counts as one file."""
-
-MAX_REUSED = 10_000
-"""Maximum reused tasks per submission, since a single log entry reads all their records."""

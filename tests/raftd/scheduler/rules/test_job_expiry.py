@@ -1,15 +1,14 @@
-"""The age limit counts from the end of a job, including its retries and the jobs that reuse its tasks."""
+"""The age limit counts from the end of a job, including its retries."""
 
 import pytest
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.state.commands import GraphTask, Purge
+from raftd.scheduler.state.commands import GraphTask
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     BlobRef,
     Dependency,
-    ReusedTask,
     Settings,
     TaskSpec,
 )
@@ -35,13 +34,6 @@ def assert_expire_together(world: SchedulerWorld, task_ids: list[int]) -> None:
     assert tasks_after(world, KEPT_MS) == task_ids
     assert tasks_after(world, 1) == []
     assert not len(world.state.jobs)
-
-
-def resume(world: SchedulerWorld, reused_id: int) -> None:
-    """Submit a job with one new task and one reused task."""
-    world.accept(
-        submission(world.new_request_id(), NOOP, ArraySpec(1, 1, reused=(ReusedTask(reused_id, 0),)))
-    )
 
 
 @pytest.mark.parametrize("shape", ["array", "large array", "graph"])
@@ -74,47 +66,12 @@ def test_a_late_retry_keeps_the_job_and_releases_the_next_stage(world: Scheduler
     world.run(1)
     world.run(2, AttemptOutcome.FAILED)
     world.later(KEPT_MS - 1)
-    world.accept(job_resubmission("retry", 1, failed_only=True) if as_job else resubmission("retry", 2))
+    world.accept(job_resubmission("retry", 1) if as_job else resubmission("retry", 2))
     tasks_after(world, 2 * KEPT_MS)
-    world.run(4)
-    assert world.queue() == [5]
-    world.run(5)
-    assert_expire_together(world, [1, 2, 4, 5])
-
-
-@pytest.mark.parametrize("max_array", [1, 2])
-@pytest.mark.parametrize("as_job", [False, True])
-def test_an_early_retry_lives_as_long_as_the_job_it_counts_in(max_array: int, as_job: bool) -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_array=max_array))
-    world.submit_array(2)
-    world.run(1, AttemptOutcome.FAILED)
-    world.accept(job_resubmission("retry", 1, failed_only=True) if as_job else resubmission("retry", 1))
+    world.run(2)
+    assert world.queue() == [3]
     world.run(3)
-    assert tasks_after(world, 2 * KEPT_MS) == [1, 2, 3]
-    world.run(2)
     assert_expire_together(world, [1, 2, 3])
-
-
-@pytest.mark.parametrize("in_job", [False, True])
-@pytest.mark.parametrize("restart", [False, True])
-def test_reused_task_lives_as_long_as_the_new_job(in_job: bool, restart: bool) -> None:
-    world = SchedulerWorld(["n1"])
-    world.run(world.submit_array(1).first_task_id if in_job else world.submit())
-    resume(world, 1)
-    if restart:
-        world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
-    assert tasks_after(world, 2 * KEPT_MS) == [1, 2]
-    world.run(2)
-    assert_expire_together(world, [1, 2])
-
-
-def test_purging_a_job_releases_the_tasks_it_reused(world: SchedulerWorld) -> None:
-    world.run(world.submit())
-    resume(world, 1)
-    assert tasks_after(world, 2 * KEPT_MS) == [1, 2]
-    world.run(2)
-    world.do(Purge(job_ids=(1,)))
-    assert tasks_after(world, 0) == []
 
 
 def test_the_count_limit_evicts_from_a_running_job_before_a_newer_finished_one() -> None:
@@ -146,7 +103,7 @@ def test_stages_cancelled_early_in_a_long_job_are_requeued(world: SchedulerWorld
     assert tasks_after(world, 2 * KEPT_MS) == [1, 2, 3, 4]
     world.run(2)
     world.accept(resubmission("retry", 1))
-    for task_id in (5, 6, 7):
+    for task_id in (1, 3, 4):
         assert world.queue() == [task_id]
         world.run(task_id)
 
@@ -159,19 +116,5 @@ def test_cancelled_stages_expire_with_their_dependency(world: SchedulerWorld) ->
     world.run(2, AttemptOutcome.FAILED)
     world.accept(resubmission("retry", 1))  # not enough to requeue them
     tasks_after(world, 2 * KEPT_MS)
-    world.run(5)
-    assert_expire_together(world, [1, 2, 3, 4, 5])
-
-
-def test_a_stopped_large_array_lives_as_long_as_its_retry() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_array=1))
-    world.submit_array(6)
     world.run(1)
-    world.cancel_job(1)
-    *others, last = world.accept(job_resubmission("retry", 1, failed_only=True)).task_ids
-    for task_id in others:
-        world.run(task_id)
-    assert 1 in tasks_after(world, 2 * KEPT_MS)
-    world.run(last)
-    assert 1 in tasks_after(world, KEPT_MS)
-    assert tasks_after(world, 1) == []
+    assert_expire_together(world, [1, 2, 3, 4])

@@ -1,0 +1,72 @@
+"""Shortcuts for tests with several dependent stages."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.scheduler.rules.upstream_files import input_files
+from raftd.scheduler.state.commands import (
+    Command,
+    Submit,
+)
+from raftd.scheduler.state.model import (
+    ArraySpec,
+    AttemptOutcome,
+    BlobRef,
+    Condition,
+    Dependency,
+    Settings,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.replies import Rejection
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+SAMPLES = ArraySpec.each({"sample": list("abc")})
+
+
+def each(job_id: int) -> Dependency:
+    return Dependency(job_id, True, Condition.EACH)
+
+
+def whole_job(job_id: int, condition: Condition = Condition.OK) -> Dependency:
+    return Dependency(job_id, True, condition)
+
+
+class Pipeline(SchedulerWorld):
+    def __init__(self, settings: Settings | None = None) -> None:
+        super().__init__(["n1"], slots=3, settings=settings)
+
+    def command(self, *after: Dependency, array: ArraySpec | None = None, **fields: Any) -> Submit:
+        return submission(self.new_request_id(), TaskSpec("noop", **fields), array, after)
+
+    def add(self, *after: Dependency, array: ArraySpec | None = None, **fields: Any) -> int:
+        return self.accept(self.command(*after, array=array, **fields)).first_task_id
+
+    def stages(self, count: int) -> None:
+        """Submit j1 with t1 to t3, then j2 with t4 to t6, and so on."""
+        self.add(array=SAMPLES)
+        for job_id in range(1, count):
+            self.add(each(job_id), array=SAMPLES)
+
+    def succeed(self, *task_ids: int) -> None:
+        """Run tasks successfully. Each outputs the file `out`, whose digest starts with the task id."""
+        for task_id in task_ids:
+            self.occupy(task_id)
+            ref = BlobRef(f"{task_id:03}".ljust(64, "0"), 1)
+            self.end(task_id, holders=("n1", "n2", "n3"), output_files=(("out", ref),))
+
+    def fail(self, *task_ids: int) -> None:
+        for task_id in task_ids:
+            self.run(task_id, AttemptOutcome.FAILED)
+
+    def rejection_message(self, command: Command) -> str:
+        reply = self.do(command)
+        assert isinstance(reply, Rejection), reply
+        return reply.message
+
+    def cancelled(self) -> list[int]:
+        return [task.id for task in self.state.tasks.values() if task.state is TaskState.CANCELLED]
+
+    def sources(self, task_id: int) -> dict[str, int]:
+        return {name: int(digest[:3]) for name, digest in input_files(self.task(task_id)).items()}
