@@ -96,7 +96,6 @@ class NodeComponents:
                 name=local.name,
                 role=role,
                 kinds=self.registry.offered(self._allow),
-                stall_timeouts_ms=self.registry.stall_timeouts_ms(),
                 client_variables=build_client_env(config, local),
                 gpu_variable=gpu_variable(),
             ),

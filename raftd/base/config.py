@@ -29,7 +29,6 @@ MAX_LABELS = 64
 
 MAX_SLOTS = 1024
 
-LINUX_ONLY = ("task_cpu_ms", "task_memory_bytes", "task_processes")
 
 NODE_STOP_S = 660
 """Worst-case shutdown time after SIGTERM: the maximum ``--grace`` plus a minute. Keep in sync with contrib/."""
@@ -168,11 +167,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     unread_output_bytes: Annotated[
         int, Meta(ge=_KIB, le=1 << 40, description="Output unread by `raftctl run` before a task blocks.")
     ] = 256 * _MIB
-    task_cpu_ms: Annotated[int, Meta(ge=0, le=1 << 40, description="CPU time limit per task.")] = 0
     task_memory_bytes: Annotated[int, Meta(ge=0, le=1 << 50, description="Memory limit per task.")] = 0
-    task_file_bytes: Annotated[int, Meta(ge=0, le=1 << 50, description="File size limit for tasks.")] = 0
-    task_output_bytes: Annotated[int, Meta(ge=0, le=1 << 40, description="Output limit per task.")] = 0
-    task_processes: Annotated[int, Meta(ge=0, le=1 << 20, description="Process limit per task.")] = 0
 
     # Logging.
     log_file_bytes: Annotated[
@@ -466,6 +461,5 @@ def _validate(config: NodeConfig, sources: Mapping[str, str]) -> None:
         )
     if config.metrics and not split_address(config.metrics)[1]:
         raise ConfigError(f"{sources['metrics']} = {config.metrics} requires a fixed port")
-    for key in LINUX_ONLY:
-        if getattr(config, key) and not sys.platform.startswith("linux"):
-            raise ConfigError(f"{sources[key]} requires Linux", hint="remove this setting")
+    if config.task_memory_bytes and not sys.platform.startswith("linux"):
+        raise ConfigError(f"{sources['task_memory_bytes']} requires Linux", hint="remove this setting")

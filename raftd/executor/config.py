@@ -17,7 +17,6 @@ from raftd.base.config import NodeConfig
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.scheduler.state.members import Leader
 from raftd.scheduler.state.model import BlobRef
-from raftd.slot.resource_limits import ResourceLimits
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +32,6 @@ class ExecutorConfig:
         start: a random per-process nonce. Two nonces for the same store id and incarnation tell the leader that the
             data directory was duplicated.
         leftover_wait_ms: how long a program's descendants may outlive it.
-        stall_timeouts_ms: per task kind, how long an attempt may use no CPU before it fails. Unlisted kinds have no
-            limit.
         inline_result_bytes: the size limit for results that must be stored inline in the task record.
         reported_result_bytes: results up to this size are sent in the report; the executor stores larger ones as blobs.
         result_limit_bytes: an attempt with a larger result fails.
@@ -54,7 +51,6 @@ class ExecutorConfig:
     kinds: tuple[str, ...] = ()
     start: int = 0
     leftover_wait_ms: int = 10_000
-    stall_timeouts_ms: Mapping[str, int] = field(default_factory=dict)
     inline_result_bytes: int = 4_096
     reported_result_bytes: int = 256 * 1024
     result_limit_bytes: int = 256 * 1024 * 1024
@@ -66,14 +62,6 @@ class ExecutorConfig:
     task_env: Mapping[str, str] | None = None
     client_variables: Mapping[str, str] = field(default_factory=dict)
     gpu_variable: str = NVIDIA
-
-    @property
-    def limits(self) -> ResourceLimits:
-        """The per-attempt resource limits."""
-        node = self.node
-        return ResourceLimits(
-            node.task_cpu_ms, node.task_memory_bytes, node.task_file_bytes, node.task_processes
-        )
 
     def base_env(self) -> dict[str, str]:
         """Return the slot environment, which every task inherits."""

@@ -113,7 +113,6 @@ class Executor:
         await self.supervisor.start()
         await asyncio.to_thread(remove_trees, stale_dirs)  # their processes are dead now
         self._attach_task = self._tasks.spawn(self.attach.run(), "attach")
-        self._tasks.spawn(self._pool.stalls.run(), "stalls")
         self._tasks.spawn(self._pool.health.run(), "health")
 
     async def _probe(self, sync: bool) -> str:

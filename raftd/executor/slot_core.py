@@ -407,14 +407,6 @@ class SlotCore:
         else:
             self._finish(attempt, REPORT_OUTCOMES[report.outcome], report.reason, result)
 
-    def fail(self, attempt: AttemptState, reason: str) -> bool:
-        """Stop a running attempt and mark it failed. Return False if it is not running or is already stopping."""
-        with self._drained_queues([attempt]):
-            if attempt.phase is not Phase.SENT or attempt.stop_outcome is not None:
-                return False
-            self._begin_stop(attempt, AttemptOutcome.FAILED, reason, self._grace_period_ms(attempt))
-        return True
-
     def signal(self, token: FencingToken, signum: int) -> bool:
         """Send a signal to an attempt's program. Return False if it is not running."""
         attempt = self._attempts.get(token)
@@ -638,10 +630,7 @@ class SlotCore:
     def _apply_report(self, attempt: AttemptState, report: Report) -> None:
         """Finish an attempt according to its report, first uploading the result if it is large."""
         stop = attempt.stop_outcome
-        # A failure imposed by this node overrides the reported outcome.
-        is_stopped = stop is not None and (
-            stop is AttemptOutcome.FAILED or report.outcome == "stopped" or report.sigterm
-        )
+        is_stopped = stop is not None and (report.outcome == "stopped" or report.sigterm)
         has_file = report.result == "file"
         if has_file and (is_stopped or attempt.discarded):
             self._port.remove_result(report.path)

@@ -377,10 +377,6 @@ class BlobTransfers:
         task_id = 0 if attempt is None else attempt.assignment.task_id
         self._serve(link, request_id, attempt, lambda: self._put_file(Path(os.fsdecode(path)), task_id))
 
-    def has_transfer(self, link: SlotLink) -> bool:
-        """Return whether this slot has a blob transfer in progress."""
-        return link in self._transfers.values()
-
     def cancel_transfers(self, link: SlotLink) -> None:
         """Cancel a slot's transfers when its attempt finishes."""
         for task, task_link in list(self._transfers.items()):

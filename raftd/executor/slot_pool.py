@@ -22,7 +22,6 @@ from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_link import BlobTransfers, SlotLink
 from raftd.executor.slot_states import AttemptState
 from raftd.executor.stack_dumps import DumpFile
-from raftd.executor.stall_monitor import StallMonitor
 from raftd.executor.supervisor import ExitCause
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, STREAMS, AttemptOutput, OutputStore, last_line, last_lines
@@ -46,7 +45,7 @@ from raftd.slot.frames import (
     StoreBlob,
     interpreter_owner,
 )
-from raftd.slot.resource_limits import describe_status, is_sigkill, limit_error
+from raftd.slot.resource_limits import describe_status, is_sigkill
 from raftd.slot.shared_memory import remove_leaked
 from raftd.slot.syscalls import ProcessId, is_running, stop_interpreters
 from raftd.slot.work_dirs import remove_slot_files
@@ -90,7 +89,6 @@ class SlotPool(SlotPort):
         control: the supervisor; must be set before the first attempt.
         attach: the connection to the leader; must be set before the first attempt.
         health: reviews reports on their way to ``attach``; must be set before the first attempt.
-        stalls: the stall monitor, which the owner must run.
     """
 
     def __init__(
@@ -113,7 +111,6 @@ class SlotPool(SlotPort):
         self.control: SlotControl
         self.attach: AttachLoop
         self.health: HealthMonitor
-        self.stalls = StallMonitor(config.stall_timeouts_ms, self._stall_candidates, self._stop_stalled)
 
     def end_interpreters(self, program: str) -> bool:
         """Stop a program's idle interpreters in the background. Return whether any remain, idle or busy."""
@@ -194,7 +191,7 @@ class SlotPool(SlotPort):
 
     def _classify_exit(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
         """Map a wait status (None if unknown) to an attempt outcome and reason."""
-        description = "unknown status" if status is None else describe_status(status, self._config.limits)
+        description = "unknown status" if status is None else describe_status(status)
         if not description:
             return AttemptOutcome.FAILED, DAEMONIZED_REASON
         reason = self._append_stderr_line(link, f"{process} died: {description}")
@@ -320,28 +317,6 @@ class SlotPool(SlotPort):
             )
         return replace(ended, reason=ended.reason + location)
 
-    # --- stalled attempts -------------------------------------------------------------------------------------------
-
-    def _stall_candidates(self) -> dict[AttemptState, int]:
-        """Map each running attempt to its slot's pid.
-
-        Skips attempts that are blocked on this node, either by a blob transfer or by output backpressure.
-        """
-        candidates = {}
-        for link in self._links.values():
-            attempt = self.core.current(link.slot)
-            if attempt is None or self._blobs.has_transfer(link):
-                continue
-            if (output := self._outputs.get(attempt)) is None or not output.is_full:
-                candidates[attempt] = link.pid
-        return candidates
-
-    def _stop_stalled(self, attempt: AttemptState) -> None:
-        timeout_s = self._config.stall_timeouts_ms[attempt.assignment.kind] / 1000
-        reason = f"stopped because it used no CPU time for {timeout_s:g} s"
-        if self.core.fail(attempt, reason):
-            self._outputs[attempt].write(STDERR, f"raftd: {reason}\n".encode())
-
     # --- slot_core.SlotPort -----------------------------------------------------------------------------------------
 
     def now_ms(self) -> int:
@@ -384,16 +359,13 @@ class SlotPool(SlotPort):
 
     def capture_output(self, attempt: AttemptState) -> None:
         assignment = attempt.assignment
-        if (output := self._outputs.get(attempt)) is None:
-            output = self._outputs[attempt] = self._logs.begin(
+        if attempt not in self._outputs:
+            self._outputs[attempt] = self._logs.begin(
                 assignment.task_id,
                 assignment.attempt,
                 complete=assignment.complete_output,
                 job_id=assignment.job_id,
             )
-        if limit_bytes := self._config.node.task_output_bytes:
-            reason = limit_error(limit_bytes, "bytes of output", "task_output_bytes")
-            output.set_quota(limit_bytes, lambda: self.core.fail(attempt, reason))
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:
         self._outputs.pop(attempt).end()
@@ -438,7 +410,7 @@ class SlotPool(SlotPort):
             inline_bytes=config.inline_result_bytes,
             reported_bytes=config.reported_result_bytes,
             result_limit_bytes=config.result_limit_bytes,
-            limits=config.limits,
+            node_limit_bytes=config.node.task_memory_bytes,
             credentials={
                 "RAFTCTL_ADDRESS": config.node.address,
                 "RAFTCTL_TOKEN": assignment.access_token,
@@ -454,7 +426,6 @@ class SlotPool(SlotPort):
             slots=attempt.slot_count,
             leftover_wait_ms=config.leftover_wait_ms,
             is_last=assignment.is_last,
-            limits_output=config.node.task_output_bytes > 0,
             allows_code="shell" in config.kinds or "python" in config.kinds,
             memory_bytes=assignment.memory_bytes,
             grace_ms=assignment.grace_ms,

@@ -98,8 +98,6 @@ class AttemptOutput:
         "_changed",
         "_failed",
         "_limit",
-        "_on_exceeded",
-        "_quota_bytes",
         "_store",
         "_tails",
         "_writers",
@@ -116,8 +114,6 @@ class AttemptOutput:
         self._tails: dict[str, bytes] = {}
         self._failed = False
         self._changed: asyncio.Event | None = None
-        self._quota_bytes = 0  # bytes remaining until _on_exceeded is called
-        self._on_exceeded: Callable[[], object] | None = None
 
     @property
     def segments(self) -> SegmentMap:
@@ -128,11 +124,6 @@ class AttemptOutput:
     def is_empty(self) -> bool:
         """Whether nothing has been written."""
         return not self._writers or not any(writer.position for writer in self._writers.values())
-
-    @property
-    def is_full(self) -> bool:
-        """Whether backpressure applies. See ``CompleteOutput``."""
-        return False
 
     def pause_if_full(self, callback: Callable[[], None]) -> bool:
         """Return whether the caller must stop reading the program's pipes. See ``CompleteOutput``.
@@ -145,10 +136,6 @@ class AttemptOutput:
         """Register a reader for the duration of the block. See ``CompleteOutput``."""
         return nullcontext()
 
-    def set_quota(self, limit_bytes: int, callback: Callable[[], object]) -> None:
-        """Call ``callback`` once, when the combined size of both streams exceeds ``limit_bytes``."""
-        self._quota_bytes, self._on_exceeded = limit_bytes, callback
-
     def write(self, stream: str, data: bytes) -> None:
         """Append to a stream. Disk errors are logged, not raised."""
         self._tails[stream] = (self.tail(stream) + data[-STDOUT_RESULT_BYTES:])[-STDOUT_RESULT_BYTES:]
@@ -158,10 +145,6 @@ class AttemptOutput:
             self._log_failure(error)
         if self._changed is not None:
             self._changed.set()
-        self._quota_bytes -= len(data)
-        if self._quota_bytes < 0 and self._on_exceeded is not None:
-            callback, self._on_exceeded = self._on_exceeded, None
-            callback()
 
     def is_over_limit(self, stream: str) -> bool:
         """Return whether this stream exceeds the retention limit and is being truncated."""

@@ -14,7 +14,6 @@ import socket
 import time
 from _thread import allocate_lock, get_ident
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from raftd.slot.frames import (
@@ -31,7 +30,7 @@ from raftd.slot.frames import (
     shorten,
 )
 from raftd.slot.work_dirs import WorkDir
-from raftd.tasks.context import BlobUnavailable, LimitExceeded, TaskCancelled, TaskContext
+from raftd.tasks.context import BlobUnavailable, TaskCancelled, TaskContext
 
 _THROTTLE_S = 0.1
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
@@ -50,8 +49,6 @@ class AttemptLink:
         in_setup: whether the current attempt's task code has yet to start.
         stopped: whether the current attempt has received a stop request.
         handler_was_replaced: whether the last attempt left its own SIGTERM handler installed.
-        limit_error: the error message, if the attempt has exceeded its CPU limit.
-        without_file_limit: suspends the attempt's file size limit for our own writes.
     """
 
     def __init__(self, channel: Channel, run_dir: Path, workdir: WorkDir | None = None) -> None:
@@ -60,8 +57,6 @@ class AttemptLink:
         self.in_setup = True
         self.stopped = False
         self.handler_was_replaced = False
-        self.limit_error = ""
-        self.without_file_limit: Callable[[], AbstractContextManager[None]] = nullcontext
         self._token = ""
         self._context: TaskContext | None = None
         self._workdir = workdir or WorkDir(run_dir)
@@ -78,7 +73,6 @@ class AttemptLink:
         self._token = request.token
         self.in_setup = True
         self.stopped = False
-        self.limit_error = ""
         self._progress_at, self._done_sent = 0.0, False
         self._context = TaskContext(
             self,
@@ -151,13 +145,10 @@ class AttemptLink:
 
         Raises:
             TaskCancelled: a stop request was pending.
-            LimitExceeded: ``limit_error`` is set.
         """
         self._interruptible = True
         if self._sigterm_pending or self.channel.has_frames:
             self._on_sigterm()
-        if self.limit_error:
-            raise LimitExceeded(self.limit_error)
 
     def disable_interrupts(self) -> None:
         """Defer stop requests until the next ``enable_interrupts``."""
@@ -166,11 +157,6 @@ class AttemptLink:
     def expect_stop(self) -> None:
         """Poll for a stop request once interrupts are enabled, in case another process received its signal."""
         self._sigterm_pending = True
-
-    @property
-    def is_interruptible(self) -> bool:
-        """Whether an exception from a signal handler would land in task code rather than ours."""
-        return self._interruptible
 
     def _on_sigterm(self, *_: object) -> None:
         """Drain the socket and raise ``TaskCancelled`` if it held a stop request for the current attempt.
@@ -255,8 +241,7 @@ class AttemptLink:
             return self._request_blob(lambda request_id: StoreBlob(request_id, file), f"blob {source}").digest
         path = self.run_dir / f"{self._token}.blob"
         try:
-            with self.without_file_limit():
-                path.write_bytes(source)
+            path.write_bytes(source)
             return self.store_blob(path)
         finally:
             path.unlink(missing_ok=True)

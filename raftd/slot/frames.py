@@ -22,7 +22,6 @@ import msgspec
 from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
-from raftd.slot.resource_limits import NO_LIMITS, ResourceLimits
 from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
 from raftd.tasks.call_output import CallOutput
@@ -51,13 +50,13 @@ class RunRequest(Frame, tag=1):
         deadline_ms: the lease expiry (``syscalls.boottime_ms``). The slot will not start the attempt after it.
         inline_bytes: the result size limit for kinds with ``result="inline"``.
         result_limit_bytes: the result size limit for all kinds. Exceeding either limit fails the attempt.
+        node_limit_bytes: the node's memory limit per task, or 0.
         credentials: environment variables that identify the node and let the task's clients connect to the cluster.
         files, outputs, program: as in ``TaskSpec``.
         surroundings: the digest of the runtime environment blob, if any.
         slots: the number of slots that the attempt occupies.
         reported_bytes: larger results are passed through a file.
         leftover_wait_ms: how long a program's descendants may outlive it.
-        limits_output: whether raftd enforces an output limit, which can fail the attempt even after it finishes.
         allows_code: whether the node allows programs or Python functions. If not, no submitter code may run at all.
         is_last, gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``Assignment``.
         gpu_variable: the environment variable that exposes ``gpus``.
@@ -76,7 +75,7 @@ class RunRequest(Frame, tag=1):
     deadline_ms: int
     inline_bytes: int
     result_limit_bytes: int
-    limits: ResourceLimits = NO_LIMITS
+    node_limit_bytes: int = 0
     credentials: dict[str, str] = {}
     files: dict[str, str] = {}
     outputs: tuple[str, ...] = ()
@@ -86,7 +85,6 @@ class RunRequest(Frame, tag=1):
     reported_bytes: int = 256 * 1024
     leftover_wait_ms: int = 0
     is_last: bool = False
-    limits_output: bool = False
     allows_code: bool = True
     gpus: tuple[str, ...] = ()
     gpu_variable: str = ""
@@ -113,7 +111,7 @@ class RunRequest(Frame, tag=1):
         env["RAFTD_FENCING_TOKEN"] = self.token
         if self.array_index is not None:
             env["RAFTD_ARRAY_INDEX"] = str(self.array_index)
-        if limits := [limit for limit in (self.memory_bytes, self.limits.memory_bytes) if limit]:
+        if limits := [limit for limit in (self.memory_bytes, self.node_limit_bytes) if limit]:
             env["RAFTD_MEMORY_MIB"] = str(min(limits) >> 20)
         return env
 
@@ -149,11 +147,11 @@ def interpreter_owner(request: RunRequest) -> InterpreterOwner:
     Calls in a Python project normally share an interpreter and a copy of the project, unless:
 
     - The task has output files, since it could return files written by an earlier task.
-    - The node sets resource limits, since usage is measured per process.
+    - The node sets a memory limit, since usage is measured per process.
     """
     project = request.files.get(PROJECT, "")
     is_dedicated = not request.program or (
-        project and (len(request.files) > 1 or request.outputs or request.limits)
+        project and (len(request.files) > 1 or request.outputs or request.node_limit_bytes)
     )
     token = request.token if is_dedicated else ""
     reloads = request.env.get(RELOADS_VARIABLE, "")
@@ -342,7 +340,7 @@ class CommandLine(Frame, tag=33):
 
 
 class Isolated(Frame, tag=34):
-    """The interpreter is dedicated to this attempt, so the slot monitors its usage. This does not release the queue."""
+    """The interpreter is dedicated to this attempt, so its exit fails the attempt. This does not release the queue."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -559,21 +557,20 @@ def read_report(run_dir: Path) -> EndReport | None:
 MAX_REASON_CHARS = 500
 
 
-def describe_error(error: BaseException, suffix: str = "") -> str:
+def describe_error(error: BaseException) -> str:
     """Format an exception as a one-line reason (see ``shorten``)."""
     try:
         text = str(error)
     except Exception as str_error:  # a user-defined __str__ can raise anything
         text = f"(its str() raised {type(str_error).__name__})"
-    return shorten(f"{type(error).__name__}: {text}", suffix)
+    return shorten(f"{type(error).__name__}: {text}")
 
 
-def shorten(text: str, suffix: str = "") -> str:
-    """Collapse ``text`` to one line and truncate it to fit in ``MAX_REASON_CHARS`` together with ``suffix``."""
+def shorten(text: str) -> str:
+    """Collapse ``text`` to one line and truncate it to fit in ``MAX_REASON_CHARS``."""
     text = " ".join(text.split()).removesuffix(":")
-    max_chars = MAX_REASON_CHARS - len(suffix) - 2 if suffix else MAX_REASON_CHARS
-    text = text if len(text) <= max_chars else text[: max_chars - 3] + "..."
-    return (f"{text}: {suffix}" if suffix else text).encode("utf-8", "replace").decode()
+    text = text if len(text) <= MAX_REASON_CHARS else text[: MAX_REASON_CHARS - 3] + "..."
+    return text.encode("utf-8", "replace").decode()
 
 
 # --- the attempt queue ------------------------------------------------------------------------------------------------

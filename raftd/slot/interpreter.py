@@ -54,7 +54,7 @@ from raftd.slot.input_cache import InputCache
 from raftd.slot.launch import Environment, Launch, set_limits
 from raftd.slot.own_packages import hide_node_packages
 from raftd.slot.programs import open_payload, search_path
-from raftd.slot.resource_limits import GarbageCollector, ProcessLimits, ResourceLimits
+from raftd.slot.resource_limits import GarbageCollector
 from raftd.slot.shared_memory import SharedMemoryTracker
 from raftd.slot.stdio import (
     ReservedFd,
@@ -69,7 +69,6 @@ from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks import call_output, call_warnings, registry, surroundings
 from raftd.tasks.context import (
-    LimitExceeded,
     NotStarted,
     TaskCancelled,
     TaskContext,
@@ -128,7 +127,6 @@ class Interpreter:
         self._collector = GarbageCollector()
         self._inputs = InputCache()
         self._kind: TaskKind | None = None
-        self._limits: ProcessLimits | None = None  # None if the node sets no limits
         self.must_exit = False
         self._has_program = False  # whether the program's modules are importable
         self._applied_rlimits: object = None  # the submitter rlimits that were last applied
@@ -161,11 +159,11 @@ class Interpreter:
                 request = self._receive_from_slot()
                 continue
             report, can_continue = result
-            if can_continue and (limit_bytes := request.memory_bytes or request.limits.memory_bytes):
+            if can_continue and (limit_bytes := request.memory_bytes or request.node_limit_bytes):
                 self._collector.collect_if_grown(limit_bytes)
             report.has_output = has_unread_output()
             can_continue = can_continue and not owner.token
-            is_monitored = request.gpus or request.memory_bytes or request.limits.memory_bytes
+            is_monitored = request.gpus or request.memory_bytes or request.node_limit_bytes
             # If the task replaced the handler, only the slot knows whether a SIGTERM came from outside raftd.
             if can_continue and (is_monitored or self._link.handler_was_replaced):
                 report.interpreter = syscalls.process_id(self._pid)
@@ -239,7 +237,6 @@ class Interpreter:
         """Call the kind's function. Return the report and whether this process is reusable."""
         report = EndReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
-        violation = ""  # the error message for an exceeded limit
         try:
             try:
                 kind.check_env(request.env)
@@ -251,7 +248,6 @@ class Interpreter:
                 set_current_context(context)
                 if request.outputs:
                     context.files.note_old(request.outputs, context.workdir)
-                self._apply_limits(request.limits)
                 self._link.enable_interrupts()
                 self._link.in_setup = False
                 result = kind.run(context, request.args)
@@ -262,19 +258,14 @@ class Interpreter:
                 _exit_if_forked(self._pid)
                 self._link.disable_interrupts()
                 _stop_timers()
-                self._remove_limits()
                 set_current_context(None)
                 restore_stdio()  # the task may have replaced stderr, which we need below
         except TaskCancelled as error:
             report.reason = describe_error(error)
         except NotStarted as error:
             report.outcome, report.reason = "not_started", shorten(str(error))
-        except LimitExceeded as error:
-            report.reason = violation = shorten(str(error))
-            print(violation, file=sys.stderr)
         except BaseException as error:  # including SystemExit, which must not exit the interpreter
-            violation = request.limits.error_for_exception(error)
-            report.reason, result = self._describe_failure(error, violation)
+            report.reason, result = self._describe_failure(error)
             self._link.diagnose(report, error if self._link.in_setup else None)
             report.traceback_bytes = getattr(error, "traceback_bytes", None)
             if isinstance(error, TaskFailed) and error.missing_module:
@@ -285,13 +276,13 @@ class Interpreter:
                 report.reason = SOME_CALLS_FAILED if any(context._call_outcomes) else ALL_CALLS_FAILED
         report.forwarded = call_output.active.pop() if call_output.active else None
         is_clean = self._finalize_report(report, kind.result, request, result)
-        # A stop request or a limit can interrupt the task anywhere and leave its modules inconsistent. And if the task
+        # A stop request can interrupt the task anywhere and leave its modules inconsistent. And if the task
         # will run again, this attempt's threads and children must not overlap with the next one.
         is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last)
         if report.measured.missing_module or report.disk_error:
             # The task may be requeued, and a fresh interpreter will resend this result's warnings.
             is_final = False
-        can_continue = is_clean and is_final and not (kind.isolated or violation or _must_recycle(request))
+        can_continue = is_clean and is_final and not (kind.isolated or _must_recycle(request))
         report.ended_at_ms = syscalls.boottime_ms()
         return report, can_continue
 
@@ -362,13 +353,13 @@ class Interpreter:
             print(f"raftd: cannot read package versions: {describe_error(error)}", file=sys.stderr)
             return None
 
-    def _describe_failure(self, error: BaseException, violation: str) -> tuple[str, bytes]:
+    def _describe_failure(self, error: BaseException) -> tuple[str, bytes]:
         """Return the failure reason and result for an exception. Print the traceback unless it is ``TaskFailed``."""
         if isinstance(error, TaskFailed):
-            return shorten(str(error), violation), error.result
+            return shorten(str(error)), error.result
         trace = error.__traceback__  # the first frame is `_invoke`, so skip it
         traceback.print_exception(type(error), error, trace.tb_next if trace else None)
-        return describe_error(error, violation), b""
+        return describe_error(error), b""
 
     def _finalize_report(self, report: EndReport, mode: str, request: RunRequest, result: Any) -> bool:
         """Clean up and attach the result to the report. Return whether this process is reusable."""
@@ -394,27 +385,6 @@ class Interpreter:
         self._link.poll_stop()
         self._link.clean_workdir()
         return are_descriptors_intact()
-
-    # --- limits -----------------------------------------------------------------------------------------------------
-
-    def _apply_limits(self, limits: ResourceLimits) -> None:
-        if not limits:
-            return
-
-        def on_cpu_limit(*_: object) -> None:
-            self._link.limit_error = limits.cpu_error()
-            if self._link.is_interruptible:
-                signal.raise_signal(debugging.DUMP_SIGNAL)
-                raise LimitExceeded(self._link.limit_error)
-
-        self._limits = ProcessLimits(limits, on_cpu_limit)
-        self._link.without_file_limit = self._limits.without_file_limit
-        self._limits.apply()
-
-    def _remove_limits(self) -> None:
-        if self._limits is not None:
-            self._limits.remove()
-            self._limits = None
 
 
 def _exit_if_forked(parent_pid: int) -> None:
@@ -449,10 +419,9 @@ def _stop_timers() -> None:
 def _must_recycle(request: RunRequest) -> bool:
     """Return whether leftover threads and children require recycling this interpreter.
 
-    None are tolerated if the node sets resource limits, which are not enforced between attempts, or if raftd may still
-    fail the attempt and run the task again.
+    None are tolerated if the node sets a memory limit, which is not enforced between attempts.
     """
-    is_strict = request.limits or (request.limits_output and not request.is_last)
+    is_strict = request.node_limit_bytes > 0
     if is_strict and _thread._count():
         # A gRPC client's thread exits when the client is finalized, which after joblib.Parallel takes a GC pass. That
         # is much cheaper than starting a new interpreter.

@@ -165,8 +165,8 @@ class Launch:
         for name, (soft, hard) in ({} if self.runtime is None else self.runtime.limits).items():
             rlimit = _rlimits_by_name().get(name)
             if rlimit is not None:  # None if it exists only on the submitter's OS
-                ceiling = hard if os.geteuid() == 0 else min_rlimit(hard, resource.getrlimit(rlimit)[1])
-                rlimits[rlimit] = (min_rlimit(soft, ceiling), ceiling)
+                ceiling = hard if os.geteuid() == 0 else _min_rlimit(hard, resource.getrlimit(rlimit)[1])
+                rlimits[rlimit] = (_min_rlimit(soft, ceiling), ceiling)
         return rlimits
 
 
@@ -248,7 +248,7 @@ def _encoded_thread_overrides() -> tuple[bytes, ...]:
     return tuple(name.encode() for name in _THREAD_OVERRIDES)
 
 
-def min_rlimit(first: int, second: int) -> int:
+def _min_rlimit(first: int, second: int) -> int:
     """Return the stricter of two rlimit values, allowing for ``RLIM_INFINITY``."""
     if resource.RLIM_INFINITY in (first, second):
         return second if first == resource.RLIM_INFINITY else first

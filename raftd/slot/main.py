@@ -54,7 +54,7 @@ from raftd.slot.programs import (
     describe_spawn_error,
     usage_monitor,
 )
-from raftd.slot.resource_limits import USAGE_POLL_MS, ResourceLimits, describe_status, is_sigkill
+from raftd.slot.resource_limits import USAGE_POLL_MS, describe_status, is_sigkill
 from raftd.slot.stdio import ReservedFd, has_unread_output, open_placeholders, set_up_stdio
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import make_run_dir
@@ -148,8 +148,7 @@ class Slot:
                 self._send_report(result)
                 return None
             process = result
-            # The interpreter enforces the per-attempt CPU limit itself.
-            self._set_monitor(process, request, ResourceLimits(memory_bytes=request.limits.memory_bytes))
+            process.usage = usage_monitor(request, lambda _: {result.pid})
         # Do not forward an earlier attempt's SIGTERM. The interpreter polls for a pending stop request itself.
         self._children.was_terminated = process.was_terminated = False
         process.channel.send(request)
@@ -208,9 +207,6 @@ class Slot:
 
     # --- interpreters -----------------------------------------------------------------------------------------------
 
-    def _set_monitor(self, process: InterpreterProcess, request: RunRequest, limits: ResourceLimits) -> None:
-        process.usage = usage_monitor(limits, request.memory_bytes, lambda _: {process.pid})
-
     def _supervise(self, process: InterpreterProcess, request: RunRequest) -> RunRequest | None:
         """Supervise an interpreter until it releases the queue.
 
@@ -238,7 +234,6 @@ class Slot:
                     return None
                 case Isolated():
                     process.is_isolated = True
-                    self._set_monitor(process, request, request.limits)
                     continue
             if has_exited:
                 self._report_crash(process, request)
@@ -282,7 +277,7 @@ class Slot:
         report = read_report(process.tmp_dir)
         self._interpreters.remove(process)
         if report is None and process.is_isolated:
-            reason = describe_status(status, request.limits) or "exited without a result"
+            reason = describe_status(status) or "exited without a result"
             only_status = reason == describe_status(status)
             report = EndReport(
                 request.token, "failed", reason=reason, only_status=only_status, sigkill=is_sigkill(status)

@@ -22,12 +22,11 @@ from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, from_utf8
 from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
-from raftd.slot.frames import EndReport, describe_error, shorten
-from raftd.slot.launch import Launch, min_rlimit, set_limits
+from raftd.slot.frames import EndReport, RunRequest, describe_error, shorten
+from raftd.slot.launch import Launch, set_limits
 from raftd.slot.log_files import COPY_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.resource_limits import (
     USAGE_POLL_MS,
-    ResourceLimits,
     UsageMonitor,
     describe_status,
     is_sigkill,
@@ -148,7 +147,6 @@ class ProgramRunner:
             logs: output redirections.
         """
         request, children = launch.request, self._children
-        limits, roots = request.limits, children.task_roots
         extra_env = {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
         env = launch.env_in(str(directory)) | extra_env
         path = search_path(env)
@@ -178,7 +176,7 @@ class ProgramRunner:
             syscalls.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps it, so Popen must not
             try:
-                usage = usage_monitor(limits, request.memory_bytes, roots, lambda: children.cpu_ms)
+                usage = usage_monitor(request, children.task_roots)
                 violation = self._wait_for_exit(child.pid, usage, logs)
                 status = children.pop_status(child.pid)
                 if violation:  # the whole tree is being killed, so do not report stragglers
@@ -190,7 +188,7 @@ class ProgramRunner:
                 violation = self._wait_for_leftovers(child.pid, usage, wait_ms) or violation
             finally:
                 killed = children.kill_task_processes()  # closing the pipe first would kill them unreported
-        reason = violation or describe_status(status, limits)
+        reason = violation or describe_status(status)
         peak_bytes = max(children.peak_bytes, 0 if usage is None else usage.peak_bytes)
         report = EndReport(
             request.token,
@@ -202,7 +200,7 @@ class ProgramRunner:
             measured=Measured(exit_status=shell_status(status), usage=Usage(peak_bytes, children.cpu_ms)),
         )
         if reason:
-            only_status = reason == describe_status(status)
+            only_status = not violation
             if only_status and (problem := diagnose_script(argv, str(directory), path)):
                 reason, only_status = shorten(f"{reason}: {problem}"), False
             report.outcome, report.result = "failed", "none"
@@ -219,11 +217,7 @@ class ProgramRunner:
             limits = launch.limits().items()
             self._limits = {rlimit: pair for rlimit, pair in limits if pair != resource.getrlimit(rlimit)}
             self._submitter_limits = submitter_limits
-        rlimits = dict(self._limits)
-        if file_bytes := launch.request.limits.file_bytes:
-            soft, hard = rlimits.get(resource.RLIMIT_FSIZE) or resource.getrlimit(resource.RLIMIT_FSIZE)
-            rlimits[resource.RLIMIT_FSIZE] = (min_rlimit(file_bytes, soft), hard)
-        return partial(set_limits, rlimits) if rlimits else None
+        return partial(set_limits, self._limits) if self._limits else None
 
     def _wait_for_exit(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> str:
         """Wait for a program to exit, forwarding signals. Return the error message if it exceeded a limit."""
@@ -346,15 +340,12 @@ def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
 
 
 def usage_monitor(
-    limits: ResourceLimits,
-    mem_request: int,
-    find_roots: Callable[[Mapping[int, int]], set[int]],
-    reaped_ms: Callable[[], int] = lambda: 0,
+    request: RunRequest, find_roots: Callable[[Mapping[int, int]], set[int]]
 ) -> UsageMonitor | None:
     """Return a ``UsageMonitor``, or None if there are no limits to enforce or no /proc."""
-    if not (mem_request or limits.cpu_ms or limits.memory_bytes or limits.processes) or not syscalls.LINUX:
+    if not (request.memory_bytes or request.node_limit_bytes) or not syscalls.LINUX:
         return None
-    return UsageMonitor(limits, mem_request, find_roots, reaped_ms)
+    return UsageMonitor(request.node_limit_bytes, request.memory_bytes, find_roots)
 
 
 def describe_spawn_error(error: Exception) -> str:

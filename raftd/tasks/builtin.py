@@ -28,7 +28,7 @@ from raftd import __version__
 from raftd.errors import InvalidArguments
 from raftd.scheduler.state.file_names import from_utf8
 from raftd.tasks import call_output, call_warnings, render
-from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, TaskContext, TaskFailed
+from raftd.tasks.context import NotStarted, TaskCancelled, TaskContext, TaskFailed
 from raftd.tasks.kind import Args, TaskKind, task
 from raftd.tasks.render import frame
 
@@ -42,9 +42,6 @@ PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 _INTERNAL_MODULE = re.compile(r"'raft(d|ctl)\.")
 _VERSION = re.compile(r"[0-9]{1,2}\.[0-9]{1,3}")
-
-RENDER_STALL_TIMEOUT_MS = 5 * 60 * 1000
-"""A renderer that uses no CPU for this long is considered hung, and its attempt is stopped."""
 
 
 def _check_noop(args: Sequence[str]) -> None:
@@ -142,7 +139,6 @@ def shell(ctx: TaskContext, args: Args) -> None:
 @task(
     "render-tile",
     check=frame.check,
-    stall_timeout_ms=RENDER_STALL_TIMEOUT_MS,
     env=False,
     package=render.PACKAGE,
     install=render.INSTALL,
@@ -227,7 +223,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         begin_call(set_up)
         function, positional, keywords = load(ctx.payload)
         return call_warnings.add_to(dump_result(function(*positional, **keywords)))
-    except (NotStarted, TaskCancelled, LimitExceeded):
+    except (NotStarted, TaskCancelled):
         raise
     except BaseException as error:  # including SystemExit: the submitter is waiting for a result
         if os.getpid() != pid:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftd.tasks.files import TaskFiles
 
 __all__ = [
-    "BlobUnavailable", "Blobs", "LimitExceeded", "Link", "NotStarted", "TaskCancelled", "TaskContext", "TaskFailed",
+    "BlobUnavailable", "Blobs", "Link", "NotStarted", "TaskCancelled", "TaskContext", "TaskFailed",
     "current_context", "set_current_context",
 ]  # fmt: skip
 
@@ -28,14 +28,6 @@ class TaskCancelled(BaseException):
 
     It derives from ``BaseException`` so that ``except Exception`` does not swallow it. A task may catch it to clean up,
     but is killed when the grace period (5 seconds by default) expires.
-    """
-
-
-class LimitExceeded(BaseException):
-    """Raised in the task's main thread when its attempt exceeds the node's CPU limit.
-
-    Like ``TaskCancelled``, it derives from ``BaseException``. A task that catches it has one to two seconds of CPU time
-    to clean up.
     """
 
 

@@ -39,8 +39,6 @@ class TaskKind:
             the result.
         env: whether the submitter may set environment variables. A kind whose libraries load code from a path in the
             environment must either disable this or be ``opt_in``.
-        stall_timeout_ms: fail an attempt whose processes use no CPU for this long. 0 disables the check, for kinds that
-            may legitimately block.
         package: an optional dependency. Only nodes that have it installed offer the kind.
         install: the installation hint for that package. Defaults to ``pip install PACKAGE``.
     """
@@ -53,7 +51,6 @@ class TaskKind:
     opt_in: bool = False
     workdir: bool = True
     program: Callable[[Args], Sequence[str]] | None = None
-    stall_timeout_ms: int = 0
     env: bool = True
     package: str = ""
     install: str = ""
@@ -99,7 +96,6 @@ def task(
     opt_in: bool = False,
     workdir: bool = True,
     program: Callable[[Args], Sequence[str]] | None = None,
-    stall_timeout_ms: int = 0,
     env: bool = True,
     package: str = "",
     install: str = "",
@@ -126,7 +122,6 @@ def task(
             opt_in,
             workdir,
             program,
-            stall_timeout_ms,
             env,
             package,
             install,

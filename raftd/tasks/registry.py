@@ -50,10 +50,6 @@ class Registry:
             )
         )
 
-    def stall_timeouts_ms(self) -> dict[str, int]:
-        """Return the stall timeout of each kind that has one."""
-        return {name: kind.stall_timeout_ms for name, kind in self.kinds.items() if kind.stall_timeout_ms}
-
     def check_allowed(self, allow: Iterable[str]) -> None:
         """Validate a node's ``--allow`` list.
 

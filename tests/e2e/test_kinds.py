@@ -16,16 +16,12 @@ from raftctl import Client, Submission
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.context import current_context
 from tests.raftd.tasks.example import install
-from tests.support.process_cluster import ProcessCluster, new_home, shell
+from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.waiting import wait_until
 
 SETTINGS = """
 slot_nice = 0
-task_cpu_ms = 1500
 task_memory_bytes = 600_000_000
-task_file_bytes = 1_000_000
-task_output_bytes = 2_000_000
-task_processes = 10
 """
 
 
@@ -81,19 +77,3 @@ def test_a_function_runs_only_on_nodes_that_allow_it(
     assert cloudpickle.loads(fetch_result(three, task, tmp_path / "value"))[0] == 42
     assert "multiplies" in three.run("task", "logs", task).stderr
     wait_until(lambda: three.task(wrong)["state"] == "failed", 60, "what is no function has failed")
-
-
-@pytest.mark.parametrize(
-    ("body", "setting"),
-    [
-        ("while :; do :; done", "task_cpu_ms"),
-        ("yes", "task_output_bytes"),
-        ("for n in 1 2 3 4 5 6 7 8 9 10 11; do sleep 100 & done; wait", "task_processes"),
-        ("exec head -c 2000000 /dev/zero > large", "task_file_bytes"),
-    ],
-)
-def test_an_attempt_over_a_limit_is_stopped(three: ProcessCluster, body: str, setting: str) -> None:
-    three.run("submit", "--wait", "--timeout", "80s", *shell(body), code=5)
-    [newest, *_] = sorted(three.tasks(), key=lambda task: -int(task["task_id"][1:]))
-    [attempt] = three.task(newest["task_id"])["attempts"]
-    assert (attempt["outcome"], setting in attempt["reason"]) == ("failed", True), attempt

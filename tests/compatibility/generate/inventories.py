@@ -30,7 +30,7 @@ STRUCTS = r"""
     discovery.defaults:TaskDefaults backup.archive:(About|BackupReport|_VersionInfo) backup.recover:Recovery
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
     codec.entries:(_BatchHeader|_Changes|_Genesis) leader.decommission:DecommissionProgress output.replicas:Piece
-    rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile slot.resource_limits:ResourceLimits
+    rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
     storage.wal:LogEnd tasks.surroundings:(MainProgram|Setup|Surroundings|_VersionHeader)
 """
 ENUMS = r"""

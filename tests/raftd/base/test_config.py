@@ -64,8 +64,7 @@ def test_a_setting_can_be_a_flag_a_variable_or_in_the_file(tmp_path: Path) -> No
         "stop_grace_ms": "0", "output_limit_bytes": "1024", "log_file": "/l", "log_file_bytes": "4096",
         "log_level": "error", "name": "n1", "snapshot_entries": "7", "snapshot_log_bytes": "4096",
         "kept_entries": "0", "comparison_s": "9", "trace": "/t.jsonl",
-        "task_cpu_ms": "1", "task_memory_bytes": "2", "task_file_bytes": "3", "task_output_bytes": "4",
-        "task_processes": "5",
+        "task_memory_bytes": "2",
         "certificate_s": "60", "unread_output_bytes": "2048", "vote_delay_ms": "100",
         "peers": "n2=c@127.0.0.1:5,n3=d@127.0.0.1:6", "log_format": "json", "metrics": "127.0.0.1:7",
         "one_machine": "true",
@@ -89,9 +88,7 @@ def test_a_peer_consists_of_name_store_and_address() -> None:
 def test_a_limit_that_the_system_does_not_support_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     load({"data_dir": "/d", "task_memory_bytes": 1}, {}, None)
     monkeypatch.setattr("sys.platform", "darwin")
-    load({"data_dir": "/d", "task_file_bytes": 1, "task_output_bytes": 1}, {}, None)
-    for key in ("task_cpu_ms", "task_memory_bytes", "task_processes"):
-        assert "requires Linux" in config_error({key: 1})
+    assert "requires Linux" in config_error({"task_memory_bytes": 1})
 
 
 def test_the_error_for_a_number_names_the_limits_and_the_source(tmp_path: Path) -> None:

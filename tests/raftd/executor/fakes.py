@@ -11,8 +11,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from msgspec import structs
-
 from raftd.base.config import SETTINGS, NodeConfig
 from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
@@ -33,7 +31,6 @@ from raftd.scheduler.state.attach import (
     Welcome,
 )
 from raftd.scheduler.state.model import BlobRef, FencingToken, StopReason
-from raftd.slot.resource_limits import NO_LIMITS, ResourceLimits
 from tests.support.waiting import eventually
 
 WAIT_S = 30.0
@@ -328,9 +325,7 @@ KINDS = ("noop", "sleep", "shell", "render-tile")
 class Rig(AbstractAsyncContextManager["Rig"]):
     """An executor with real processes and a fake leader. Leaving the `async with` block terminates the processes."""
 
-    def __init__(
-        self, directory: Path, *, lease_ms: int = 20_000, limits: ResourceLimits = NO_LIMITS, **settings: Any
-    ) -> None:
+    def __init__(self, directory: Path, *, lease_ms: int = 20_000, **settings: Any) -> None:
         """``settings`` are fields of ``NodeConfig`` or of ``ExecutorConfig``."""
         self.leader = FakeLeader(lease_ms=lease_ms)
         self.leaders = FakeLeaderWatcher((self.leader.name, "nowhere:1"))
@@ -340,7 +335,6 @@ class Rig(AbstractAsyncContextManager["Rig"]):
         self.fatal: list[BaseException] = []
         settings = {"slots": 1, "slot_nice": 0, **settings}
         node_settings = {key: settings.pop(key) for key in SETTINGS if key in settings}
-        node_settings |= {f"task_{key}": value for key, value in structs.asdict(limits).items()}
         values: dict[str, Any] = {
             "node": NodeConfig(directory, **node_settings),
             "store_id": int.from_bytes(hashlib.sha256(str(directory).encode()).digest()[:8], "big"),

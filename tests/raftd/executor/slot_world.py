@@ -286,11 +286,6 @@ class SlotWorld:
         self.core.shut_down(reason, limit_ms)
         self.check()
 
-    def fail(self, counter: int, reason: str) -> None:
-        """Fail an attempt for violating one of the node's rules."""
-        self.core.fail(self.core._attempts[token(counter)], reason)
-        self.check()
-
     def signal(self, counter: int, number: int) -> None:
         """Signal an attempt's program."""
         self.core.signal(token(counter), number)

@@ -320,7 +320,7 @@ def test_a_timeout_begins_again_if_the_attempt_was_taken_back() -> None:
     assert world.calls == [], "attempt 1 has just begun"
 
 
-@pytest.mark.parametrize("cause", ["timeout", "cancel", "drain", "limit"])
+@pytest.mark.parametrize("cause", ["timeout", "cancel", "drain"])
 def test_signalled_slot_gets_no_attempt_until_it_acknowledges(cause: str) -> None:
     world = SlotWorld()
     world.assign(1, 2, run_timeout_ms=500)
@@ -328,8 +328,6 @@ def test_signalled_slot_gets_no_attempt_until_it_acknowledges(cause: str) -> Non
     world.end()
     if cause == "timeout":
         world.wait(500)
-    elif cause == "limit":
-        world.fail(1, "too much output")
     else:
         world.stop(1, StopReason.CANCELLED if cause == "cancel" else StopReason.DRAINED)
     world.read()
@@ -355,27 +353,6 @@ def test_slot_is_killed_only_if_its_latest_acknowledgement_is_overdue() -> None:
     assert world.calls == ["stop 1", "stop 2"]
     world.wait(1)
     assert world.calls[2:] == ["kill slot 0"]
-
-
-def test_exceeded_limit_does_not_signal_a_started_successor() -> None:
-    world = SlotWorld()
-    world.assign(1, 2, 3)
-    world.run_one()
-    world.begin()
-    world.advance()
-    world.fail(2, "too much output")
-    world.run()
-    assert (world.calls, world.outcomes()) == ([], {1: SUCCEEDED, 2: FAILED, 3: SUCCEEDED})
-
-
-def test_an_attempt_that_breaks_a_rule_of_the_node_fails_however_it_ends() -> None:
-    world = SlotWorld()
-    world.assign(1)
-    world.begin()
-    world.fail(1, "too much output")
-    world.end()
-    world.read()
-    assert (world.ended[1].outcome, world.ended[1].reason) == (FAILED, "too much output")
 
 
 def test_a_node_that_shuts_down_returns_all_attempts_and_accepts_no_more() -> None:
@@ -560,10 +537,10 @@ def test_results_that_nobody_needs_are_removed() -> None:
     world.assign(2, slot=1)
     world.begin(0)
     world.begin(1)
-    world.fail(1, "too much output")
+    world.stop(1, StopReason.CANCELLED)
     world.discard(2)
     for slot in (0, 1):
-        world.end(slot, result="file", path=b"result-%d" % slot)
+        world.end(slot, result="file", path=b"result-%d" % slot, sigterm=slot == 0)
         world.read(slot)
     assert world.calls == ["stop 1", "kill slot 1", "remove result-0", "remove result-1"]
 

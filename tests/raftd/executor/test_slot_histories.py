@@ -50,7 +50,6 @@ class RandomSlots(SlotWorld):
             *8 * [lambda: self.proceed(random.randrange(SLOTS))],
             *3 * [self.read_some],
             *2 * [self.stop_some],
-            self.break_rule,
             self.begin_or_end_wait,
             lambda: self.end_process(random.randrange(SLOTS)),
             self.crash_some,
@@ -168,12 +167,6 @@ class RandomSlots(SlotWorld):
             self._add_reason(running.task_id, outcome)
 
     # --- the node ---------------------------------------------------------------------------------------------------
-
-    def break_rule(self) -> None:
-        current = self.core.current(self.random.randrange(OWN_SLOTS))
-        if current is not None and current.assignment.task_id in self.begun:
-            self.possible[current.assignment.task_id].add(AttemptOutcome.FAILED)
-            self.fail(current.assignment.task_id, "too much output")
 
     def begin_or_end_wait(self) -> None:
         if self._waits and self.random.random() < 0.5:

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.interpreter import MAX_CHILDREN
-from raftd.slot.resource_limits import ResourceLimits
 from raftd.slot.syscalls import process_table
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
@@ -80,14 +79,8 @@ async def test_nothing_is_left_when_a_call_is_reported_that_may_run_again(
         assert left == [set()]
 
 
-async def test_nothing_stays_if_a_call_may_run_again_because_of_its_output(tmp_path: Path) -> None:
-    async with rig(tmp_path, task_output_bytes=10) as one:
-        assert alive(await result(one, call(1, leak_thread_and_daemon)))
-        assert not alive(await result(one, replace(call(2, leak_thread_and_daemon), is_last=False)))
-
-
 async def test_threads_and_children_do_not_stay_on_a_node_with_limits(tmp_path: Path) -> None:
-    async with rig(tmp_path, limits=ResourceLimits(cpu_ms=60_000)) as one:
+    async with rig(tmp_path, task_memory_bytes=1 << 30) as one:
         pid = await result(one, call(1, os.getpid))
         pids = await result(one, call(2, leak_thread_and_daemon))
         assert pid in pids

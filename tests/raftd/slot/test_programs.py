@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.file_names import SHELL_VARIABLE
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.resource_limits import ResourceLimits
 from raftd.slot.syscalls import process_table
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import Surroundings
@@ -46,7 +45,7 @@ async def test_output_and_files_are_collected_when_all_processes_have_ended(tmp_
 
 
 async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_short(tmp_path: Path) -> None:
-    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS, limits=ResourceLimits(processes=5)) as rig:
+    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS, task_memory_bytes=50 << 20) as rig:
 
         async def outcome_after(counter: int, cut: Callable[[], object]) -> AttemptOutcome:
             rig.leader.start(orphaning_program(counter, "exec sh -c 'echo $$; exec sleep 600'"))
@@ -64,8 +63,8 @@ async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_
         assert outcome is AttemptOutcome.TIMED_OUT
         outcome = await outcome_after(3, lambda: rig.executor.slots.signal(token(3), signal.SIGINT))
         assert outcome is AttemptOutcome.FAILED
-        end = await rig.run(orphaning_program(4, "for n in 1 2 3 4 5 6; do sleep 600 & done"))
-        assert (end.outcome, "task_processes" in end.reason) == (AttemptOutcome.FAILED, True)
+        end = await rig.run(orphaning_program(4, "(head -c 100000000 /dev/zero; sleep 600) | tail -n 1"))
+        assert (end.outcome, "task_memory_bytes" in end.reason) == (AttemptOutcome.FAILED, True)
 
 
 async def test_an_interrupted_program_does_not_wait_for_processes_that_ignore_it(tmp_path: Path) -> None:

@@ -11,7 +11,6 @@ from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.file_names import STDIN
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
-from raftd.slot.resource_limits import ResourceLimits
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError
 from raftd.tasks.context import current_context
@@ -169,13 +168,7 @@ async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
         _kept = b"x" * (210 * 1024 * 1024)
         signal.pause()
 
-    def burn() -> None:
-        while True:
-            sum(range(1000))
-
-    async with rig(tmp_path, limits=ResourceLimits(memory_bytes=200 * 1024 * 1024, cpu_ms=500)) as one:
+    async with rig(tmp_path, task_memory_bytes=200 * 1024 * 1024) as one:
         end = await one.run(call(1, grow))
         assert "bytes of memory (task_memory_bytes)" in end.reason
-        end = await one.run(call(2, burn))
-        assert end.reason.startswith("exceeded this node's limit of 500 ms of CPU time (task_cpu_ms)")
         assert (await one.run(call(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED

@@ -29,10 +29,6 @@ def test_render_tile_refuses_environment_variables() -> None:
         REGISTRY.check("render-tile", ("1",), {"DRJIT_LIBLLVM_PATH": "x"})
 
 
-def test_only_render_tile_has_a_stall_timeout() -> None:
-    assert REGISTRY.stall_timeouts_ms() == {"render-tile": 5 * 60 * 1000}
-
-
 @pytest.mark.parametrize(
     ("kind", "args"),
     [

@@ -6,7 +6,6 @@ import signal
 import sys
 import threading
 import time
-from contextlib import suppress
 from pathlib import Path
 
 from raftd.tasks.context import TaskCancelled, TaskContext, TaskFailed, current_context
@@ -106,44 +105,24 @@ def who(ctx: TaskContext, args: Args) -> str:
     )
 
 
-def exhaust_resource(args: Args) -> None:
-    """Overuse the resource named by the first argument, such as memory."""
+def allocate(args: Args) -> None:
+    """Allocate memory briefly (``memory``) or forever (``held``)."""
     what, amount = args[0], int(args[1])
-    if what == "cpu":
-        while True:
-            sum(range(1000))
-    elif what == "deaf":  # swallows every exception, including cancellation
-        while True:
-            with suppress(BaseException):
-                while True:
-                    sum(range(1000))
-    elif what == "memory":
+    if what == "memory":
         kept = bytearray(amount)
         print(len(kept))
     elif what == "held":
         kept = bytearray(b"x") * amount
         select.select([], [], [])
-    elif what == "file":
-        with open("large", "wb") as file:
-            file.write(b"x" * amount)
-    elif what == "output":
-        written = 0
-        while written < amount:
-            written += os.write(1, b"x" * 1000)
-    elif what == "abort":
-        os.abort()
 
 
 @task("test-greedy")
-def greedy_here(ctx: TaskContext, args: Args) -> bytes | None:
-    """Call `exhaust_resource` in the slot process, and optionally return or store a large result."""
-    exhaust_resource(args)
-    if args[0] == "result":
-        return b"x" * int(args[1])
-    return ctx.blobs.put(b"x" * int(args[1])).encode() if args[0] == "put" else None
+def greedy_here(ctx: TaskContext, args: Args) -> None:
+    """Call `allocate` in a shared interpreter."""
+    allocate(args)
 
 
 @task("test-greedy-isolated", isolated=True)
 def greedy_isolated(ctx: TaskContext, args: Args) -> None:
-    """Call `exhaust_resource` in a separate process."""
-    exhaust_resource(args)
+    """Call `allocate` in a separate process."""
+    allocate(args)
