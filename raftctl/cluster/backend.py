@@ -58,7 +58,7 @@ class Backend(Protocol):
         """
 
     async def launch(
-        self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
+        self, record: ClusterRecord, nodes: Sequence[NodeRecord]
     ) -> Mapping[str, LaunchStatus | StartFailed]:
         """Spawn each stopped node at most once. Poll this method to detect failed starts.
 
@@ -102,7 +102,7 @@ class LocalBackend:
         return ()
 
     async def launch(
-        self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
+        self, record: ClusterRecord, nodes: Sequence[NodeRecord]
     ) -> Mapping[str, LaunchStatus | StartFailed]:
         """Spawn the nodes that are down, throttling workers to `MAX_STARTING_WORKERS`."""
         if not self._labels:
@@ -119,13 +119,13 @@ class LocalBackend:
                 elif node.worker and len(self._starting) >= MAX_STARTING_WORKERS:
                     results[node.name] = LaunchStatus.WAITING
                 else:
-                    self._spawn(record, node, moved)
+                    self._spawn(record, node)
                     results[node.name] = LaunchStatus.STARTED
             except StartFailed as failure:
                 results[node.name] = failure
         return results
 
-    def _spawn(self, record: ClusterRecord, node: NodeRecord, moved: bool) -> None:
+    def _spawn(self, record: ClusterRecord, node: NodeRecord) -> None:
         """Spawn a node and write its ``pid.json``. Raises StartFailed."""
         directory, name = self._directory, node.name
         # raftd cannot always detect a lost store. If no peer remembers an earlier start, as in any single-member
@@ -133,7 +133,7 @@ class LocalBackend:
         if record.complete and node in record.members and not directory.has_store(name):
             raise start_errors.lost_store_error(directory, record, name)
         labels = [f"--label={key}={value}" for key, value in self._labels[name].items()]
-        args = ["run", *spawn.build_run_args(directory, record, node), *labels, *["--moved"] * moved]
+        args = ["run", *spawn.build_run_args(directory, record, node), *labels]
         environment = spawn.build_environment(directory.marker(record, name))
         try:
             process = spawn.spawn(

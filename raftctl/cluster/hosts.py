@@ -176,7 +176,7 @@ class SshBackend:
                 sync_directory(path.parent)
 
     async def launch(
-        self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
+        self, record: ClusterRecord, nodes: Sequence[NodeRecord]
     ) -> Mapping[str, LaunchStatus | StartFailed]:
         """Spawn the nodes that are down, and periodically check that those already spawned are alive."""
         directory, refresh_due = self._directory, time.monotonic() >= self._next_refresh_s
@@ -189,7 +189,7 @@ class SshBackend:
                 return
             if name in self._started:
                 raise start_errors.early_exit_error(directory, name, None)
-            await self._spawn(record, record.node(name), moved)
+            await self._spawn(record, record.node(name))
             self._started.add(name)
             results[name] = LaunchStatus.STARTED
 
@@ -198,7 +198,7 @@ class SshBackend:
             self._next_refresh_s = time.monotonic() + REFRESH_INTERVAL_S
         return results | {failure.node: failure for failure in failures}
 
-    async def _spawn(self, record: ClusterRecord, node: NodeRecord, moved: bool) -> None:
+    async def _spawn(self, record: ClusterRecord, node: NodeRecord) -> None:
         directory, name, options = self._directory, node.name, record.options
         if directory.status(name).label == NO_FILES and not node.worker:  # see LocalBackend._spawn
             problem = f"{name} cannot be started: its data directory on {node.ssh} is missing or empty"
@@ -207,7 +207,7 @@ class SshBackend:
         make_directories(directory.node(name), 0o700)
         # Record the host before spawning: from then on, only the host knows whether the node is running.
         write_json(directory.host_file(name), HostFile(node.ssh, f"{record.name}-{record.cluster_id}/{name}"))
-        args = [f"--name={name}", *spawn.build_common_args(options), *["--moved"] * moved]
+        args = [f"--name={name}", *spawn.build_common_args(options)]
         if options.slots or (options.slots == 0 and not node.worker):  # 0 is intended for login nodes
             args.append(f"--slots={options.slots}")
         # Members maintain their own join files; the launcher maintains the workers' file.

@@ -60,14 +60,12 @@ class Launcher:
         timeout_s: the timeout for startup and for acquiring the cluster lock.
         progress: receives transient status messages, each of which supersedes the last.
         notify: receives messages that should stay visible.
-        moved: whether nodes accept copied data directories.
     """
 
     directory: ClusterDirectory
     timeout_s: float = TIMEOUT_S
     progress: Callable[[str], None] = _ignore
     notify: Callable[[str], None] = _ignore
-    moved: bool = False
 
     # --- creating -----------------------------------------------------------------------------------------------------
 
@@ -181,7 +179,7 @@ class Launcher:
             if record.complete and not record.uses_ssh:
                 record = await self._reassign_ports(record, names)
             poller = Poller(self.timeout_s, self.progress)
-            startup = Startup(self.directory, record, backend, poller, self.moved)
+            startup = Startup(self.directory, record, backend, poller)
             result = await startup.run(names, stage, resumed, host_failures)
             if record.uses_ssh:  # pick up the newly created data directories
                 await backend.refresh(self._filter_by_state(names, ProcessState.RUNNING))

@@ -99,7 +99,7 @@ class Degraded(NodesFailed):
         count = sum(name not in lost for name in voters)
         self.message = f"no quorum: {count} of {len(voters)} members running; {self.message}"
         self.exit_code = ExitCode.UNAVAILABLE
-        # `node replace` needs a quorum (unlike --moved), so suggest recovery instead.
+        # `node replace` needs a quorum, so suggest recovery instead.
         remedies = {error.remedy for error in failures}
         if Remedy.RECOVER in remedies:
             self.hint = failed_entry_hint(record.name)
@@ -199,16 +199,9 @@ def _resolve_remedy(directory: ClusterDirectory, node: str, remedy: Remedy) -> t
         return f"raftctl node remove {node}", remedy
     absent = directory.unavailable_nodes()
     lost = {name for name, reason in absent.items() if reason == NO_FILES}
-    if remedy is Remedy.MOVE and not lost:  # --moved needs a response from every member
-        return (
-            "raftctl cluster start --moved, if the original files are gone permanently; otherwise raftctl "
-            f"node replace {node}"
-        ), remedy
     record = directory.require()
     if record.node(node).worker:  # `node replace` works only for members
         return f"raftctl node remove {node}, then raftctl node add --worker", Remedy.REMOVE
-    if remedy is Remedy.MOVE:
-        lost |= absent.keys()  # other stopped nodes may be copies too
     return _lost_member_hint(record, node, lost), Remedy.REPLACE
 
 

@@ -63,7 +63,6 @@ class Startup:
     the first failure is raised instead.
 
     Args:
-        moved: whether nodes accept copied data directories.
     """
 
     def __init__(
@@ -72,13 +71,11 @@ class Startup:
         record: ClusterRecord,
         backend: Backend,
         poller: Poller,
-        moved: bool,
     ) -> None:
         self._directory = directory
         self._record = record
         self._backend = backend
         self._poller = poller
-        self._moved = moved
         self._started: set[str] = set()
         self._failures: dict[str, StartFailed] = {}
         self._result = StartResult()
@@ -200,7 +197,7 @@ class Startup:
         """Launch stopped nodes that have not failed, record new failures, and return the deferred nodes."""
         waiting = []
         active = [node for node in nodes if node.name not in self._failures]
-        for name, result in (await self._backend.launch(self._record, active, moved=self._moved)).items():
+        for name, result in (await self._backend.launch(self._record, active)).items():
             if isinstance(result, StartFailed):
                 self._record_failures([result])
             elif result is LaunchStatus.WAITING:

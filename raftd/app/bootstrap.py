@@ -41,10 +41,8 @@ log = logging.getLogger(__name__)
 GENESIS_TERM = 1
 
 
-def open_member(
-    config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner, *, moved: bool
-) -> DataDirectory:
-    """Open a member's data directory. Bootstrap and relocation block until the other members respond."""
+def open_member(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner) -> DataDirectory:
+    """Open a member's data directory. Bootstrap blocks until the other members respond."""
     path, cluster_id = str(config.data_dir), int(join_file.cluster_id, 16)
     if config.name != join_file.name:
         raise ConfigError(
@@ -72,31 +70,19 @@ def open_member(
         segment_bytes=config.segment_bytes,
         kept_entries=config.kept_entries,
         kept_bytes=config.snapshot_log_bytes,
-        moved=moved,
     )
     if (torn := directory.recovered.torn_tail) is not None:
         log.warning("discarded an unacknowledged torn write at the end of the log: %s", torn)
-    if directory.is_unconfirmed:
-        from raftd.app.relocation_check import confirm_copy  # slow to import and rarely needed
-
-        try:
-            runner.run(confirm_copy(config, directory))
-            directory.record_start()
-        except BaseException:
-            directory.close()
-            raise
     return directory
 
 
-async def open_worker(
-    config: NodeConfig, join_file: JoinFile, until_ms: float, *, moved: bool
-) -> WorkerDirectory:
+async def open_worker(config: NodeConfig, join_file: JoinFile, until_ms: float) -> WorkerDirectory:
     """Open a worker's data directory and obtain a certificate if needed, retrying until ``until_ms``."""
     path, cluster_id = str(config.data_dir), int(join_file.cluster_id, 16)
     if not has_store(path):
         store_id = create_worker_dir(config.data_dir, config.name, cluster_id)
         log.info("created data directory %s for worker %s (store %016x)", path, config.name, store_id)
-    directory = WorkerDirectory.open(path, name=config.name, cluster_id=cluster_id, moved=moved)
+    directory = WorkerDirectory.open(path, name=config.name, cluster_id=cluster_id)
     try:
         await retry_until(
             lambda: accept_invitation(path, reread(config.join_file, join_file), wait_ms=0), until_ms

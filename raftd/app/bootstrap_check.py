@@ -73,8 +73,6 @@ async def confirm_first_start(config: NodeConfig, join_file: JoinFile) -> None:
         config,
         load_member(config, identity),
         members,
-        latest=lambda _: Start(),
-        reason="is waiting for all initial members to start",
         check=check,
         on_missing=log_missing,
     )

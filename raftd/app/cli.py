@@ -41,10 +41,6 @@ from raftd.errors import (
 )
 from raftd.security.join_file import read
 
-MOVED_HELP = (
-    "Accept a data directory that was copied while its node was stopped. Never start the original again."
-)
-
 COMMON_SETTINGS = 12
 """The number of leading ``NodeConfig`` fields that ``raftd run --help`` shows."""
 
@@ -121,7 +117,6 @@ def run(
         Path | None, typer.Option(help="Join file from `cluster prepare` or `cluster invite`.")
     ] = None,
     config: Annotated[Path | None, typer.Option(help="TOML settings file.")] = None,
-    moved: Annotated[bool, typer.Option("--moved", help=MOVED_HELP, hidden=True)] = False,
     error_file: Annotated[
         Path | None, typer.Option(help="Write a fatal error to this file as JSON.", hidden=True)
     ] = None,
@@ -148,7 +143,7 @@ def run(
         settings = load(context.obj, os.environ, config, join.node_settings(join_file), join.nodes_dir)
         from raftd.app.process import serve
 
-        code = serve(replace(settings, error_file=error_file), join, moved=moved)
+        code = serve(replace(settings, error_file=error_file), join)
     except Exception as error:
         last_error.write(error_file, error)
         raise

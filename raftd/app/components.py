@@ -207,12 +207,12 @@ class NodeComponents:
             raise DiskFull(error.message, hint="free disk space; the node resumes automatically") from error
 
     async def mark_stopped(self) -> None:
-        """Record a clean shutdown, which marks later copies of the data directory as complete."""
+        """Record the shutdown for copy detection. A failure does not prevent the shutdown."""
         try:
             await asyncio.to_thread(self.directory.mark_stopped)
         except StorageError as error:
             log.warning(
-                "%s; 'raftd run --moved' will reject copies of this data directory as possibly incomplete",
+                "%s; restoring an older copy over this data directory may go undetected",
                 error.message,
             )
 

@@ -65,7 +65,7 @@ SIGNAL_DEBOUNCE_S = 0.1
 """Repeats of a signal within this window are ignored: `timeout` signals its child, and then the whole process group."""
 
 
-def serve(config: NodeConfig, join_file: JoinFile, *, moved: bool = False) -> int:
+def serve(config: NodeConfig, join_file: JoinFile) -> int:
     """Run a node until it is stopped, and return the exit code.
 
     On SIGTERM or SIGINT, tasks are given their grace period, and a leader then transfers leadership. SIGQUIT skips
@@ -73,7 +73,6 @@ def serve(config: NodeConfig, join_file: JoinFile, *, moved: bool = False) -> in
 
     Args:
         join_file: used to create the data directory on first start.
-        moved: whether to accept a copied data directory. The original must never be used again.
 
     Raises:
         RaftdError: the node cannot start.
@@ -87,10 +86,10 @@ def serve(config: NodeConfig, join_file: JoinFile, *, moved: bool = False) -> in
     # the next one.
     with asyncio.Runner() as runner:
         if join_file.role == WORKER:
-            main = _serve_worker(config, join_file, moved)
+            main = _serve_worker(config, join_file)
         else:
             runner.run(wait_for_network(config, join_file))
-            main = _serve(config, open_member(config, join_file, runner, moved=moved))
+            main = _serve(config, open_member(config, join_file, runner))
         try:
             runner.run(main)
         except RaftdError as error:
@@ -99,7 +98,7 @@ def serve(config: NodeConfig, join_file: JoinFile, *, moved: bool = False) -> in
     return 0
 
 
-async def _serve_worker(base: NodeConfig, join_file: JoinFile, moved: bool) -> None:
+async def _serve_worker(base: NodeConfig, join_file: JoinFile) -> None:
     """Run a worker, retrying if it loses the race for its ports or its name to another worker."""
     signals = _Signals()  # install the handlers before there is a directory to clean up
     name, ends_ms = base.name, worker_defaults.deadline_ms(base)
@@ -109,7 +108,7 @@ async def _serve_worker(base: NodeConfig, join_file: JoinFile, moved: bool) -> N
         return
     for retries in reversed(range(WORKER_START_ATTEMPTS)):
         with worker_defaults.apply_defaults(replace(network.result(), name=name, ends_ms=ends_ms)) as config:
-            directory = asyncio.ensure_future(open_worker(config, join_file, until_ms, moved=moved))
+            directory = asyncio.ensure_future(open_worker(config, join_file, until_ms))
             if await _wait_or_cancel(directory, signals.first):
                 return
             try:

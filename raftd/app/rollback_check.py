@@ -10,7 +10,7 @@ members that wait for each other do not deadlock.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 
 from raftd.app.credentials import reload_join_file
@@ -37,20 +37,14 @@ async def poll_members(
     local: LocalNode,
     members: Sequence[RemoteNode],
     *,
-    removed_stores: Iterable[int] = (),
-    latest: Callable[[int], Start],
-    reason: str,
     check: Callable[[RemoteNode, Start, Sequence[RemoteNode]], None],
     on_missing: Callable[[Mapping[str, str]], None],
 ) -> None:
     """Poll the members until all of them have responded.
 
     Args:
-        members: the known members, including this node. Any others that they report are polled too.
-        removed_stores: stores to skip. Those that a response reports as removed are skipped as well, because a node
-            that was down during a removal still lists the removed member.
-        latest: returns a store's latest known start, to serve the same query for peers.
-        reason: why this node is waiting, for the error that all other RPCs return.
+        members: the known members, including this node. Any others that they report are polled too, and those
+            that they report as removed are skipped.
         check: called with each responding member, the latest start it has seen, and its member list. Raises if this
             node must not start.
         on_missing: called after each round with an error message per unresponsive member, keyed by name.
@@ -62,19 +56,19 @@ async def poll_members(
     peers = {peer.store_id: peer for peer in members}
     addresses = {store: addr for _, store, addr in (parse_member("peers", peer) for peer in config.peers)}
     addresses[local.store_id] = config.address
-    removed = set(removed_stores)
+    removed: set[int] = set()
     confirmed: set[int] = set()
 
     def not_ready() -> WaitsForMembers:
         missing = ", ".join(peer.name for store, peer in peers.items() if store not in confirmed | removed)
         return WaitsForMembers(
-            f"{local.name} {reason}; missing: {missing or 'none'}",
+            f"{local.name} is waiting for all initial members to start; missing: {missing or 'none'}",
             hint=f"start {missing or 'them'}, and check that the members can reach each other's ports",
         )
 
     faults = FaultTable(local.name, config.cuts_file)
     server = StartupServer(
-        config.listen, local, faults, latest, lambda: tuple(peers.values()), removed, not_ready
+        config.listen, local, faults, lambda _: Start(), lambda: tuple(peers.values()), removed, not_ready
     )
     client = PeerClient(local, faults)
     delay_s = _INITIAL_DELAY_S

@@ -186,7 +186,7 @@ def _recover(
             raise StorageError("cannot recover: the start of the log is corrupt or missing")
         commit = max(merged.base.index, *(store.log.commit_index for store in stores))
         committed = replayed if commit >= state.applied_index else _replay(fs, stores, merged, commit)[0]
-        unusable = _find_unusable(stores, committed)
+        unusable = _find_unusable(stores)
         if not force and failure is None:
             _check_majority(stores, unusable, committed.configuration)
         if not accept_loss:
@@ -271,17 +271,13 @@ def _find_divergent(
     return counts
 
 
-def _find_unusable(stores: Sequence[SalvagedStore], committed: InitialState) -> dict[str, str]:
+def _find_unusable(stores: Sequence[SalvagedStore]) -> dict[str, str]:
     """Compute ``Recovery.unusable``."""
     reasons = {store.identity.name: store.start_error for store in stores if store.start_error}
     for store, peer in permutations(stores, 2):
         store_id = store.identity.store_id
         if store.starts and peer.starts and store.starts.predates(peer.starts.latest(store_id)):
             reasons[store.identity.name] = f"stale copy: {peer.identity.name} has seen another start"
-    usable = {store.identity.store_id for store in stores if store.identity.name not in reasons}
-    if absent := ", ".join(member.name for member in committed.members if member.store_id not in usable):
-        reason = f"it is a copy, and --moved requires all members, including {absent}"
-        reasons = {store.identity.name: reason for store in stores if store.is_moved} | reasons
     return reasons
 
 

@@ -11,7 +11,7 @@ from raftd.errors import StorageError
 from raftd.raft.types import Snapshot
 from raftd.storage.directory import LOG_DIRECTORY, LOG_END_FILE, SNAPSHOT_DIRECTORY, must_install
 from raftd.storage.errors import Condemned, StateDiverged
-from raftd.storage.identity import Identity, check_condemned, is_copy, read_incarnation
+from raftd.storage.identity import Identity, check_condemned, check_not_copied, read_incarnation
 from raftd.storage.snapshot_files import SUFFIX, open_snapshot
 from raftd.storage.start_history import StartHistory
 
@@ -25,7 +25,6 @@ class SalvagedStore:
         start_error: why a node cannot start from this directory; empty if it can.
         has_diverged: whether the node exited because its state diverged. If so, its snapshots are suspect, but its log
             is as reliable as any other.
-        is_moved: whether the directory is a copy that requires ``--moved``.
         starts: the start history; None if it is unusable.
     """
 
@@ -35,7 +34,6 @@ class SalvagedStore:
     snapshots: dict[EntryId, str]
     start_error: str
     has_diverged: bool
-    is_moved: bool
     starts: StartHistory | None
 
 
@@ -62,15 +60,15 @@ def salvage_store(fs: FileSystem, path: str, identity: Identity) -> SalvagedStor
         mark_path=f"{path}/{LOG_END_FILE}",
     )
     reason = reason or log.corruption
-    has_diverged, is_moved, starts = False, False, None
+    has_diverged, starts = False, None
     try:
         check_condemned(fs, path)
         saved = read_incarnation(fs, path, identity.store_id)
         starts = StartHistory(fs, path, saved.number)
-        is_moved = is_copy(fs, path, identity, saved, moved=True)
+        check_not_copied(fs, path, identity, saved)
         if log.intact is not None:
             must_install(path, log.intact, newest, received=received)
     except (StorageError, OSError) as error:
         reason = reason or (error.message if isinstance(error, StorageError) else str(error))
         has_diverged = isinstance(error, Condemned) and error.reason_code == StateDiverged.code
-    return SalvagedStore(path, identity, log, snapshots, reason, has_diverged, is_moved, starts)
+    return SalvagedStore(path, identity, log, snapshots, reason, has_diverged, starts)

@@ -89,7 +89,6 @@ class Remedy(StrEnum):
 
     NONE = "none"  # nothing beyond the error's own hint
     REPLACE = "replace"  # the data directory must never be used again
-    MOVE = "move"  # the data directory is a copy that --moved may accept; otherwise like REPLACE
     REMOVE = "remove"  # the cluster has removed the node
     RECOVER = "recover"  # unappliable entry: recover the cluster, or replace the node if a quorum remains
 

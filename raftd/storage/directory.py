@@ -56,7 +56,7 @@ from raftd.storage.identity import (
     Incarnation,
     check_condemned,
     check_identity,
-    is_copy,
+    check_not_copied,
     read_file,
     read_identity,
     read_incarnation,
@@ -185,22 +185,22 @@ class OpenDirectory:
             with storage_errors(f"writing the incarnation in {self.path}"):
                 if self._closed:
                     raise OSError(errno.EBADF, "the directory is closed; another process may use it")
-                self._write_incarnation(self.incarnation + 1, stopped=False)
+                self._write_incarnation(self.incarnation + 1)
             self.incarnation += 1
             return self.incarnation
 
     def mark_stopped(self) -> None:
-        """Record a clean shutdown, after which the directory can safely be copied.
+        """Replace the incarnation file, so that restoring a copy made while the node ran is detected.
 
         Close the log first. Raises ``StorageFailed``.
         """
         with self._write_lock:
             if self._ban_reason is None:
                 with storage_errors(f"marking {self.path} as stopped"):
-                    self._write_incarnation(self.incarnation, stopped=True)
+                    self._write_incarnation(self.incarnation)
 
-    def _write_incarnation(self, number: int, *, stopped: bool) -> None:
-        incarnation = Incarnation(number, read_inodes(self._fs, self.path), stopped)
+    def _write_incarnation(self, number: int) -> None:
+        incarnation = Incarnation(number, read_inodes(self._fs, self.path))
         write_incarnation(self._fs, self.path, self.identity.store_id, incarnation)
 
     def condemn(self, reason: str, code: str = "") -> None:
@@ -237,8 +237,6 @@ class DataDirectory(OpenDirectory):
         log: the WAL, for the storage thread.
         snapshots: the snapshot store, whose newest snapshot covers all compacted entries.
         starts: every start of this store, and the latest start of each peer.
-        is_unconfirmed: whether this is a copy that the other members have yet to confirm as up to date. If so,
-            ``incarnation`` is still that of the original's last start.
     """
 
     def __init__(
@@ -257,7 +255,6 @@ class DataDirectory(OpenDirectory):
         self.log = log
         self.snapshots = snapshots
         self.starts = StartHistory(fs, path, incarnation)
-        self.is_unconfirmed = False
 
     @classmethod
     def open(
@@ -271,7 +268,6 @@ class DataDirectory(OpenDirectory):
         segment_bytes: int = DEFAULT_SEGMENT_BYTES,
         kept_entries: int | None = None,
         kept_bytes: int = sys.maxsize,
-        moved: bool = False,
     ) -> DataDirectory:
         """Lock the directory, replay its log and increment its incarnation.
 
@@ -281,9 +277,6 @@ class DataDirectory(OpenDirectory):
             segment_bytes: the size of new segments.
             kept_entries: how many entries covered by the snapshot to retain; None disables compaction at startup.
             kept_bytes: the maximum total size of those entries.
-            moved: accept a copy made after a clean shutdown. The original must never be used again. The caller must
-                confirm with the other members that the original has not been started since, then call ``record_start``
-                (see ``is_unconfirmed``).
 
         Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``, ``CopiedDirectory``,
         ``UnknownFormat``, ``CorruptStore``, ``LostEntries``, ``StorageFailed``.
@@ -296,7 +289,7 @@ class DataDirectory(OpenDirectory):
             if fs.exists(f"{path}/{INITIALISING_FILE}"):
                 fs.unlink(f"{path}/{INITIALISING_FILE}")
             saved = read_incarnation(fs, path, identity.store_id)
-            is_moved = is_copy(fs, path, identity, saved, moved=moved)
+            check_not_copied(fs, path, identity, saved)
             # Verify the newest snapshot first, because opening the log may delete entries that it covers.
             snapshots = open_snapshots(fs, f"{path}/{SNAPSHOT_DIRECTORY}", identity.cluster_id)
             log, recovered = open_log(
@@ -314,23 +307,12 @@ class DataDirectory(OpenDirectory):
                 if kept_entries is not None:
                     directory._compact(kept_entries, kept_bytes)
                 log.allocate_mark()
-                if is_moved:
-                    # Record no start, so that the copy remains unconfirmed if this process exits now.
-                    directory.is_unconfirmed = True
-                else:
-                    directory.record_start()
+                # The start must be durable before the node votes or acknowledges anything.
+                directory.starts.record_start(directory.start)
+                # This also fsyncs the directory, which persists any entries that an earlier process left unsynced.
+                directory.next_incarnation()
                 cleanup.pop_all()
         return directory
-
-    def record_start(self) -> None:
-        """Durably record a new start. The node must not vote or acknowledge anything until then.
-
-        ``open`` calls this unless the directory is a copy (``is_unconfirmed``). Raises ``StorageFailed``.
-        """
-        self.starts.record_start(self.start)
-        # This also fsyncs the directory, which persists any directory entries that an earlier process left unsynced.
-        self.next_incarnation()
-        self.is_unconfirmed = False
 
     def _compact(self, kept_entries: int, kept_bytes: int) -> None:
         """Compact at startup, in case the previous process exited because its log filled the disk."""
@@ -489,9 +471,7 @@ class WorkerDirectory(OpenDirectory):
     """A worker's open data directory. Use ``open`` to create one."""
 
     @classmethod
-    def open(
-        cls, path: str, *, name: str | None = None, cluster_id: int | None = None, moved: bool = False
-    ) -> WorkerDirectory:
+    def open(cls, path: str, *, name: str | None = None, cluster_id: int | None = None) -> WorkerDirectory:
         """Lock the directory and increment its incarnation. See ``DataDirectory.open`` for the arguments.
 
         Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``, ``CopiedDirectory``,
@@ -502,7 +482,7 @@ class WorkerDirectory(OpenDirectory):
             check_identity(identity, path, name=name, cluster_id=cluster_id, worker=True)
             check_condemned(fs, path)
             saved = read_incarnation(fs, path, identity.store_id)
-            is_copy(fs, path, identity, saved, moved=moved)
+            check_not_copied(fs, path, identity, saved)
             directory = cls(fs, path, lock, identity, saved.number)
             directory.next_incarnation()
         return directory

@@ -12,7 +12,6 @@ use.
     ├── NoFileLocks             its file system does not support locks
     ├── Condemned               the store is permanently banned, for example because two copies of it have run
     ├── CopiedDirectory         the directory is a copy of the one in which the store last ran
-    ├── UnconfirmedCopy         the other members have not confirmed that such a copy is up to date
     ├── LostStore               the directory is empty, although this node has run before
     ├── CorruptStore            a file is corrupt
     ├── LostEntries             the log's tail is missing (in ``raftd.raft.types``: the Raft core detects it too)
@@ -30,8 +29,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raftd.errors import REPLACE_STORE, Remedy, StorageError
-
-MOVED_HINT = "start it with --moved"
 
 
 class NotInitialised(StorageError):
@@ -111,21 +108,18 @@ class CopiedDirectory(StorageError):
     """
 
     code = "copied_directory"
+    remedy = Remedy.REPLACE
 
-    def __init__(self, path: str, store: str, *, stopped: bool) -> None:
-        self.remedy = Remedy.MOVE if stopped else Remedy.REPLACE
-        if stopped:
-            super().__init__(
-                f"{path} is a copy of the data directory of {store}",
-                hint="use the original directory. If it is lost and the node has not run since the copy: "
-                f"{MOVED_HINT}. Otherwise: raftctl node replace NODE",
-            )
-        else:
-            super().__init__(
-                f"{path} is a copy of the data directory of {store}, made without a clean shutdown: votes "
-                "may be missing",
-                hint="use the original directory or, if it is lost: raftctl node replace NODE",
-            )
+    def __init__(self, path: str, name: str, store_id: int, *, is_worker: bool = False) -> None:
+        alternative = (
+            "start the worker with an empty one"
+            if is_worker
+            else f"raftctl node replace {name}. Without a quorum: raftd recover --help"
+        )
+        super().__init__(
+            f"{path} is a copy of the data directory of node {name}, store {store_id:016x}",
+            hint=f"use the original directory or, if it is lost: {alternative}",
+        )
 
 
 class LostStore(StorageError):
@@ -139,16 +133,6 @@ class LostStore(StorageError):
             f"{path} has no store of {name}, and creating one is unsafe: {detail}",
             hint=f"set --data-dir, or mount its disk. If the store is lost: raftctl node replace {name}",
         )
-
-
-class UnconfirmedCopy(StorageError):
-    """The data directory is a copy that the other members have not confirmed as up to date."""
-
-    code = "unconfirmed_copy"
-
-    def __init__(self, message: str, hint: str, remedy: Remedy) -> None:
-        super().__init__(message, hint)
-        self.remedy = remedy
 
 
 class CorruptStore(StorageError):

@@ -87,14 +87,12 @@ class Incarnation:
     Attributes:
         number: the current incarnation.
         inodes: the inodes of the data directory and its identity file, to detect copies. None before the first start.
-        stopped: whether the node shut down cleanly, so that a copy of the directory is complete.
         own_inode: the inode of ``incarnation.json`` itself, if recorded. Every write creates a new file, so a mismatch
             reveals an older copy that was restored in place.
     """
 
     number: int
     inodes: tuple[Inode, ...] | None = None
-    stopped: bool = False
     own_inode: Inode | None = None
 
 
@@ -104,7 +102,6 @@ def write_incarnation(fs: FileSystem, directory: str, store_id: int, incarnation
         "store_id": f"{store_id:016x}",
         "incarnation": incarnation.number,
         "inodes": incarnation.inodes,
-        "stopped": incarnation.stopped,
     }
     replace_file(
         fs, directory, INCARNATION_FILE, lambda temp: encode_json({**fields, "own_inode": fs.inode(temp)})
@@ -137,7 +134,7 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
         file_inode = Inode(*map(int, fields["own_inode"])) if "own_inode" in fields else None
     except (TypeError, ValueError) as error:
         raise CorruptStore(path, 0, f"invalid inodes: {error}") from error
-    return Incarnation(incarnation, parsed, fields.get("stopped") is True, file_inode)
+    return Incarnation(incarnation, parsed, file_inode)
 
 
 def read_inodes(fs: FileSystem, directory: str) -> tuple[Inode, ...]:
@@ -149,30 +146,17 @@ def read_inodes(fs: FileSystem, directory: str) -> tuple[Inode, ...]:
     return fs.inode(directory), fs.inode(f"{directory}/{IDENTITY_FILE}")
 
 
-def is_copy(fs: FileSystem, directory: str, identity: Identity, saved: Incarnation, *, moved: bool) -> bool:
-    """Return False for the directory in which the store last ran, and True for an acceptable copy of it.
-
-    Args:
-        saved: the last recorded incarnation.
-        moved: whether the operator declares that this copy replaces the original. It must have been made after a clean
-            shutdown, or it could be missing votes and entries that the cluster relies on.
-
-    Raises:
-        CopiedDirectory: the directory is a copy that must not be used.
-        OSError: the inodes cannot be read.
-    """
+def check_not_copied(fs: FileSystem, directory: str, identity: Identity, saved: Incarnation) -> None:
+    """Check that the store last ran in this directory. Raises ``CopiedDirectory``, ``OSError``."""
     if saved.inodes is None:
-        return False
+        return
     inodes = read_inodes(fs, directory)
     is_restored = saved.own_inode and not _same_inode(
         saved.own_inode, fs.inode(f"{directory}/{INCARNATION_FILE}")
     )
     if len(inodes) == len(saved.inodes) and all(map(_same_inode, inodes, saved.inodes)) and not is_restored:
-        return False
-    if not (moved and saved.stopped):
-        store = f"node {identity.name}, store {identity.store_id:016x}"
-        raise CopiedDirectory(directory, store, stopped=saved.stopped)
-    return True
+        return
+    raise CopiedDirectory(directory, identity.name, identity.store_id, is_worker=identity.worker)
 
 
 def _same_inode(a: Inode, b: Inode) -> bool:

@@ -62,7 +62,7 @@ class StartHistory:
         self._write(OWN_STARTS_FILE, starts=self.own_nonces)
 
     def predates(self, seen: Start) -> bool:
-        """Return whether this directory is older than a start that a peer has seen. Call before ``record_start``."""
+        """Return whether this directory is older than a start that a peer has seen."""
         return seen.incarnation > self._incarnation or seen.nonce not in (0, *self.own_nonces)
 
     def latest(self, store_id: int) -> Start:

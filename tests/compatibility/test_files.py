@@ -24,10 +24,11 @@ from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import TaskState
 from raftd.security import join_file
 from raftd.storage.directory import DataDirectory, WorkerDirectory
-from raftd.storage.errors import Condemned
+from raftd.storage.errors import Condemned, CopiedDirectory
 from raftd.storage.key_files import read_certificate, read_trusted
 from tests.compatibility.generate.cluster_files import write_cluster_files
 from tests.compatibility.releases import Release, release_fixture
+from tests.support.data_directories import adopt_copy
 
 release = release_fixture(write_cluster_files, level=pytest.mark.nightly)
 
@@ -55,7 +56,7 @@ def test_cluster_record_and_join_files(cluster: ClusterDirectory) -> None:
 def test_member_recovers_its_snapshot_and_log(cluster: ClusterDirectory) -> None:
     peer = int(cluster.require().node("n2").store_id, 16)
     with (
-        closing(DataDirectory.open(str(cluster.data("n1")), moved=True)) as directory,
+        closing(DataDirectory.open(adopt_copy(cluster.data("n1")))) as directory,
         closing(directory.log),
     ):
         assert directory.starts.own_nonces
@@ -67,13 +68,18 @@ def test_member_recovers_its_snapshot_and_log(cluster: ClusterDirectory) -> None
 
 
 def test_worker_remembers_the_members(cluster: ClusterDirectory) -> None:
-    with closing(WorkerDirectory.open(str(cluster.data("w1")), moved=True)) as directory:
+    with closing(WorkerDirectory.open(adopt_copy(cluster.data("w1")))) as directory:
         assert {member.name for member in directory.nodes()} == {"n1", "n2"}
+
+
+def test_copied_store_is_detected(cluster: ClusterDirectory) -> None:
+    with pytest.raises(CopiedDirectory):
+        DataDirectory.open(str(cluster.data("n1")))
 
 
 def test_banned_store_stays_banned(cluster: ClusterDirectory) -> None:
     with pytest.raises(Condemned, match="banned by"):
-        DataDirectory.open(str(cluster.data("n2")), moved=True)
+        DataDirectory.open(str(cluster.data("n2")))
 
 
 @pytest.mark.parametrize("size_bytes", [10, 2_000_000], ids=["in a pack", "in a file"])

@@ -45,65 +45,18 @@ def test_the_directory_of_a_removed_node_is_refused(
     assert made.json("node", "add")["node"] == "n3", "the name of a removed node is not used again"
 
 
-def test_a_cluster_that_was_moved_to_another_disk_starts_with_moved(cluster: ClusterFactory) -> None:
-    made = cluster(1)
-    made.run("submit", "noop", "--wait")
-    data = data_dir(made, "n1")
-    early, late = data.with_name("early"), data.with_name("late")
-    shutil.copytree(data, early)
-    made.run("cluster", "stop")
-    shutil.copytree(data, late)
-    shutil.rmtree(data)
-    late.rename(data)
-    refused = made.run("cluster", "start", code=4)
-    assert "is a copy of the data directory of node n1" in refused.stderr
-    assert "cluster start --moved, if the original files are gone" in refused.stderr
-    made.run("cluster", "start", "--moved")
-    assert len(made.tasks()) == 1
-    made.run("cluster", "restart")
-    made.run("cluster", "stop")
-    shutil.rmtree(data)
-    early.rename(data)
-    refused = made.run("node", "start", "n1", "--moved", code=1)
-    assert "without a clean shutdown" in refused.stderr
-    assert "raftctl cluster recover test --into FILE" in refused.stderr, (
-        "a cluster of one node has no other node to copy from"
-    )
-
-
-def restore_copy(made: ProcessCluster, node: str) -> None:
-    """Replace a node's data directory with the copy saved next to it."""
-    data = data_dir(made, node)
-    shutil.rmtree(data)
-    data.with_name("copy").rename(data)
-
-
-def test_a_backup_that_lacks_a_later_start_is_refused_and_a_moved_cluster_starts(
-    cluster: ClusterFactory,
+def test_cluster_that_was_moved_to_another_disk_can_be_recovered(
+    cluster: ClusterFactory, tmp_path: Path
 ) -> None:
-    made = cluster(3)
-    made.run("node", "stop", "n2")
-    shutil.copytree(data_dir(made, "n2"), data_dir(made, "n2").with_name("copy"))
-    made.run("node", "start", "n2")
-    made.run("submit", "noop", "--wait")
-    made.run("cluster", "stop")
-    original = data_dir(made, "n2").with_name("original")
-    shutil.copytree(data_dir(made, "n2"), original)
-
-    restore_copy(made, "n2")
-    made.run("node", "start", "n1", "n3")
-    refused = made.run("node", "start", "n2", "--moved", code=1)
-    assert "stale copy of the data directory of n2" in refused.stderr
-    assert "node replace n2" in refused.stderr
-    made.run("cluster", "stop")
-
-    original.rename(data_dir(made, "n2").with_name("copy"))
-    restore_copy(made, "n2")
-    for node in ("n1", "n3"):
-        shutil.copytree(data_dir(made, node), data_dir(made, node).with_name("copy"))
-        restore_copy(made, node)
-    made.run("cluster", "start", "--moved")
-    assert [task["state"] for task in made.tasks()] == ["succeeded"]
+    original = cluster(1)
+    original.run("submit", "noop", "--wait")
+    original.run("cluster", "stop")
+    data, backup = data_dir(original, "n1"), str(tmp_path / "backup.tar")
+    shutil.copytree(data.rename(data.with_name("original")), data)
+    assert "raftctl cluster recover test --into FILE" in original.run("cluster", "start", code=4).stderr
+    original.run("cluster", "recover", "test", "--into", backup)
+    restored = cluster(1, "--from", backup)
+    assert [task["state"] for task in restored.tasks()] == ["succeeded"]
 
 
 def test_an_old_copy_of_a_data_directory_is_refused(cluster: ClusterFactory) -> None:

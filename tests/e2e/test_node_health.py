@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
+from tests.support.data_directories import adopt_copy
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, shell
 from tests.support.waiting import wait_until
 
@@ -120,7 +121,8 @@ def test_drain_moves_a_task_off_a_leader_with_a_hung_disk(
     image, directory = tmp_path / "image", farm.directory / "n1"
     subprocess.run(["mkfs.ext4", "-q", "-d", directory, image, "400M"], check=True)
     with mounted(directory, "-o", "loop", image):
-        farm.run("node", "start", "n1", "--moved")
+        adopt_copy(directory / "data")
+        farm.run("node", "start", "n1")
         farm.run("raft", "transfer-leader", "n1")
         farm.run("node", "cordon", "n2", "n3")
         task = farm.submit(*shell(f"while [ $RAFTD_NODE = n1 ]; do echo > {directory}/file; sleep 0.1; done"))

@@ -22,7 +22,7 @@ from raftctl.cluster.start_errors import Degraded
 from raftctl.cluster.startup import StartResult
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions, check_kinds
 from raftctl.commands.cluster import conditions, join_files, keys, listing, recovery
-from raftctl.commands.cluster.local import Moved, Name, local_directory, open_launcher
+from raftctl.commands.cluster.local import Name, local_directory, open_launcher
 from raftctl.commands.node.eligibility import drain_for_restart
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
@@ -225,16 +225,14 @@ async def stop(options: GlobalOptions, cluster_name: Name = None) -> None:
 
 
 @app.command()
-async def start(
-    options: GlobalOptions, cluster_name: Name = None, wait: Wait = True, moved: Moved = False
-) -> None:
+async def start(options: GlobalOptions, cluster_name: Name = None, wait: Wait = True) -> None:
     """Start all nodes that are down, and resume paused ones.
 
     Examples:
       raftctl cluster start
       raftctl cluster start test --timeout 2m
     """
-    with open_launcher(options, moved=moved) as launcher:
+    with open_launcher(options) as launcher:
         await _report_start(options, launcher, launcher.start(wait=wait))
 
 

@@ -19,9 +19,6 @@ MAX_LOG_TAILS = 2
 Name = Annotated[
     str | None, typer.Argument(metavar="NAME", help="Cluster name. [default: -c or RAFTCTL_CLUSTER]")
 ]
-Moved = Annotated[
-    bool, typer.Option("--moved", help="Accept copied data directories; the originals must never run again.")
-]
 
 
 def local_directory(options: GlobalOptions) -> ClusterDirectory:
@@ -38,7 +35,7 @@ def local_directory(options: GlobalOptions) -> ClusterDirectory:
 
 @contextmanager
 def open_launcher(
-    options: GlobalOptions, timeout_s: float = TIMEOUT_S, *, moved: bool = False, resume_hint: str = ""
+    options: GlobalOptions, timeout_s: float = TIMEOUT_S, *, resume_hint: str = ""
 ) -> Iterator[Launcher]:
     """Yield a `Launcher` that reports progress to the terminal. Raises like `local_directory`.
 
@@ -55,7 +52,7 @@ def open_launcher(
     directory = local_directory(options)
     try:
         with progress(options) as show:
-            yield Launcher(directory, options.timeout_s(timeout_s), show, notify, moved)
+            yield Launcher(directory, options.timeout_s(timeout_s), show, notify)
     except StartFailed as failure:
         for error in [error for error in failure.failures if error.log_lines][:MAX_LOG_TAILS]:
             print_error("\n  ".join((f"last log lines of {error.node}:", *error.log_lines)))

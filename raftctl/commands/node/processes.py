@@ -9,7 +9,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
-from raftctl.commands.cluster.local import Moved, open_launcher
+from raftctl.commands.cluster.local import open_launcher
 from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_nodes
 
 START_TIMEOUT_S = 30.0
@@ -18,14 +18,14 @@ app = CommandGroup()
 
 
 @app.command()
-async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes, moved: Moved = False) -> None:
+async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Start nodes that are down, and resume paused ones.
 
     Examples:
       raftctl node start n2
       raftctl node start n2 n3
     """
-    with open_launcher(options, START_TIMEOUT_S, moved=moved) as launcher:
+    with open_launcher(options, START_TIMEOUT_S) as launcher:
         check_leader_alias(nodes, _select_nodes(launcher, "down", "paused"), "down or frozen", "node start")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         await _start(options, launcher, names, "started")

@@ -96,14 +96,13 @@ def test_members_that_cannot_apply_an_entry_are_recovered_unless_the_others_are_
     assert second.hint in said
 
 
-def test_moved_nodes_are_sent_to_recover_if_a_member_is_lost(
+def test_copied_members_are_replaced_or_without_a_quorum_recovered(
     directory: ClusterDirectory, stopped: ClusterRecord
 ) -> None:
-    copy = CopiedDirectory("data", "a node", stopped=True)
-    moved = [make_start_error(directory, name, copy) for name in ("n1", "n2", "n3")]
-    assert "cluster start --moved" in Degraded(stopped, moved).hint
-    assert "cluster recover" in Degraded(stopped, [make_start_error(directory, "n1", LOST), *moved[1:]]).hint
-    assert "cluster recover" in make_start_error(directory, "n2", copy).hint
+    first = make_start_error(directory, "n1", CopiedDirectory("data", "n1", 1))
+    assert Degraded(stopped, [first]).hint == "raftctl node replace n1"
+    second = make_start_error(directory, "n2", CopiedDirectory("data", "n2", 2))
+    assert "cluster recover" in Degraded(stopped, [first, second]).hint
 
 
 @pytest.mark.usefixtures("stopped")

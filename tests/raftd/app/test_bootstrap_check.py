@@ -75,3 +75,15 @@ async def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp
         with pytest.raises(PeerUnreachable, match="n3 is a worker, or not the expected node"):
             await fetch_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
     await caller.close()
+
+
+async def test_member_that_only_a_response_names_is_polled(machines: Machines) -> None:
+    machines.founders.pop()
+    async with serving(machines.member(2), machines.member(3, knows={1: Start(2)})):
+        with pytest.raises(LostStore, match="n3 has seen"):
+            await asyncio.wait_for(machines.start(1), 30)
+
+
+async def test_removed_member_is_not_polled_even_if_another_still_lists_it(machines: Machines) -> None:
+    async with serving(machines.member(2, stores=(1, 2, 3, 4)), machines.member(3, removed=(4,))):
+        await asyncio.wait_for(machines.start(1), 30)

@@ -41,7 +41,6 @@ from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
 from raftd.storage.identity import Identity, read_identity
-from raftd.storage.start_history import Start
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, rpc_metadata
 from tests.raftd.app.members import SEGMENT_BYTES, bootstrap_config, fatal, open_directory, running
@@ -323,15 +322,14 @@ async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path
             open_directory(second)
 
 
-async def test_a_data_directory_can_be_moved_after_its_node_was_stopped(tmp_path: Path) -> None:
+async def test_copy_of_a_running_node_is_rejected_when_restored_after_its_shutdown(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1)
     async with running(config) as (server, _):
         await eventually(lambda: server.member.slots_ready, 30, "it runs")
         shutil.copytree(config.data_dir, tmp_path / "early")
-    shutil.copytree(config.data_dir, tmp_path / "late")
-    with pytest.raises(CopiedDirectory, match="without a clean shutdown"):
-        DataDirectory.open(str(tmp_path / "early"), moved=True)
-    DataDirectory.open(str(tmp_path / "late"), moved=True).close()
+    shutil.copy(tmp_path / "early" / "incarnation.json", config.data_dir)
+    with pytest.raises(CopiedDirectory):
+        open_directory(config)
 
 
 async def test_an_unknown_kind_in_allow_is_refused_at_startup(tmp_path: Path) -> None:
@@ -399,8 +397,6 @@ async def test_a_member_waiting_for_its_peers_renews_a_certificate_that_is_not_y
             config,
             local,
             [RemoteNode(local.name, local.store_id, config.address)],
-            latest=lambda _: Start(0, 0),
-            reason="is starting",
             check=lambda remote, *_: responded.append(remote.name),
             on_missing=lambda _: None,
         )

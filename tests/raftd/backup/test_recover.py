@@ -85,13 +85,6 @@ def test_force_overrules_an_intact_majority(cluster: KilledCluster) -> None:
     assert recover(cluster.stores, None, force=True).counts.pending == SUBMITTED
 
 
-def test_moved_directories_can_start_only_if_all_members_can_answer(cluster: KilledCluster) -> None:
-    copies = [cluster.move(number) for number in (1, 2, 3)]
-    with pytest.raises(StorageError, match="no recovery needed"):
-        recover(copies, None)
-    assert recover(copies[1:], None).unusable.keys() == {"n2", "n3"}
-
-
 def test_an_old_copy_does_not_count_for_the_majority(cluster: KilledCluster) -> None:
     with cluster.running(3) as directory:
         directory.starts.record(2, Start(1, 77))

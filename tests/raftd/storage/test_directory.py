@@ -54,10 +54,8 @@ def init(path: Path | str, fs: SimulatedDisk | None = None, identity: Identity =
     init_directory(str(path), identity, FIRST, [GENESIS], fs=fs, segment_bytes=SEGMENT_BYTES)
 
 
-def open_directory(
-    path: Path | str, fs: SimulatedDisk | None = None, *, moved: bool = False
-) -> DataDirectory:
-    return DataDirectory.open(str(path), fs=fs, segment_bytes=SEGMENT_BYTES, moved=moved)
+def open_directory(path: Path | str, fs: SimulatedDisk | None = None) -> DataDirectory:
+    return DataDirectory.open(str(path), fs=fs, segment_bytes=SEGMENT_BYTES)
 
 
 def test_a_store_keeps_its_content_when_it_is_reopened(tmp_path: Path) -> None:
@@ -208,9 +206,7 @@ def restored(path: Path) -> Path:
 
 @pytest.mark.parametrize("copy", [copied, linked, restored])
 @pytest.mark.parametrize("stopped", [True, False])
-def test_only_a_copy_of_a_stopped_store_can_replace_the_original(
-    tmp_path: Path, copy: Callable[[Path], Path], stopped: bool
-) -> None:
+def test_copied_directory_is_rejected(tmp_path: Path, copy: Callable[[Path], Path], stopped: bool) -> None:
     init(tmp_path / "n1")
     opened = open_directory(tmp_path / "n1")
     opened.log.close()
@@ -221,23 +217,6 @@ def test_only_a_copy_of_a_stopped_store_can_replace_the_original(
     with pytest.raises(CopiedDirectory, match="is a copy of the data directory of node n1") as raised:
         open_directory(path)
     assert "raftctl node replace" in raised.value.hint
-    assert ("--moved" in raised.value.hint) == stopped
-    if not stopped:
-        with pytest.raises(CopiedDirectory, match="votes may be missing"):
-            open_directory(path, moved=True)
-        return
-    moved = open_directory(path, moved=True)
-    assert (moved.is_unconfirmed, moved.incarnation) == (True, 1)
-    moved.close()
-    with pytest.raises(CopiedDirectory):
-        open_directory(path)  # nothing was recorded, so the copy must still be confirmed
-    moved = open_directory(path, moved=True)
-    moved.record_start()
-    assert (moved.is_unconfirmed, moved.incarnation) == (False, 2)
-    moved.close()
-    open_directory(path).close()  # the first start records the directory's path
-    with pytest.raises(CopiedDirectory, match="votes may be missing"):
-        open_directory(shutil.copytree(path, tmp_path / "again"), moved=True)
 
 
 @pytest.mark.parametrize("stopped", [True, False])
@@ -257,9 +236,8 @@ def test_a_copy_that_is_written_over_the_original_is_noticed(tmp_path: Path, sto
     later.log.close()
     later.close()
     shutil.copytree(copy, path, dirs_exist_ok=True)
-    with pytest.raises(CopiedDirectory) as raised:
+    with pytest.raises(CopiedDirectory):
         open_directory(path)
-    assert ("--moved" in raised.value.hint) == stopped
 
 
 def test_a_file_system_that_computes_inodes_from_paths_has_no_copies() -> None:

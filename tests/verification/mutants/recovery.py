@@ -7,12 +7,11 @@ from tests.verification.mutants.mutant import TESTS, Edit, Mutant
 CONSENSUS = "raftd/services/consensus.py"
 START_HISTORY = "raftd/storage/start_history.py"
 ROLLBACK_CHECK = "raftd/app/rollback_check.py"
-RELOCATION_CHECK = "raftd/app/relocation_check.py"
 LOG_MERGE = "raftd/backup/log_merge.py"
 RECOVER = "raftd/backup/recover.py"
 PEER_TESTS = "tests/raftd/transport/test_duplicate_stores.py"
 DIRECTORY_TESTS = "tests/raftd/storage/test_directory.py"
-RELOCATION_TESTS = "tests/raftd/app/test_relocation_check.py"
+BOOTSTRAP_TESTS = "tests/raftd/app/test_bootstrap_check.py"
 LOG_MERGE_TESTS = "tests/raftd/backup/test_salvage.py"
 RECOVER_TESTS = "tests/raftd/backup/test_recover.py"
 
@@ -72,27 +71,15 @@ MUTANTS = (
     ),
     _mutant(
         "do not ask members that only the answers name",
-        "all members confirm a copy, also those that it does not know",
+        "all members confirm a first start, also those that the join file omits",
         Edit(ROLLBACK_CHECK, "if node.store_id not in peers}", "if False}"),
-        RELOCATION_TESTS,
+        BOOTSTRAP_TESTS,
     ),
     _mutant(
         "wait for a member that an answer calls removed",
-        "a node that was down during a removal can be moved",
+        "a removed member does not block a first start",
         Edit(ROLLBACK_CHECK, "removed |= report.removed_stores", "pass"),
-        RELOCATION_TESTS,
-    ),
-    _mutant(
-        "answer without the starts on disk while waiting",
-        "a member that waits refuses the same copies as one that runs",
-        Edit(RELOCATION_CHECK, "start = directory.starts.latest(store_id)", "start = Start()"),
-        RELOCATION_TESTS,
-    ),
-    _mutant(
-        "take the members of a copy from its whole log",
-        "the committed members confirm a copy",
-        Edit(RELOCATION_CHECK, "recovered.hard_state.commit", "recovered.last_index"),
-        RELOCATION_TESTS,
+        BOOTSTRAP_TESTS,
     ),
     _mutant(
         "recover the log with the highest term",

@@ -226,8 +226,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/storage/directory.py",
-                "self._write_incarnation(self.incarnation + 1,",
-                "self._write_incarnation(self.incarnation,",
+                "self._write_incarnation(self.incarnation + 1)",
+                "self._write_incarnation(self.incarnation)",
             ),
         ),
         checks=DEFAULT_CHECKS,
