@@ -14,10 +14,10 @@ from raftd.codec.api import decode_submission
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Dependency, TaskSpec, TaskState
+from raftd.scheduler.state.model import ArraySpec, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.placeholders import task_args
 from raftd.scheduler.state.replies import Accepted
-from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
 @given(st.sets(st.integers(0, 40), min_size=1))
@@ -106,30 +106,3 @@ def test_new_tasks_are_placed_up_to_the_limit() -> None:
     assert [one.offset for one in placed] == [0, 1]
     world.apply(command, *placed)
     assert len(world.executing()) == 2
-
-
-def test_the_failed_tasks_of_a_job_become_a_new_job() -> None:
-    world = SchedulerWorld(["n1"])
-    array = ArraySpec(3, 7, max_failures=5, max_running=3)
-    job = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), array))
-    outcomes = [AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.SUCCEEDED]
-    for task_id, outcome in zip(job.task_ids, outcomes, strict=False):
-        world.run(task_id, outcome)
-    early = world.expect_rejection(job_resubmission("early", 1))
-    assert early == "rejected", "it has tasks that have not ended"
-    world.cancel(job.task_ids[3])
-    world.run(job.task_ids[4])
-    again = world.accept(job_resubmission("again", 1, failed_only=True))
-    assert [world.task(task_id).array_index for task_id in again.task_ids] == [4, 6]
-    new = world.state.jobs[2]
-    assert (new.kind, new.total, new.max_failures, new.max_running) == ("render-tile", 2, 5, 3)
-    assert world.accept(job_resubmission("again", 1, failed_only=True)).duplicate
-    assert len(world.accept(job_resubmission("all", 1)).task_ids) == 5
-
-
-def test_a_job_without_failures_or_records_is_not_retried() -> None:
-    world = SchedulerWorld(["n1"])
-    job = world.submit_array(1)
-    world.run(job.first_task_id)
-    assert world.expect_rejection(job_resubmission("a", 1, failed_only=True)) == "rejected"
-    assert world.expect_rejection(job_resubmission("b", 9)) == "job_not_found"

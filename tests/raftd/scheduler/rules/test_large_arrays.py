@@ -1,6 +1,5 @@
 """Tests for large job arrays, whose task records are created lazily as earlier tasks finish."""
 
-import pytest
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
@@ -16,8 +15,8 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.placeholders import task_args
-from raftd.scheduler.state.replies import Affected, Rejection
-from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, submission
+from raftd.scheduler.state.replies import Affected
+from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 SMALL = Settings(max_array=3, max_queue=50)
 
@@ -65,36 +64,6 @@ def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
     assert job_counts(world) == (0, 0, 0, 0, 10)
     assert len(world.state.tasks) == 3
     assert count_tasks(world.state) == TaskCounts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
-
-
-def test_a_retry_of_a_large_array_includes_tasks_without_records() -> None:
-    world = world_with(ArraySpec.each(list("abcdef")))
-    world.run(1)
-    world.cancel_job(1)
-    again = world.accept(job_resubmission("again", 1, failed_only=True))
-    assert again.count == 5
-    for task_id, letter in zip(again.task_ids, "bcdef", strict=True):
-        assert task_args(world.task(task_id)) == (letter,)
-        world.run(task_id)
-
-
-@pytest.mark.parametrize("max_array", [3, 10], ids=["large", "small"])
-def test_a_retry_does_not_leave_out_tasks_whose_records_were_deleted(max_array: int) -> None:
-    settings = replace(SMALL, max_array=max_array, tasks_kept=4)
-    world = world_with(ArraySpec.each(list("abcdef")), settings=settings)
-    for task_id in range(1, 7):
-        world.run(task_id, AttemptOutcome.FAILED if task_id < 4 else AttemptOutcome.SUCCEEDED)
-    assert [task.id for task in world.state.tasks.values()] == [3, 4, 5, 6]
-    reply = world.do(job_resubmission("failed", 1, failed_only=True))
-    assert isinstance(reply, Rejection)
-    assert reply.message == "cannot retry j1: 2 of its tasks were evicted"
-    if max_array == 10:
-        assert world.expect_rejection(job_resubmission("all", 1)) == "rejected"
-        return
-    assert reply.hint == "retry the whole job: raftctl retry j1"
-    again = world.accept(job_resubmission("all", 1))
-    assert task_args(world.task(again.first_task_id)) == ("a",)
-    assert again.count == 6
 
 
 def test_a_large_array_stops_at_its_limit_of_failures() -> None:

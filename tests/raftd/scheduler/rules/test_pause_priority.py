@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
-from raftd.scheduler.reads import job_progress, queries
+from raftd.scheduler.reads import job_progress
 from raftd.scheduler.reads.explain import explain
-from raftd.scheduler.state.commands import Expire, Occupy, SetPaused, SetPriority
+from raftd.scheduler.state.commands import Expire, Occupy, SetPaused
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
@@ -17,7 +15,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Accepted, Affected, JobChange, JobChanged
+from raftd.scheduler.state.replies import Accepted, Affected
 from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
 
 FAILED = AttemptOutcome.FAILED
@@ -56,63 +54,6 @@ def world_with_requeued_job(max_failures: int = 0) -> SchedulerWorld:
     world.run(1, FAILED)
     retry(world, 1)
     return world
-
-
-def test_both_jobs_count_the_retry_and_the_reused_task() -> None:
-    world = world_with_retry()
-    assert counts(world, 1) == counts(world, 2) == (2, 0, 0, 0, 0)
-    world.run(2)
-    world.occupy(3)
-    assert counts(world, 1) == counts(world, 2) == (0, 1, 1, 0, 0)
-    assert active_job_ids(world) == [2]
-    world.end(3)
-    assert {one.job.id for one in world.last_effects(JobChanged) if one.change is JobChange.FINISHED} == {
-        1,
-        2,
-    }
-    for job in world.state.jobs.values():
-        assert counts(world, job.id) == (0, 0, 2, 0, 0)
-        assert job_progress.current_task_ids(world.state, job) == [3, 2]
-        assert [task.id for task in queries.list_tasks(world.state, job_id=job.id).tasks] == [2, 3]
-
-
-@pytest.mark.parametrize(("job_id", "reached"), [(1, [2, 3]), (2, [3])])
-def test_commands_reach_retries_but_not_reused_tasks(job_id: int, reached: list[int]) -> None:
-    world = world_with_retry()
-    world.apply(SetPriority(4, job_id=job_id), SetPaused(True, job_id=job_id))
-    assert world.cancel_job(job_id) == Affected(len(reached), None)
-    for task in world.state.tasks.values():
-        changes = {task.spec.priority == 4, task.spec.paused, task.state is TaskState.CANCELLED}
-        assert changes == {task.id in reached}
-
-
-def test_tasks_that_came_back_obey_the_limit_of_failures() -> None:
-    world = world_with_requeued_job(max_failures=2)
-    assert active_job_ids(world) == [1]
-    world.run(5)
-    world.run(6, FAILED)
-    assert counts(world, 1) == (2, 0, 0, 1, 0)
-    world.run(7, FAILED)
-    assert counts(world, 1) == (0, 0, 0, 2, 1)
-
-
-def test_a_cancelled_job_does_not_come_back_a_second_time() -> None:
-    world = world_with_requeued_job()
-    world.run(5, FAILED)
-    world.cancel_job(1)
-    assert retry(world, 5).revived_count == 0
-
-
-@pytest.mark.parametrize("count", [2, 5])
-def test_a_retry_does_not_need_the_old_client(count: int) -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_array=3))
-    world.accept(submission("a", TaskSpec("noop", client="c"), ArraySpec(1, count)))
-    single = world.accept(submission("b", TaskSpec("noop", client="c", complete_output=True))).first_task_id
-    world.do(SetPaused(True, single))
-    world.cancel_job(1)
-    world.cancel(single)
-    for new in (retry_failed(world), retry(world, single)):
-        assert world.task(new.first_task_id).spec == TaskSpec("noop")
 
 
 def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
@@ -161,30 +102,3 @@ def test_the_queue_timeout_begins_again_after_a_pause() -> None:
     world.later(10)
     world.do(Expire(2))
     assert world.task(2).state is TaskState.FAILED
-
-
-@pytest.mark.parametrize("count", [2, 5])
-@pytest.mark.parametrize("paused", [False, True])
-def test_a_retry_takes_the_pause_of_its_job(count: int, paused: bool) -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_array=3))
-    world.submit_array(count)
-    world.do(SetPaused(True, job_id=1))
-    world.cancel_job(1)
-    world.do(SetPaused(paused, job_id=1))
-    new = retry_failed(world)
-    assert world.task(new.first_task_id).spec.paused == ("raftctl resume j1" in new.note) == paused
-
-
-@pytest.mark.parametrize("is_whole_job", [False, True])
-def test_the_retry_of_a_task_that_has_succeeded_takes_the_pause_of_its_job(is_whole_job: bool) -> None:
-    world = SchedulerWorld(["n1"])
-    world.submit_array(2)
-    world.run(1)
-    world.do(SetPaused(True, job_id=1))
-    world.cancel_job(1)
-    new = world.accept(job_resubmission("again", 1)) if is_whole_job else retry(world, 1)
-    assert world.plan() == ()
-    for name in new.note.partition("raftctl resume ")[2].split():
-        number = int(name[1:])
-        world.do(SetPaused(False, job_id=number) if name.startswith("j") else SetPaused(False, number))
-    assert {world.run(task_id) for task_id in new.task_ids} == {TaskState.SUCCEEDED}

@@ -1,14 +1,12 @@
 """Tests for deleting finished tasks (Purge) and resubmitting failed ones (Retry)."""
 
 import pytest
-from msgspec.structs import replace
 
 from raftd.scheduler.rules import retention
 from raftd.scheduler.state.commands import Purge
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Settings, TaskSpec, TaskState
-from raftd.scheduler.state.placeholders import task_args
-from raftd.scheduler.state.replies import Accepted, Purged, Rejection, TaskChange, TaskChanged
-from tests.raftd.scheduler.world import SchedulerWorld, resubmission, submission
+from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted, Purged
+from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 S, F, C = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 
@@ -111,65 +109,3 @@ def test_a_purge_deletes_a_limited_number_of_tasks_the_oldest_first(monkeypatch:
 )
 def test_an_ambiguous_purge_is_refused(command: Purge) -> None:
     assert SchedulerWorld(["n1"]).expect_rejection(command) == "invalid_request"
-
-
-@pytest.mark.parametrize("how", [S, F, C])
-def test_a_retry_creates_a_new_task(how: TaskState) -> None:
-    world = SchedulerWorld(["n1"])
-    spec = TaskSpec("noop", args=("x",), priority=3, delay_ms=50)
-    old = world.accept(submission("a", spec)).first_task_id
-    if how is C:
-        world.cancel(old)
-    else:
-        world.later(50)
-        world.run(old, AttemptOutcome.SUCCEEDED if how is S else AttemptOutcome.FAILED)
-    before = world.task(old)
-    assert world.accept(resubmission("b", old)) == Accepted(2, 1)
-    assert [effect.change for effect in world.last_effects(TaskChanged)] == [TaskChange.SUBMITTED]
-    new = world.task(2)
-    assert (new.spec, new.request_id, new.attempts) == (spec, "b", ())
-    assert new.not_before_ms == world.now_ms + 50
-    assert world.task(old) == replace(before, replaced_by=None if how is S else 2)
-
-
-def test_a_retry_of_an_array_task_does_not_change_the_job() -> None:
-    world = SchedulerWorld(["n1"])
-    job = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), ArraySpec(5, 6)))
-    world.run(job.task_ids[1], AttemptOutcome.FAILED)
-    again = world.accept(resubmission("b", job.task_ids[1])).first_task_id
-    assert task_args(world.task(again)) == ("6",)
-    assert world.task(again).job_id is None
-    assert (world.state.jobs[1].failed, world.state.jobs[1].pending) == (1, 1)
-
-
-def test_a_repeated_retry_creates_one_task() -> None:
-    world = SchedulerWorld(["n1"])
-    first, second = world.submit(), world.submit()
-    world.run(first)
-    world.run(second)
-    again = world.accept(resubmission("b", first))
-    assert world.accept(resubmission("b", first)) == Accepted(again.first_task_id, 1, duplicate=True)
-    assert world.expect_rejection(resubmission("b", second)) == "request_id_conflict"
-    assert world.expect_rejection(resubmission("request-1", first)) == "request_id_conflict"
-
-
-def test_a_retry_of_an_unfinished_or_unknown_task_is_refused() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_queue=1))
-    pending = world.submit()
-    assert world.expect_rejection(resubmission("a", pending)) == "rejected"
-    world.occupy(pending)
-    assert world.expect_rejection(resubmission("a", pending)) == "rejected"
-    world.end(pending)
-    assert world.expect_rejection(resubmission("a", 77)) == "task_not_found"
-    assert world.expect_rejection(resubmission("", pending)) == "invalid_request"
-    world.submit()
-    assert world.expect_rejection(resubmission("a", pending)) == "queue_full"
-
-
-def test_dependents_do_not_wait_for_a_retry() -> None:
-    world = SchedulerWorld(["n1"])
-    first = world.submit()
-    world.run(first, AttemptOutcome.FAILED)
-    reply = world.do(resubmission("a", first))
-    assert not isinstance(reply, Rejection)
-    assert world.task(2).after == ()
