@@ -27,16 +27,37 @@ class CliError(RaftdError):
 
     details: tuple[str, ...] = ()
 
-    def __init__(self, message: str, hint: str = "", exit_code: ExitCode = ExitCode.ERROR) -> None:
-        super().__init__(message, hint)
+    def __init__(
+        self, message: str, hint: str = "", exit_code: ExitCode = ExitCode.ERROR, parameter: str = ""
+    ) -> None:
+        super().__init__(message, hint, parameter)
         self.exit_code = exit_code
 
 
 class UsageError(CliError):
     """The command line is invalid (exit code 2)."""
 
-    def __init__(self, message: str, hint: str = "") -> None:
-        super().__init__(message, hint, ExitCode.USAGE)
+    def __init__(self, message: str, hint: str = "", parameter: str = "") -> None:
+        super().__init__(message, hint, ExitCode.USAGE, parameter)
+
+
+_RENAMED_OPTIONS = {
+    "directory": "into",
+    "inputs": "in",
+    "limits": "limit",
+    "outputs": "out",
+    "zone": "timezone",
+}
+
+
+def option_name(parameter: str) -> str:
+    """Return the CLI option for an SDK parameter: ``--inherit-env`` for ``inherit_env``."""
+    return "--" + _RENAMED_OPTIONS.get(parameter, parameter).replace("_", "-")
+
+
+def format_error(error: RaftdError) -> str:
+    """Format an error for CLI users: unlike ``str(error)``, name its parameter as an option."""
+    return f"{error.message} (see {option_name(error.parameter)})" if error.parameter else error.message
 
 
 # --- OS errors --------------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from raftctl.base.hints import hint_qualifier, qualify
 from raftctl.cli import hint_validation, output, root, suggestions
 from raftctl.cli.hint_target import add_target
 from raftctl.cli.options import GlobalOptions
-from raftctl.errors import CliError, format_os_error, hint_for_os_error
+from raftctl.errors import CliError, format_error, format_os_error, hint_for_os_error
 from raftd.errors import ExitCode, RaftdError
 
 
@@ -66,7 +66,7 @@ def _invoke(argv: Sequence[str], options: GlobalOptions) -> int:
 def _report_error(error: Exception, options: GlobalOptions) -> int:
     """Print an error to stderr, with a traceback if ``-v`` is set, and return its exit code."""
     if isinstance(error, RaftdError):
-        message, hint, code = error.message, error.hint, int(error.exit_code)
+        message, hint, code = format_error(error), error.hint, int(error.exit_code)
     elif (format_message := getattr(error, "format_message", None)) is not None:
         # A typer usage error.
         message, hint, code = _describe_usage_error(error, format_message(), options)

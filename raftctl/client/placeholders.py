@@ -73,7 +73,7 @@ _ITEM = r"""[-+./~*"${]*\w[-+./*="${}\w]*"""
 _EXPANSION = rf"(-?\d+|\w)\.\.(-?\w+|\$.+)(\.\.-?\d+)?|(?=.*,),?{_ITEM}(, ?{_ITEM})*,?"
 """Brace expansion such as ``{1..9}`` and ``{,.bak}``. It also covers regex ranges such as ``{2,5}``."""
 
-_LITERAL_HINT = "to pass it literally, add --literal-braces (SDK and JSON: literal_braces)"
+_LITERAL_HINT = "to pass it literally, enable literal braces"
 
 
 def find_placeholders(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
@@ -120,10 +120,12 @@ def _unset_variable_error(name: str, script: str, names: tuple[str, ...]) -> Inv
     elif name == "SLURM_ARRAY_TASK_ID":
         hint = f"env {name}={{}} PROGRAM ..." if script else f"{{}} instead of ${name}"
     else:
-        hint = f"--env {name}=VALUE"
+        hint = f"set {name} in the task's environment"
     location = f" in {script}" if script else ""
     return InvalidRequest(
-        f"${name}{location} is not set, so it would be the same in all tasks", f"{hint}; {_LITERAL_HINT}"
+        f"${name}{location} is not set, so it would be the same in all tasks",
+        f"{hint}; {_LITERAL_HINT}",
+        parameter="literal_braces",
     )
 
 
@@ -138,6 +140,7 @@ def _validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
         raise InvalidRequest(
             f"{text[start:end][:200]} is not a placeholder",
             f"one of {valid}, or a path component such as {parts}; {_LITERAL_HINT}",
+            parameter="literal_braces",
         )
 
 
@@ -185,7 +188,8 @@ def validate_separators(args: Sequence[str]) -> None:
         if re.fullmatch(r"::::?\+?", token):
             raise InvalidRequest(
                 f"{token} is GNU parallel syntax and is not supported",
-                f"--each NAME=A,B,C or --each-line FILE; {_LITERAL_HINT}",
+                f"a job array, as in `raftctl run --each NAME=A,B,C PROGRAM`; {_LITERAL_HINT}",
+                parameter="literal_braces",
             )
 
 

@@ -250,7 +250,7 @@ def unwrap_reply(reply: pb.SubmitReply) -> m.Accepted:
 
 def decode_refusal(message: pb.Refusal) -> RaftdError:
     """Decode the rejection of one batch item into an error."""
-    return from_code(message.code, message.message, getattr(message, "try"))
+    return from_code(message.code, message.message, getattr(message, "try"), message.parameter)
 
 
 def decode_affected(reply: pb.Affected) -> m.Affected:

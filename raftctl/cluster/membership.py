@@ -149,7 +149,7 @@ async def add_member(
         except errors.OutcomeUnknown:
             raise
         except errors.RaftdError as error:
-            raise AddRejected(error.message, error.hint, error.exit_code) from error
+            raise AddRejected(error.message, error.hint, error.exit_code, error.parameter) from error
 
     target_index = 0  # once the new node applies this index, it knows the members and can fetch their blobs
 
@@ -189,7 +189,7 @@ async def _poll_replacement(client: AsyncClient, poller: Poller, old: str, new: 
     except errors.InvalidChange as error:
         if (member := (await client.admin.members()).member(new)) is None or not member.voter:
             problem = f"{error.message}. {new} stays a learner, and replaces {old} as soon as that is safe"
-            raise CliError(problem, error.hint, error.exit_code) from error
+            raise CliError(problem, error.hint, error.exit_code, error.parameter) from error
     return ""
 
 

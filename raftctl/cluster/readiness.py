@@ -18,7 +18,6 @@ PROBE_TIMEOUT_S = 2.0
 REPAIR_TIMEOUT_S = 5.0
 UNREACHABLE = "is not responding"
 NOT_STARTED = "is not started yet"
-_PLURALS = {"does": "do", "has": "have", "is": "are", "knows": "know", "follows": "follow"}
 
 
 async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[str, NodeInfo]:
@@ -87,17 +86,11 @@ def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) 
 
 
 def format_reasons(reasons: Mapping[str, str]) -> str:
-    """Group nodes by reason, as in ``n1, n2 know no leader; n3 is still starting slots``."""
+    """Group nodes by reason, as in ``each of n1, n2 knows no leader; n3 is still starting slots``."""
     groups: dict[str, list[str]] = {}
     for name, reason in reasons.items():
         groups.setdefault(reason, []).append(name)
     return "; ".join(
-        f"{', '.join(names)} {reason if len(names) == 1 else _pluralize(reason)}"
+        f"{'each of ' if len(names) > 1 else ''}{', '.join(names)} {reason}"
         for reason, names in groups.items()
     )
-
-
-def _pluralize(reason: str) -> str:
-    """Pluralize the leading verb: "knows no leader" becomes "know no leader"."""
-    verb, _, rest = reason.partition(" ")
-    return f"{_PLURALS[verb]} {rest}"

@@ -50,6 +50,7 @@ from raftctl.discovery.endpoints import NO_FILES, Endpoints, remote_start_hint
 from raftctl.discovery.find import locate
 from raftctl.discovery.process import ProcessState, find_by_variable
 from raftctl.discovery.target import state_home
+from raftctl.errors import format_error
 from raftctl.views.occupancy import describe_fault
 from raftctl.views.status import all_cordoned
 from raftd.base.paths import exists
@@ -95,7 +96,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
         try:
             findings += check_files(directory, directory.require())
         except cluster_files.LegacyCluster as error:
-            return [*findings, Finding(ERROR, error.message, error.hint)]
+            return [*findings, Finding(ERROR, format_error(error), error.hint)]
         except RaftdError as error:
             if options.target.cluster is None:
                 return [*findings, Finding(OK, error.message, error.hint)]

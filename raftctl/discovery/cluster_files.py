@@ -30,7 +30,6 @@ from raftctl.discovery import slow_elections
 from raftctl.discovery.cluster_record import LEGACY_FORMAT, ClusterRecord, HexId, NodeRecord
 from raftctl.discovery.endpoints import (
     NO_FILES,
-    RUNNING_ON,
     WRONG_HOST_HINT,
     Endpoints,
     failed_entry_hint,
@@ -472,7 +471,7 @@ class ClusterDirectory:
     def describe_location(self, name: str) -> str:
         """Return the status label for a node on another host: ``running on login1``."""
         process = self.process(name)
-        return f"{RUNNING_ON} {(process and process.host) or 'an unknown machine'}"
+        return f"running on {(process and process.host) or 'an unknown machine'}"
 
     def require_local(self, names: Iterable[str]) -> None:
         """Raise CliError (exit code 6) if any of these nodes is running on another host or in another container."""
@@ -544,6 +543,7 @@ class ClusterDirectory:
             self.unavailable_nodes,
             None if record.uses_ssh else self.path,
             failed_entries=self.failed_entries,
+            runs_elsewhere=lambda: ProcessState.ELSEWHERE in map(self.state, record.names),
             least_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
             find_again=lambda: self.endpoints(self.require()),
         )

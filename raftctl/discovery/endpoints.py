@@ -24,9 +24,6 @@ def remote_start_hint(node: str) -> str:
 NO_FILES = "without usable files"
 """The status label for a node that cannot restart because its store is missing or corrupt."""
 
-RUNNING_ON = "running on"
-"""The status label prefix for a node on another host or in another container. The host name follows."""
-
 WRONG_HOST_HINT = "run this command on that host, in the same container if any"
 
 
@@ -54,8 +51,9 @@ class Endpoints(Record):
         cluster: the local cluster's name, or empty for other clusters.
         wake: returns the recovery hint for an unreachable node, such as ``raftctl node start n1``.
         absent: returns the locally managed nodes that cannot respond, mapped to the reason: ``down``, ``paused``,
-            `NO_FILES`, `RUNNING_ON` or the entry that they failed to apply.
+            `NO_FILES`, ``running on HOST`` or the entry that they failed to apply.
         failed_entries: returns the absent nodes that failed to apply an entry, mapped to their error messages.
+        runs_elsewhere: returns whether any node of a local cluster runs on another host or in another container.
         state: the cluster's state directory, or None if the nodes do not run on this machine.
         name_in_file: the cluster name recorded in `join_file`.
         own_node: inside a task, the executing node's address and store id. The task may send its token to that node
@@ -75,6 +73,7 @@ class Endpoints(Record):
     absent: Callable[[], Mapping[str, str]] = dict
     state: Path | None = None
     failed_entries: Callable[[], Mapping[str, str]] = dict
+    runs_elsewhere: Callable[[], bool] = bool
     join_file: str = ""
     name_in_file: str = ""
     own_node: tuple[str, int] = ("", 0)

@@ -58,7 +58,7 @@ def locate(target: Target) -> Endpoints:
     nodes = (target.addresses or "").split(",")
     addresses = tuple(_validate_address(node.strip()) for node in nodes if node.strip())
     if not addresses and target.join_file is None:
-        raise UsageError("--address is empty", "--address 127.0.0.1:4001,127.0.0.1:4002")
+        raise UsageError("the address is empty", "127.0.0.1:4001,127.0.0.1:4002", parameter="address")
     if target.join_file is not None:
         endpoints = _from_join_file(target.join_file)
     elif target.cluster is not None:
@@ -72,7 +72,8 @@ def locate(target: Target) -> Endpoints:
     else:
         raise UsageError(
             f"cannot authenticate {addresses[0]} without the cluster's CA certificate, even with a token",
-            "add -c NAME for a local cluster, or --join-file FILE",
+            "also select a local cluster by name, or a join file: HOST:PORT@FILE",
+            parameter="address",
         )
     names = {node: name for name, node in endpoints.addresses}
     return replace(
@@ -122,5 +123,5 @@ def _from_join_file(name: str) -> Endpoints:
 def _validate_address(address: str) -> str:
     host, colon, port = address.rpartition(":")
     if not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
-        raise UsageError(f"invalid address {address!r}", "--address HOST:PORT")
+        raise UsageError(f"invalid address {address!r}", "HOST:PORT", parameter="address")
     return address

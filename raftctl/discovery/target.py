@@ -108,6 +108,7 @@ def validate_cluster_name(name: str) -> None:
         if address := re.fullmatch(_ADDRESS_PATTERN, name):
             raise UsageError(
                 f"{name!r} is an address, not a cluster name",
-                f'address="{address[1]}" in Python, or --address {address[1]} in the shell',
+                f"pass {address[1]} as the address",
+                parameter="address",
             )
         raise UsageError(f"invalid cluster name {name!r}", "up to 40 lower-case letters, digits and dashes")

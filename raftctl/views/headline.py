@@ -27,6 +27,11 @@ def _describe_partitions(cuts: set[Cut], names: Sequence[str]) -> list[str]:
     return [f"{node} cannot reach {join_names(peers)}" for node, peers in blocked.items() if peers]
 
 
+def has_leader(view: ClusterView) -> bool:
+    """Return whether the cluster has a working leader. Without one, the view is stale."""
+    return bool(view.status.leader) and view.status.quorum.ok and view.problem is None
+
+
 def build_headline(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str]:
     """Return the cluster's health and its impact on tasks. Narrow terminals truncate the former.
 
@@ -44,14 +49,13 @@ def build_headline(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str
     voters = [node.name for node in status.nodes if node.role == "voter"]
     up, cuts = [name for name in voters if name in view.infos], set(view.cuts)
     max_reach = max((sum(not cuts & {(node, peer), (peer, node)} for peer in up) for node in up), default=0)
-    has_leader = status.leader and status.quorum.ok and view.problem is None
-    if not has_leader and max_reach <= len(voters) // 2:
+    if not has_leader(view) and max_reach <= len(voters) // 2:
         faults = _describe_partitions(cuts, up) + faults
         return Text(f"No quorum: {'; '.join(faults)}.", "bold red"), STALE_NOTICE
-    if not has_leader and leaderless_ms > SLOW_ELECTION_MS:
+    if not has_leader(view) and leaderless_ms > SLOW_ELECTION_MS:
         return Text(f"{join_names(up, 5)} are up, but cannot elect a leader.", "bold red"), STALE_NOTICE
     health = Text("; ".join(faults) + "." * bool(faults), "bold yellow")
-    if not has_leader:
+    if not has_leader(view):
         return health, f"Electing a new leader. {STALE_NOTICE}"
     stale_notice = " Data may be stale." * view.stale
     if not faults:

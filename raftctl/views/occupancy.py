@@ -7,6 +7,8 @@ from raftctl.client.reads.cluster_view import ClusterView
 
 DISK_FULL = "disk full"
 
+_DESCRIPTIONS = {"silent": "does not answer", "partitioned": "cut off from the leader"}
+
 
 class AwayNode(Record):
     """A node that is down, unreachable, or idle and unschedulable.
@@ -38,7 +40,7 @@ def classify_nodes(view: ClusterView) -> Occupancy:
     for node in status.nodes:
         if node.is_removed:
             continue
-        faults = _diagnose(view, node)
+        faults = [_DESCRIPTIONS.get(state, state) for state in _diagnose(view, node)]
         if faults or node.name not in busy | free:
             tasks = tuple(dict.fromkeys(row.task_id for row in status.executing if row.node == node.name))
             fallback = "no slots" if node.slots == 0 else "no free slot"
@@ -53,12 +55,11 @@ def classify_nodes(view: ClusterView) -> Occupancy:
 
 def find_unhealthy(view: ClusterView) -> dict[str, str]:
     """Map each unhealthy node's name to a short state, such as ``down``, ``partitioned`` or ``lost``."""
-    labels = {"cut off from the leader": "partitioned", "unregistered": "starting"}
     states = {}
     for node in view.status.nodes:
         if not node.is_removed and (reasons := _diagnose(view, node)):
-            state = next((text for text in reversed(reasons) if text != "does not answer"), "unreachable")
-            states[node.name] = labels.get(state, state)
+            state = next((state for state in reversed(reasons) if state != "silent"), "unreachable")
+            states[node.name] = "starting" if state == "unregistered" else state
     return states
 
 
@@ -69,13 +70,13 @@ def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     reasons = [] if node.health == "up" else [node.health or "unknown"]
     info = view.infos.get(node.name)
     if info is None:
-        reasons.append(view.absent.get(node.name, "does not answer"))
+        reasons.append(view.absent.get(node.name, "silent"))
     elif node.fault:
         reasons.append("unhealthy")
     elif info.disk_full:
         pass  # still runs tasks, even though it cannot acknowledge log entries
     elif not view.stale and node.role == "voter" and not node.reachable and node.name != view.status.leader:
-        reasons.append("cut off from the leader")
+        reasons.append("partitioned")
     return tuple(reasons)
 
 

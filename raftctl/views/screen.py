@@ -17,7 +17,7 @@ from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import status, style
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.failures import truncate_title
-from raftctl.views.headline import STALE_NOTICE, build_headline
+from raftctl.views.headline import STALE_NOTICE, build_headline, has_leader
 from raftctl.views.history import RETENTION_S, History, LogLine
 from raftctl.views.occupancy import find_unhealthy, list_warnings
 from raftctl.views.status import Details, Section
@@ -99,7 +99,7 @@ def render_screen(
         jobs=len(state.jobs),
         extra=len(jobs) - len(state.jobs),
     )
-    stale = ", stale" if STALE_NOTICE in headline[1] else ""
+    stale = "" if has_leader(view) else ", stale"
 
     def draw_table(section: Section, width: int) -> list[Text]:
         body = _tabulate(section, rows["Executing"], width, history)

@@ -16,7 +16,7 @@ from msgspec import field
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raftctl.base.durations import format_age, format_duration, format_elapsed, format_span, format_time
+from raftctl.base.durations import format_duration, format_elapsed, format_span, format_time
 from raftctl.base.hints import qualify
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize, sanitize
@@ -358,7 +358,7 @@ def _format_wait(task: Task, now: int) -> str:
     if task.not_before_ms is not None and task.not_before_ms > now:
         label = "retry" if task.attempts else "starts"
         return f"{label} in {format_duration(task.not_before_ms - now)}"
-    return format_age(task.submitted_at_ms, now).removesuffix(" ago")
+    return format_duration(max(now - (task.submitted_at_ms or now), 0))
 
 
 def render_schedules(view: ClusterView, details: Details) -> Section:

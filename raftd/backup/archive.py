@@ -254,8 +254,8 @@ def check_backup(path: Path) -> BackupReport:
     return BackupReport(manifest, size_bytes, blob_count, missing_count, one_machine, read_checksum(path))
 
 
-def check_replaceable(path: Path, cluster_id: str, hint: str) -> None:
-    """Raise ``Rejected`` with the hint ``hint`` if the path exists and is not a backup of this cluster.
+def check_replaceable(path: Path, cluster_id: str, hint: str, parameter: str = "") -> None:
+    """Raise ``Rejected`` with this hint and parameter if the path exists and is not a backup of this cluster.
 
     Args:
         cluster_id: 16 hex digits.
@@ -271,7 +271,7 @@ def check_replaceable(path: Path, cluster_id: str, hint: str) -> None:
                 problem = "is a backup of another cluster"
         except UnknownFormat:
             problem = "is a backup from an incompatible version"
-    raise Rejected(f"{path} already exists and {problem}", hint=hint)
+    raise Rejected(f"{path} already exists and {problem}", hint, parameter)
 
 
 @contextmanager

@@ -119,7 +119,8 @@ class BackupCreator:
             raise (BlobNotFound if lost_count else BlobUnreadable)(
                 f"{len(absent)} inputs or results are unavailable, such as blob {absent[0].ref.digest[:12]}"
                 + (f" ({lost_count} lost)" if lost_count else " (unreadable, or on unreachable nodes)"),
-                hint="add --allow-missing to skip them; to recover them: raftctl doctor",
+                hint="allow a backup without them; to recover them: raftctl doctor",
+                parameter="allow_missing",
             )
         yield archive.encode_member(archive.MISSING, "".join(f"{digest}\n" for digest in missing).encode())
 

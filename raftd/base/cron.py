@@ -23,7 +23,7 @@ _MACROS = {
     "@annually": "0 0 1 1 *",
 }
 
-_EXAMPLE = "minute, hour, day, month and weekday, in quotes: --cron '30 2 * * *'"
+_EXAMPLE = "minute, hour, day, month and weekday, in quotes: '30 2 * * *'"
 
 
 def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
@@ -35,7 +35,9 @@ def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
     from cronsim import CronSim  # lazy: few raftctl commands need it
 
     if len(cron) > MAX_CHARS:
-        raise InvalidRequest(f"cron expression has {len(cron)} characters (limit: {MAX_CHARS})", _EXAMPLE)
+        raise InvalidRequest(
+            f"cron expression has {len(cron)} characters (limit: {MAX_CHARS})", _EXAMPLE, parameter="cron"
+        )
     if (cron := cron.strip()) == "@reboot":
         raise InvalidRequest(
             "@reboot is not supported: schedules are not tied to a machine",
@@ -48,8 +50,10 @@ def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
             if (fire_time_ms := int(fire_time.timestamp()) * 1000) > after_ms:
                 yield (after_ms := fire_time_ms)
     except Exception as error:  # an uncaught error would crash every leader that evaluates this schedule
-        raise InvalidRequest(f"invalid cron expression {cron!r}: {str(error).lower()}", _EXAMPLE) from None
-    raise InvalidRequest(f"no date matches the cron expression {cron!r}", _EXAMPLE)
+        raise InvalidRequest(
+            f"invalid cron expression {cron!r}: {str(error).lower()}", _EXAMPLE, parameter="cron"
+        ) from None
+    raise InvalidRequest(f"no date matches the cron expression {cron!r}", _EXAMPLE, parameter="cron")
 
 
 def format_timestamp(timestamp_ms: int, zone: str) -> str:
@@ -68,7 +72,11 @@ def local_zone() -> str:
     if match := re.search(r"/zoneinfo[^/]*/(.+)", os.path.realpath(setting)):
         return match[1]
     if time.timezone or time.daylight:
-        raise InvalidRequest(f"cannot determine the time zone from {setting}", "add --timezone Europe/Berlin")
+        raise InvalidRequest(
+            f"cannot determine the time zone from {setting}",
+            "specify one, such as Europe/Berlin",
+            parameter="zone",
+        )
     return "UTC"
 
 
@@ -82,5 +90,6 @@ def _load_zone(name: str) -> tzinfo:
             return ZoneInfo(name)
     raise InvalidRequest(
         f"unknown time zone {name[:MAX_CHARS]!r}",
-        "--timezone Europe/Berlin; the machine needs the package tzdata",
+        "a name such as Europe/Berlin; the machine needs the package tzdata",
+        parameter="zone",
     )

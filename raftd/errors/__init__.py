@@ -64,8 +64,8 @@ REPLACE_STORE = (
     "the node with an empty data directory: raftctl node replace NODE"
 )
 
-HANDLER_FAILED = "internal error; the log of this node has the details"
-"""The response to an unhandled exception. Clients match this text to distinguish it from gRPC's own errors."""
+INTERNAL_CODE = "internal"
+"""The error code for a bug in an RPC handler. It distinguishes the response from gRPC's own INTERNAL status."""
 
 
 class ExitCode(IntEnum):
@@ -99,6 +99,8 @@ class RaftdError(Exception):
     Args:
         message: one line stating what failed, and on which object.
         hint: an optional one-line hint, usually a command to run next.
+        parameter: the SDK parameter to change, if any. Texts never spell it, because ``str(error)`` shows it as
+            ``mem=`` and ``raftctl`` as ``--mem``.
 
     Attributes:
         code: identifies the error type on the wire; empty if it is never sent.
@@ -114,13 +116,17 @@ class RaftdError(Exception):
     exit_code: ExitCode = ExitCode.ERROR
     remedy: Remedy = Remedy.NONE
 
-    def __init__(self, message: str, hint: str = "") -> None:
+    def __init__(self, message: str, hint: str = "", parameter: str = "") -> None:
         super().__init__(message)
         hint = hint or self.usual_try
         self.message = message
         self.hint = hint
+        self.parameter = parameter
         if hint:
             self.add_note(f"try: {hint}")  # shown in tracebacks, below the message
+
+    def __str__(self) -> str:
+        return super().__str__() + (f" (see {self.parameter}=)" if self.parameter else "")
 
 
 class InvalidRequest(RaftdError):
@@ -244,8 +250,10 @@ class NotLeader(Unavailable):
 
     code = "not_leader"
 
-    def __init__(self, message: str, hint: str = "", *, leader: str = "", address: str = "") -> None:
-        super().__init__(message, hint=hint)
+    def __init__(
+        self, message: str, hint: str = "", parameter: str = "", *, leader: str = "", address: str = ""
+    ) -> None:
+        super().__init__(message, hint, parameter)
         self.leader = leader
         self.address = address
 
@@ -457,9 +465,9 @@ def _walk_subclasses(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
         yield from _walk_subclasses(subclass)
 
 
-def from_code(code: str, message: str, hint: str = "") -> RaftdError:
+def from_code(code: str, message: str, hint: str = "", parameter: str = "") -> RaftdError:
     """Reconstruct a remote error. An unknown code yields a plain ``RaftdError``."""
     for cls in _walk_subclasses(RaftdError):
         if cls.__module__ == __name__ and cls.code == code:
-            return cls(message, hint=hint)
-    return RaftdError(message, hint=hint)
+            return cls(message, hint, parameter)
+    return RaftdError(message, hint, parameter)

@@ -240,7 +240,8 @@ class MembershipManager:
         if not (await self.check_decommission(name, successor, wait_s)).is_done:
             raise DeadlinePassed(
                 f"still replicating the blobs or task output of {name}",
-                hint="retry with a longer --timeout; progress is kept",
+                hint="retry with a longer timeout; progress is kept",
+                parameter="timeout",
             )
 
     def _promotion_changes(self, member: MemberView, by: str) -> tuple[MembershipChange, ...]:

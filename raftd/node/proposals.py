@@ -28,7 +28,6 @@ from raftd.errors import (
     PayloadTooLarge,
     RaftdError,
     TooManyUncommitted,
-    from_code,
 )
 from raftd.node.clock import TIMESTAMP_INTERVAL_MS, ClusterClock
 from raftd.raft import types as raft
@@ -434,7 +433,7 @@ class Proposer:
         if rejection is not None and rejection.retryable:
             raise ChangePending(rejection.message, hint=rejection.hint)
         if rejection is not None:
-            raise from_code(rejection.code, rejection.message, rejection.hint)
+            raise rejection.to_error()
         try:
             position = self._raw.propose_conf_change(
                 to_core(change.changes), encode_conf_change(change.changes, self._machine.state.format)

@@ -23,7 +23,14 @@ from raftd import __version__, errors
 from raftd.scheduler.state.replies import Rejection
 from raftd.storage.errors import StorageFull
 from raftd.transport.channels import VERSION_KEY, Metadata, RemoteNode
-from raftd.transport.peer_client import ERROR_KEY, HINT_KEY, LEADER_KEY, RpcFailed, wrap_rpc_error
+from raftd.transport.peer_client import (
+    ERROR_KEY,
+    HINT_KEY,
+    LEADER_KEY,
+    PARAMETER_KEY,
+    RpcFailed,
+    wrap_rpc_error,
+)
 
 log = logging.getLogger(__name__)
 
@@ -76,10 +83,12 @@ def leader_hint(leader: RemoteNode) -> tuple[str, str]:
 
 
 def trailing_metadata(error: errors.RaftdError) -> Metadata:
-    """Return an error's trailing metadata: its code, its hint, and the leader if known."""
+    """Return an error's trailing metadata: its code, hint and parameter, and the leader if known."""
     pairs = [(ERROR_KEY, error.code)]
     if error.hint:
         pairs.append((HINT_KEY, _sanitize_header(error.hint)))
+    if error.parameter:
+        pairs.append((PARAMETER_KEY, error.parameter))
     if isinstance(error, errors.NotLeader) and error.address:
         pairs.append(leader_hint(RemoteNode(error.leader, 0, error.address)))
     return tuple(pairs)
@@ -174,12 +183,13 @@ async def _abort(context: Context, error: Exception) -> Never:
     if isinstance(error, errors.RaftdError):
         await abort_with(context, error)
     log.error("a handler failed", exc_info=error)
-    await context.abort(grpc.StatusCode.INTERNAL, errors.HANDLER_FAILED)
+    details = "internal error; the log of this node has the details"
+    await context.abort(grpc.StatusCode.INTERNAL, details, ((ERROR_KEY, errors.INTERNAL_CODE),))
 
 
 def to_rejection(error: errors.RaftdError) -> Rejection:
     """Convert an error to the rejection of one item in a batch."""
-    return Rejection(error.code, error.message, error.hint, error.retryable)
+    return Rejection(error.code, error.message, error.hint, error.retryable, error.parameter)
 
 
 class LocalContext:

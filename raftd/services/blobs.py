@@ -31,7 +31,6 @@ from raftd.errors import (
     PayloadTooLarge,
     Rejected,
     Unavailable,
-    from_code,
 )
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
@@ -490,7 +489,7 @@ def _check_group(blobs: Sized) -> None:
 
 def _removed_count(reply: Reply) -> int:
     if isinstance(reply, Rejection):
-        raise from_code(reply.code, reply.message, reply.hint)
+        raise reply.to_error()
     assert isinstance(reply, Affected), f"unexpected reply to the removal of a blob: {reply!r}"
     return reply.count
 

@@ -21,6 +21,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftd.base.cancellation import run_until
 from raftd.errors import (
+    INTERNAL_CODE,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
@@ -206,7 +207,9 @@ class Forwarder:
         code = trailing.get(ERROR_KEY)
         if code in SAFE_TO_RETRY:
             raise _RetryableError(status.error()) from None
-        is_lost = BROKEN_KEY in trailing or (code is None and status.code in _TRANSPORT_CODES)
+        is_lost = BROKEN_KEY in trailing or (
+            code in (None, INTERNAL_CODE) and status.code in _TRANSPORT_CODES
+        )
         if idempotent and (is_lost or code == PeerUnreachable.code):
             raise _RetryableError(status.error()) from None
         if is_lost:

@@ -10,7 +10,6 @@ from typing import Any, TypeVar, cast
 from google.protobuf.message import Message
 
 from raftd.backup.create import BackupCreator
-from raftd.errors import from_code
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MembershipManager
 from raftd.monitoring.raft_events import RaftEventLog
@@ -71,7 +70,7 @@ class MemberService:
         """Propose a command and return its reply. A rejection is raised as an error."""
         (reply,) = await self._member.node.propose((command,), timeout=remaining_s(context))
         if isinstance(reply, Rejection):
-            raise from_code(reply.code, reply.message, reply.hint)
+            raise reply.to_error()
         return reply
 
 

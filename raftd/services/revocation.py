@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.errors import NoLeader, StoreRemoved, Unauthenticated, from_code
+from raftd.errors import NoLeader, StoreRemoved, Unauthenticated
 from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
 from raftd.rpc.authorization import CredentialVerifier, invalid_attempt_token
 from raftd.rpc.grpc_status import local_context
@@ -83,7 +83,7 @@ class MemberVerifier(CredentialVerifier):
             raise NoLeader(f"{self._member.local.name} does not know the invitation of {worker.node} yet")
         else:
             rejection = invitation_error(worker.node)
-        raise from_code(rejection.code, rejection.message, rejection.hint)
+        raise rejection.to_error()
 
     def _require_invitation(self, invitation_id: str, name: str, index: int) -> Invitation:
         """Return a valid invitation, or raise. It was created at or before log index ``index``."""

@@ -79,7 +79,9 @@ class TaskKind:
             # Prefer a user-defined variable to the internal one in the message.
             example = min(names, key=lambda name: (name == SURROUNDINGS_VARIABLE, name))
             raise InvalidArguments(
-                f"{self.name} accepts no environment variables, got {example[:80]}", hint="omit --env"
+                f"{self.name} accepts no environment variables, got {example[:80]}",
+                hint="omit them",
+                parameter="env",
             )
 
 

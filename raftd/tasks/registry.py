@@ -61,8 +61,9 @@ class Registry:
             if name not in opt_in_kinds:
                 note = f" (failed to load: {self.broken[name]})" if name in self.broken else ""
                 raise ConfigError(
-                    f"--allow {name}: not an opt-in task kind{note}",
-                    hint=" ".join(f"--allow {kind}" for kind in opt_in_kinds),
+                    f"cannot allow {name}: not an opt-in task kind{note}",
+                    hint=f"one of: {', '.join(opt_in_kinds)}",
+                    parameter="allow",
                 )
 
     def not_offered(self, name: str, offered: Iterable[str]) -> UnknownKind:
@@ -80,7 +81,7 @@ class Registry:
             )
         if kind is not None and kind.opt_in:
             return UnknownKind(
-                f"task kind {name!r} is disabled: no node was started with --allow {name}",
+                f"task kind {name!r} is disabled: no node allows it",
                 hint=f"{kind.how_to_offer()}; without raftctl: raftd run --allow {name}",
             )
         kind_names = sorted({*offered, *self.kinds})

@@ -165,6 +165,6 @@ class GrpcPeerBlobs:
 def _typed_error(node: str, failure: RpcFailed) -> RaftdError:
     """Return the typed error, adding the peer's name to connection errors because gRPC's message omits it."""
     error = failure.error()
-    if isinstance(error, PeerUnreachable) and node not in error.message:
+    if isinstance(error, PeerUnreachable):
         return PeerUnreachable(f"{node} was lost: {error.message}")
     return error

@@ -13,6 +13,7 @@ from enum import StrEnum
 import grpc
 
 from raftd.errors import (
+    INTERNAL_CODE,
     DeadlinePassed,
     NotLeader,
     PayloadTooLarge,
@@ -35,6 +36,7 @@ from raftd.transport.partitions import FaultTable
 
 ERROR_KEY = "raftd-error"
 HINT_KEY = "raftd-try"
+PARAMETER_KEY = "raftd-parameter"
 LEADER_KEY = "raftd-leader"
 FORWARDED_KEY = "raftd-forwarded"
 CALLER_KEY = "raftd-caller"
@@ -107,9 +109,11 @@ class RpcFailed(Exception):
     def error(self) -> RaftdError:
         """Decode the status into a typed error."""
         pairs = dict(self.trailing)
-        if ERROR_KEY not in pairs:
+        if pairs.get(ERROR_KEY) in (None, INTERNAL_CODE):
             return _GRPC_STATUSES.get(self.code, PeerUnreachable)(self.details or self.code.name)
-        error = from_code(pairs[ERROR_KEY], self.details, pairs.get(HINT_KEY, ""))
+        error = from_code(
+            pairs[ERROR_KEY], self.details, pairs.get(HINT_KEY, ""), pairs.get(PARAMETER_KEY, "")
+        )
         if isinstance(error, NotLeader):
             error.leader, _, error.address = pairs.get(LEADER_KEY, "").partition("=")
         return error

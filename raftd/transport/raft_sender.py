@@ -197,7 +197,7 @@ class RaftSender:
         """Log the disconnect unless its reason is a repeat, and report any rejection to the node."""
         reason = _CONNECTION_LOST if status.code in _TRANSIENT else status.details
         # Stay quiet if there was nothing to send: the peer has probably not started yet.
-        should_log = was_connected or self._queue or reason != _CONNECTION_LOST
+        should_log = was_connected or self._queue or status.code not in _TRANSIENT
         if should_log and self._last_status != (status.code, reason):
             self._last_status = (status.code, reason)
             cause = diagnose_tls_error(status.details, self._local.tls)

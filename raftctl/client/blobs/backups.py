@@ -49,7 +49,7 @@ async def write_backup(
     if not members:
         raise diagnosis.unreachable_error(router)
     if not force:
-        check_replaceable(path, members[0].cluster_id, "another path, or --force (Python: force=True)")
+        check_replaceable(path, members[0].cluster_id, "another path, or force the overwrite", "force")
     with attach_filename(path), create_backup(path) as file:
         return await _receive(router, file, request, idle_timeout_s)
 
@@ -105,4 +105,4 @@ def _combine_failures(
     for name, error in failures.items():
         names.setdefault(error.message, []).append(name)
     reasons = "; ".join(f"on {', '.join(group)}: {message}" for message, group in names.items())
-    return type(cause)(f"backup failed {reasons}", cause.hint or "raftctl doctor")
+    return type(cause)(f"backup failed {reasons}", cause.hint or "raftctl doctor", parameter=cause.parameter)

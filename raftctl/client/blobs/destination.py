@@ -89,7 +89,8 @@ class Destination:
             if _is_unsafe_path(text):
                 raise PathRefused(
                     f"{self._task_id}: value {text[:200]!r} could escape the output directory",
-                    "--into with the value's basename: 'out/{/}' or 'out/{name/}'",
+                    "the value's basename: 'out/{/}' or 'out/{name/}'",
+                    parameter="directory",
                 )
         if _is_unsafe_path(name) or not (Path(name).name or name == TASK_DIR):
             raise PathRefused(f"{self._task_id} returned an unsafe file name: {name[:200]!r}")

@@ -143,7 +143,7 @@ class FileTransfers(BlobStore, ABC):
         task = await self._task_record(task)
         wire.reject_hidden(task)
         if not task.state.terminal:
-            raise errors.Rejected(f"{task.task_id} has not finished", f"client.wait({task.task_id!r})")
+            raise errors.Rejected(f"{task.task_id} has not finished", "wait for it first")
         destination = (
             directory if isinstance(directory, Destination) else Destination(task.task_id, Path(directory))
         )

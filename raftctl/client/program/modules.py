@@ -133,8 +133,9 @@ class ModuleTracker:
                 self._files.clear()
                 raise InvalidRequest(
                     f"local modules and package data exceed {MAX_MODULES_BYTES >> 20} MiB, including {path}",
-                    "RaftExecutor(project='.') or raftctl submit --project ., which skip git-ignored files;"
-                    " or RaftExecutor(send_modules=False) if the nodes have the modules",
+                    "send the directory as a project, which skips git-ignored files;"
+                    " or, if the nodes have the modules, turn off the executor's send_modules",
+                    parameter="project",
                 )
             self._files[name] = path
             self._read(str(path))

@@ -147,12 +147,14 @@ def _extract_options(submission: Submission) -> _Options:
     if kind not in PROGRAM_KINDS and (cwd or submission.inherit_env):
         raise InvalidRequest(
             f"{kind} tasks do not inherit a working directory or environment",
-            "omit --cwd and --inherit-env (Python: cwd, inherit_env)",
+            "omit it",
+            parameter="cwd" if cwd else "inherit_env",
         )
     if cwd not in ("", PRIVATE_CWD) and _needs_private_directory(submission):
         raise InvalidRequest(
             f"a task with input or output files runs in a private directory, not in {cwd}",
-            "omit --cwd (Python: cwd)",
+            "omit the working directory",
+            parameter="cwd",
         )
     values = {name: _normalize(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")}
     return _Options(kind, **values)
@@ -423,7 +425,8 @@ class RuntimeEnv:
                 return  # remote tasks run in an empty directory anyway
             raise InvalidRequest(
                 f"the current directory {_deleted_directory()} was deleted",
-                "another directory, or --cwd private (Python: cwd='private')",
+                "another directory, or the working directory 'private'",
+                parameter="cwd",
             ) from None
         if self.is_local or cwd or is_network_device(status.st_dev):
             # A task may submit from its private directory, which the node deletes when that task finishes.

@@ -204,7 +204,7 @@ def only(selector: Selector, resolutions: Sequence[Resolution]) -> Resolution:
 async def resolve_task(client: TaskReader, selector: Selector, **flags: bool) -> str:
     """Resolve a selector to one task id. Raises InvalidRequest for a job."""
     if is_job(ident := await resolve_one(client, selector, **flags)):
-        raise InvalidRequest(f"{ident} is a job, not a task", f"each task in client.tasks(job_id={ident!r})")
+        raise InvalidRequest(f"{ident} is a job, not a task", "one of its tasks")
     return ident
 
 

@@ -34,7 +34,7 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
     is_managed = bool(router.endpoints.cluster)
     hint = "raftctl cluster start" if is_managed else "check the address and that raftd is running"
     message = f"{message}; {states}" if states else message
-    if endpoints.RUNNING_ON in states:
+    if router.endpoints.runs_elsewhere():
         return errors.NodeUnreachable(message, endpoints.WRONG_HOST_HINT)
     if router.endpoints.failed_entries():
         return _failed_entry_error(errors.NodeUnreachable, message, router)
@@ -105,4 +105,6 @@ def _partial_probe_error(
     names = ", ".join(info.name for info in infos)
     message = failure.message if any(info.leader for info in infos) else f"no leader known to {names}"
     addresses = ",".join([*(info.address for info in infos), *unprobed])
-    return errors.NoLeader(f"{message}; no other node was queried", f"--address {addresses}")
+    return errors.NoLeader(
+        f"{message}; no other node was queried", f"list all voters: {addresses}", parameter="address"
+    )

@@ -23,13 +23,13 @@ class Poller:
         self, timeout_s: float, progress: Callable[[str], None] = lambda _: None, *, is_default: bool = False
     ) -> None:
         self._deadline_s = time.monotonic() + timeout_s
-        self._default_s = timeout_s if is_default else None
+        self._timeout_s, self._is_default = timeout_s, is_default
         self.progress = progress
 
     def restart(self) -> None:
         """Restart a default timeout. Call this during work of unbounded duration, such as blob replication."""
-        if self._default_s is not None:
-            self._deadline_s = time.monotonic() + self._default_s
+        if self._is_default:
+            self._deadline_s = time.monotonic() + self._timeout_s
 
     @property
     def remaining_s(self) -> float:
@@ -54,6 +54,8 @@ class Poller:
             if not blocker:
                 return
             if time.monotonic() >= self._deadline_s:
-                raise errors.WaitTimedOut(f"timed out: {blocker}", "rerun the command")
+                raise errors.WaitTimedOut(
+                    f"timed out after {round(self._timeout_s, 3):g} s: {blocker}", "rerun the command"
+                )
             self.progress(blocker)
             await asyncio.sleep(interval_s)

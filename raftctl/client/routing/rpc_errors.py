@@ -4,7 +4,7 @@ import grpc
 from grpc import aio
 
 from raftctl.client import errors
-from raftd.errors import HANDLER_FAILED
+from raftd.errors import INTERNAL_CODE
 
 _ERROR_BY_STATUS: dict[grpc.StatusCode, type[errors.RaftdError]] = {
     grpc.StatusCode.OK: errors.NodeUnreachable,  # the node closed a stream prematurely
@@ -34,13 +34,16 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     """Return the SDK error for a failed RPC, based on the node's error code or else the gRPC status."""
     metadata = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
     details = error.details() or error.code().name.lower()
-    if "raftd-error" in metadata:
-        return errors.from_code(metadata["raftd-error"], details, metadata.get("raftd-try", ""))
+    if code := metadata.get("raftd-error"):
+        message = f"{address}: {details}" if code == INTERNAL_CODE else details
+        return errors.from_code(
+            code, message, metadata.get("raftd-try", ""), metadata.get("raftd-parameter", "")
+        )
     cls = _ERROR_BY_STATUS.get(error.code())
     if cls is errors.NodeUnreachable:
         timed_out = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
         return cls(f"{address} {'is not responding' if timed_out else 'is unreachable'}")
-    if error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN) and details != HANDLER_FAILED:
+    if error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN):
         # gRPC itself reports these if the connection breaks at certain points, such as during a write.
         return errors.NodeUnreachable(f"lost connection to {address}: {details}")
     if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:

@@ -47,8 +47,7 @@ async def wait(
         with progress(options) as show:
             await Poller(timeout_s, lambda reason: show(f"waiting: {reason}")).until(poll)
     except WaitTimedOut as error:
-        problem = error.message.replace("timed out", f"timed out after {timeout_s:g} s", 1)
-        raise WaitTimedOut(problem, "raftctl status, or a longer --timeout") from None
+        raise WaitTimedOut(error.message, "raftctl status, or a longer --timeout") from None
     status = latest[0].status
     cluster = options.cluster_name() if options.target.is_local else status.cluster_id
     payload = {

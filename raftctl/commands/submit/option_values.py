@@ -108,4 +108,4 @@ def check_resources(submission: Submission) -> None:
     try:
         new_needs(submission.mem, submission.gpus, submission.limits)
     except InvalidRequest as error:
-        raise UsageError(error.message, error.hint) from None
+        raise UsageError(error.message, error.hint, error.parameter) from None

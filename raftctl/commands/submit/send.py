@@ -18,7 +18,7 @@ from raftctl.client.models import Accepted, Graph, Job, Submission
 from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
-from raftctl.errors import CliError, UsageError
+from raftctl.errors import CliError, UsageError, format_error
 from raftd.errors import ExitCode
 
 Workload = Submission | Graph | list[Submission]
@@ -144,7 +144,7 @@ async def send(
     except errors.Unavailable as error:
         message = f"{error.message}; {describe_unconfirmed()}" if is_batch else error.message
         raise CliError(
-            message, f"{error.hint}, then {hint}" if error.hint else hint, error.exit_code
+            message, f"{error.hint}, then {hint}" if error.hint else hint, error.exit_code, error.parameter
         ) from error
     finally:  # print before the next await, or Ctrl-C could lose the ids
         accepted = [reply for reply in replies if isinstance(reply, Accepted)]
@@ -160,7 +160,8 @@ async def send(
 def _rejection_error(options: GlobalOptions, workload: Workload, rejections: list[Exception]) -> Exception:
     first = rejections[0]
     if isinstance(workload, list):
-        message = f"{len(rejections)} of {len(workload)} submissions were rejected; first error: {first}"
+        cause = format_error(first) if isinstance(first, errors.RaftdError) else first
+        message = f"{len(rejections)} of {len(workload)} submissions were rejected; first error: {cause}"
         return CliError(message, getattr(first, "hint", ""), getattr(first, "exit_code", ExitCode.ERROR))
     is_unknown_kind = isinstance(first, errors.UnknownKind)
     if is_unknown_kind and isinstance(workload, Submission) and guess_argv([workload.kind]):

@@ -131,6 +131,7 @@ def _error_context(location: str) -> Iterator[None]:
     except UnicodeEncodeError as error:  # JSON allows lone surrogates such as \ud800
         raise UsageError(f"{location}: {error.object!a:.80} is not valid text") from None
     except (CliError, InvalidRequest, NotFound) as error:
+        location += f", key {error.parameter}" if error.parameter else ""
         raise CliError(f"{location}: {error.message}", error.hint, error.exit_code) from None
 
 

@@ -14,7 +14,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.models import Submission, Task, TaskState
-from raftctl.errors import CliError, format_os_error
+from raftctl.errors import CliError, format_error, format_os_error
 from raftd.base.durability import sync_file_systems
 from raftd.errors import RaftdError
 
@@ -96,7 +96,7 @@ class Downloader:
         except OSError as error:
             self._failures.append(CliError(format_os_error(error), hint))
         except RaftdError as error:
-            self._failures.append(CliError(error.message, error.hint))
+            self._failures.append(CliError(format_error(error), error.hint))
         else:
             return
         if task.job_id and len(self._failures) == 1:  # warn now: the job may run for hours

@@ -1,7 +1,6 @@
 """Status messages, warnings and errors about submitted tasks."""
 
 import asyncio
-import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -41,9 +40,7 @@ def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
     prefix = f"{ident} was submitted, but waiting for it failed"
     if not isinstance(error, RaftdError):
         return CliError(f"{prefix}: {format_os_error(error)}", hint)
-    mentions_id = re.search(rf"\b{ident}\b", error.message) is not None
-    message = error.message if mentions_id else f"{prefix}: {error.message}"
-    return CliError(message, error.hint or hint, error.exit_code)
+    return CliError(f"{prefix}: {error.message}", error.hint or hint, error.exit_code, error.parameter)
 
 
 def timeout_error(

@@ -20,7 +20,6 @@ from raftd.errors import (
     Unavailable,
     VersionTooOld,
     WrongIdentity,
-    from_code,
 )
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session
 from raftd.leader.leases import NodeLeases
@@ -182,7 +181,7 @@ class AdmissionControl:
             commands = (ForgetNode(previous.name), *commands)
         *_, reply = await self._member.node.propose(commands, timeout=COMMIT_TIMEOUT_S)
         if isinstance(reply, Rejection):
-            raise from_code(reply.code, reply.message, reply.hint)
+            raise reply.to_error()
 
 
 def _validate_fields(hello: Hello) -> None:

@@ -55,12 +55,15 @@ def guard_spec(spec: TaskSpec) -> Rejection | None:
     if min(durations_ms) < 0 or max(durations_ms) > MAX_DURATION_MS:
         return Rejection("invalid_request", "timeouts, delays and backoffs must be 0 to ten years")
     if not 1 <= spec.slots <= MAX_SLOTS:
-        return Rejection("invalid_request", f"invalid slots {spec.slots}: expected 1 to {MAX_SLOTS}")
+        return Rejection(
+            "invalid_request", f"invalid slots {spec.slots}: expected 1 to {MAX_SLOTS}", parameter="slots"
+        )
     if encoded_bytes(spec.name, spec.owner, spec.require) > MAX_LISTED_BYTES:
         return Rejection(
             "payload_too_large",
             f"task name, owner and required labels exceed {MAX_LISTED_BYTES} bytes in total",
-            "a shorter --name",
+            "a shorter name",
+            parameter="name",
         )
     rejection = None if spec.needs is None else validate_with(check_needs, spec.needs)
     return rejection or guard_priority(spec.priority)
@@ -131,7 +134,11 @@ def _guard_max_failures(max_failures: int) -> Rejection | None:
     """Check that ``max_failures`` is in range."""
     if 0 <= max_failures <= MAX_ARRAY_INDEX:
         return None
-    return Rejection("invalid_request", f"max_failures must be 0 to {MAX_ARRAY_INDEX}, not {max_failures}")
+    return Rejection(
+        "invalid_request",
+        f"the failure limit must be 0 to {MAX_ARRAY_INDEX}, not {max_failures}",
+        parameter="max_failures",
+    )
 
 
 def guard_graph(command: SubmitGraph) -> Rejection | None:
@@ -146,7 +153,8 @@ def guard_graph(command: SubmitGraph) -> Rejection | None:
             return Rejection(
                 "invalid_request",
                 "a graph cannot contain a schedule",
-                "raftctl run -d --cron '30 2 * * *' raftctl submit --file GRAPH",
+                "schedule a command that submits the graph",
+                parameter="cron",
             )
         if not all(0 <= edge.position < len(tasks) for edge in task.after):
             message = f"dependency is not in the graph: expected a position from 0 to {len(tasks) - 1}"
@@ -186,5 +194,5 @@ def validate_with(check: Callable[[T], None], value: T) -> Rejection | None:
     try:
         check(value)
     except InvalidRequest as error:
-        return Rejection("invalid_request", error.message, error.hint)
+        return Rejection("invalid_request", error.message, error.hint, parameter=error.parameter)
     return None

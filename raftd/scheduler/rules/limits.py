@@ -82,7 +82,8 @@ def validate_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: 
                 return Rejection(
                     "invalid_request",
                     f"limit {name}={limit} conflicts with {conflict}, which is unfinished and has {name}={maximum}",
-                    f"--limit {name}={maximum}, another name, or wait until the limit is unused",
+                    f"a maximum of {maximum}, another name, or wait until the limit is unused",
+                    parameter="limits",
                 )
             if name not in limits_by_owner.get(spec.owner, ()):
                 new_by_owner.setdefault(spec.owner, set()).add(name)

@@ -39,7 +39,9 @@ def validate_schedule(state: State, command: Submit) -> Rejection | None:
     if existing := find_schedule(state, spec):
         message = f"schedule {spec.name!r} already exists: t{existing[0].id}"
         return (
-            None if command.replaces else Rejection("rejected", message, "add --replace, or use another name")
+            None
+            if command.replaces
+            else Rejection("rejected", message, "replace it, or use another name", parameter="replace")
         )
     schedules_by_owner, quota = state.indexes.schedules_by_owner, MAX_SCHEDULES // QUOTA_DIVISOR
     if len(schedules_by_owner.get(spec.owner, ())) >= quota:

@@ -12,6 +12,7 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from raftd.base.reasons import Reason
+from raftd.errors import RaftdError, from_code
 from raftd.scheduler.state.members import MemberRecord
 from raftd.scheduler.state.model import Attempt, BlobRef, FencingToken, Job, Node, StopReason, Task, TaskState
 
@@ -24,12 +25,18 @@ class Rejection(Struct, frozen=True, gc=False):
         message: one line stating what was rejected and why.
         hint: an optional one-line hint for the user.
         retryable: whether the same command might succeed later.
+        parameter: as in ``RaftdError``.
     """
 
     code: str
     message: str
     hint: str = ""
     retryable: bool = False
+    parameter: str = ""
+
+    def to_error(self) -> RaftdError:
+        """Return the equivalent exception."""
+        return from_code(self.code, self.message, self.hint, self.parameter)
 
 
 def task_not_found(task_id: int) -> Rejection:

@@ -46,7 +46,7 @@ def parse_memory_mib(text: str) -> int:
     match = re.fullmatch(r"(?ai)(\d{1,13}(?:\.\d{1,9})?) ?([KMGT])(?:i?B)?", text)
     if match is None:
         raise InvalidRequest(
-            f"invalid memory size {text!r}: expected a number and a unit", "500M, 8G or 1.5T"
+            f"invalid memory size {text!r}: expected a number and a unit", "500M, 8G or 1.5T", parameter="mem"
         )
     return ceil(float(match[1]) * _UNITS_MIB[match[2].upper()])
 
@@ -79,7 +79,7 @@ def new_needs(mem: str, gpus: float, limits: Mapping[str, int]) -> Needs:
     """
     memory_mib = parse_memory_mib(mem) if mem else 0
     if mem and not memory_mib:
-        raise InvalidRequest(f"memory request {mem} is too small", "--mem 8G")
+        raise InvalidRequest(f"memory request {mem} is too small", "a size such as 8G", parameter="mem")
     if gpus and not 1 / WHOLE_GPU <= gpus <= MAX_GPUS:
         raise _invalid_gpus(str(gpus))
     milli_gpus = int(round(gpus * WHOLE_GPU, 6))  # round down, so that six tasks with 1/6 share a GPU
@@ -92,34 +92,41 @@ def check_needs(needs: Needs) -> None:
     """Raise `InvalidRequest` if a resource request is invalid."""
     if not 0 <= needs.memory_mib <= MAX_MEMORY_MIB:
         raise InvalidRequest(
-            f"a task can request at most {format_memory(MAX_MEMORY_MIB)} of memory", "--mem 8G"
+            f"a task can request at most {format_memory(MAX_MEMORY_MIB)} of memory",
+            "a size such as 8G",
+            parameter="mem",
         )
     whole, share = divmod(needs.milli_gpus, WHOLE_GPU)
     if not 0 <= whole <= MAX_GPUS or (whole and share):
         raise _invalid_gpus(format_gpus(needs.milli_gpus))
     if len(dict(needs.limits)) < len(needs.limits) or len(needs.limits) > MAX_LIMITS:
         raise InvalidRequest(
-            f"a task can have at most {MAX_LIMITS} limits, without duplicates", "--limit db=2"
+            f"a task can have at most {MAX_LIMITS} limits, without duplicates", parameter="limits"
         )
     for name, maximum in needs.limits:
         if not re.fullmatch(_NAME, name) or not 1 <= maximum <= MAX_LIMIT:
             raise InvalidRequest(
                 f"invalid limit {name[:80]!r}={maximum}: expected a name of up to 64 letters and digits, and "
                 f"a number from 1 to {MAX_LIMIT}",
-                "--limit db=2",
+                parameter="limits",
             )
 
 
 def check_max_running(max_running: int) -> None:
     """Raise `InvalidRequest` if an array's concurrency limit is out of range."""
     if not 0 <= max_running <= MAX_RUNNING:
-        raise InvalidRequest(f"max_running must be 0 to {MAX_RUNNING}, not {max_running}", "0 for no limit")
+        raise InvalidRequest(
+            f"the concurrency limit must be 0 to {MAX_RUNNING}, not {max_running}",
+            "0 for no limit",
+            parameter="max_running",
+        )
 
 
 def _invalid_gpus(text: str) -> InvalidRequest:
     return InvalidRequest(
         f"invalid GPU request {text}: expected up to {MAX_GPUS} whole GPUs or a fraction of one",
-        "--gpus 2, or --gpus 0.5 to share one",
+        "2, or 0.5 to share one",
+        parameter="gpus",
     )
 
 

@@ -89,7 +89,9 @@ def _validate_request_ids(requests: Iterable[IdempotentCommand]) -> Rejection | 
     for request in requests:
         if not 0 < len(strip_owner(request.request_id)) <= MAX_REQUEST_ID_CHARS:
             return Rejection(
-                "invalid_request", f"a request id must have 1 to {MAX_REQUEST_ID_CHARS} characters"
+                "invalid_request",
+                f"a request id must have 1 to {MAX_REQUEST_ID_CHARS} characters",
+                parameter="request_id",
             )
     return None
 
@@ -98,15 +100,25 @@ def _validate_spec(spec: TaskSpec, *, in_graph: bool = False) -> Rejection | Non
     if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
         return Rejection("invalid_request", f"a kind name must have 1 to {MAX_KIND_CHARS} characters")
     if not 0 <= spec.retries <= MAX_RETRIES:
-        return Rejection("invalid_request", f"invalid retries {spec.retries}: expected 0 to {MAX_RETRIES}")
+        return Rejection(
+            "invalid_request",
+            f"invalid retries {spec.retries}: expected 0 to {MAX_RETRIES}",
+            parameter="retries",
+        )
     if len(spec.require) > MAX_LABELS or not all(name for name, _ in spec.require):
         return Rejection(
-            "invalid_request", f"a task can require at most {MAX_LABELS} labels, with non-empty names"
+            "invalid_request",
+            f"a task can require at most {MAX_LABELS} labels, with non-empty names",
+            parameter="require",
         )
     if (spec.stdout or spec.stderr) and spec.kind != "shell":
-        return Rejection("invalid_request", f"--stdout and --stderr cannot be used with {spec.kind} tasks")
+        return Rejection(
+            "invalid_request",
+            f"the output of {spec.kind} tasks cannot be redirected",
+            parameter="stdout" if spec.stdout else "stderr",
+        )
     if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
-        return Rejection("invalid_request", "the grace period must be 0 to 10 minutes", "--grace 2m")
+        return Rejection("invalid_request", "the grace period must be 0 to 10 minutes", parameter="grace")
     return guard_spec(spec) or _validate_files(spec, in_graph=in_graph)
 
 
@@ -121,6 +133,7 @@ def _validate_files(spec: TaskSpec, *, in_graph: bool) -> Rejection | None:
                 "invalid_request",
                 f"invalid upstream file {text[:80]!r}",
                 "ID:PATTERN, such as t17:model.bin or j3:*.csv",
+                parameter="inputs",
             )
     return None
 
@@ -128,23 +141,28 @@ def _validate_files(spec: TaskSpec, *, in_graph: bool) -> Rejection | None:
 def _validate_schedule(command: Submit) -> Rejection | None:
     spec = command.spec
     if spec.zone and not spec.cron:
-        return Rejection("invalid_request", "--timezone requires --cron", "add --cron '30 2 * * *'")
+        return Rejection(
+            "invalid_request",
+            "a time zone requires a schedule",
+            "add a cron expression, such as '30 2 * * *'",
+            parameter="cron",
+        )
     if command.replaces and not (spec.cron and spec.name):
         return Rejection(
-            "invalid_request", "--replace requires --cron and --name", "--name backup --cron '30 2 * * *'"
+            "invalid_request",
+            "replacing a schedule requires a name and a cron expression",
+            parameter="name" if spec.cron else "cron",
         )
     if not spec.cron:
         return None
-    for conflict, option, alternative in (
-        (command.array, "a job array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
-        (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
-        (spec.delay_ms, "--delay", "--cron '30 2 * * *' 'sleep 10; PROGRAM'"),
-        (spec.client or spec.complete_output, "a waiting client", "--cron '30 2 * * *' PROGRAM"),
+    for conflict, feature, hint in (
+        (command.array, "a job array", "schedule a command that submits the array"),
+        (command.after or spec.inputs, "dependencies or upstream files", "one command: 'FIRST && SECOND'"),
+        (spec.delay_ms, "a delay", "sleep in the command: 'sleep 10; PROGRAM'"),
+        (spec.client or spec.complete_output, "a waiting client", "submit it without waiting"),
     ):
         if conflict:
-            return Rejection(
-                "invalid_request", f"--cron cannot be used with {option}", f"raftctl run -d {alternative}"
-            )
+            return Rejection("invalid_request", f"a schedule cannot have {feature}", hint, parameter="cron")
     return None
 
 
@@ -162,7 +180,11 @@ def _validate_dependencies(deps: Sequence[Dependency]) -> Rejection | None:
     if not deps:
         return None
     if any(dep.condition is Condition.EACH for dep in deps):
-        return Rejection("invalid_request", "--after-each requires two job arrays", "--after instead")
+        return Rejection(
+            "invalid_request",
+            "an element-wise dependency requires two job arrays",
+            "depend on the whole task or job",
+        )
     return validate_conditions(deps)
 
 

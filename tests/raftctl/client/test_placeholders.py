@@ -123,7 +123,7 @@ def test_every_field_with_placeholders_is_validated(field: str) -> None:
     with pytest.raises(InvalidRequest) as raised:
         encode_submission(Submission("shell", ["true"], array=ARRAY, **fields))
     assert "{depth}" in raised.value.hint
-    assert "--literal-braces" in raised.value.hint
+    assert raised.value.parameter == "literal_braces"
 
 
 def test_a_part_needs_a_value() -> None:

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.nodes import NodeInfo
-from raftctl.cluster.readiness import explain_unready, format_reasons
+from raftctl.cluster.readiness import explain_unready
 from raftctl.cluster.start_errors import Degraded, NotReady, StartFailed, early_exit_error, lost_store_error
 from raftctl.discovery.cluster_files import ClusterDirectory, NodeStatus
 from raftctl.discovery.cluster_record import ClusterRecord
@@ -39,7 +39,6 @@ LOST = NotInitialised("data", "it is empty")
 )
 def test_what_a_node_may_lack(info: NodeInfo | None, leader: NodeInfo | None, lack: str) -> None:
     assert explain_unready(info, leader, 9) == lack
-    assert not lack or format_reasons({"n2": lack, "n3": lack}).startswith("n2, n3 ")
 
 
 def make_start_error(directory: ClusterDirectory, name: str, error: RaftdError) -> StartFailed:
@@ -121,7 +120,8 @@ def test_late_nodes_are_named_with_those_that_have_ended(directory: ClusterDirec
     missing = {"n1": "is not responding", "n2": "is not responding", "w1": "knows no leader"}
     late = NotReady(directory, missing, [early_exit_error(directory, "n3", -9)])
     assert late.message == (
-        "not ready in time: n1, n2 are not responding; w1 knows no leader; n3 exited during startup (signal 9)"
+        "not ready in time: each of n1, n2 is not responding; w1 knows no leader; "
+        "n3 exited during startup (signal 9)"
     )
     assert late.hint == "run the same command again, with a longer --timeout, or raftctl node restart n1 n2"
     assert late.exit_code is ExitCode.WAIT_TIMED_OUT

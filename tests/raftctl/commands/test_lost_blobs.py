@@ -62,7 +62,7 @@ def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster
     assert shell("status", "-o", "json").value["lost_blobs"] == 1
     assert "lost" in shell("blob", "stat", "data").out
     assert "raftctl blob put" in shell("retry", "t1").err
-    assert "(1 lost)\ntry: add --allow-missing" in shell("backup", "a.backup").err
+    assert "(1 lost) (see --allow-missing)" in shell("backup", "a.backup").err
     assert shell("backup", "a.backup", "--allow-missing").code == 0
     shell("blob", "put", "data.bin")
     assert (shell("doctor").code, shell("retry", "t1").code) == (0, 0)

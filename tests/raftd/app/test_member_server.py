@@ -336,7 +336,7 @@ async def test_an_unknown_kind_in_allow_is_refused_at_startup(tmp_path: Path) ->
     config = bootstrap_config(tmp_path, 1, allow=("shell", "render"))
     directory = open_directory(config)
     try:
-        with pytest.raises(ConfigError, match="--allow render: not an opt-in task kind"):
+        with pytest.raises(ConfigError, match="allow render: not an opt-in task kind"):
             MemberServer(config, directory, fatal)
     finally:
         directory.close()

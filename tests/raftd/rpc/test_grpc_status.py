@@ -118,7 +118,7 @@ async def test_a_bug_is_logged_and_its_details_are_not_sent(
         failed, trailing = await provoke_error(host, ZeroDivisionError("a secret"))
         assert failed.code() is Code.INTERNAL
         assert "secret" not in (failed.details() or "")
-        assert not trailing
+        assert trailing == {"raftd-error": errors.INTERNAL_CODE}
     assert "a secret" in caplog.text
     assert "Traceback" in caplog.text
 

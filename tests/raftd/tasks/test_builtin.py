@@ -116,9 +116,9 @@ def test_shell_is_offered_only_if_it_is_allowed() -> None:
 @pytest.mark.parametrize("kind", ["noop", "render", ""])
 def test_only_an_existing_opt_in_kind_can_be_allowed(kind: str) -> None:
     REGISTRY.check_allowed(["shell", "python"])
-    with pytest.raises(ConfigError, match=f"--allow {kind}: not an opt-in task kind") as refused:
+    with pytest.raises(ConfigError, match=f"allow {kind}: not an opt-in task kind") as refused:
         REGISTRY.check_allowed(["shell", kind])
-    assert refused.value.hint == "--allow python --allow shell"
+    assert refused.value.hint == "one of: python, shell"
 
 
 def test_sleep_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -193,7 +193,7 @@ def test_an_invalid_kind_name_is_refused(name: str) -> None:
 @pytest.mark.parametrize(
     ("kind", "message", "hint"),
     [
-        ("shell", "no node was started with --allow shell", "raftctl cluster restart --allow shell; "),
+        ("shell", "no node allows it", "raftctl cluster restart --allow shell; "),
         ("slep", "no node has ever offered", "did you mean sleep? available kinds: noop, "),
         ("juggle", "no node has ever offered", "available kinds: noop, "),
     ],

@@ -96,7 +96,7 @@ def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
         directory.rmdir()
         with pytest.raises(InvalidRequest, match=f"the current directory {directory} was deleted") as raised:
             surroundings.pack()
-        assert "--cwd private" in raised.value.hint
+        assert raised.value.parameter == "cwd"
     assert RuntimeEnv(None, "").pack().env, "other machines have other directories anyway"
 
 
@@ -239,7 +239,7 @@ def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: py
     for _ in range(2):
         with pytest.raises(InvalidRequest, match="local modules") as raised:
             surroundings.pack()
-        assert "--project ." in raised.value.hint
+        assert raised.value.parameter == "project"
     assert SURROUNDINGS in surroundings.with_options(send_modules=False).pack().files
 
 

@@ -21,7 +21,7 @@ from raftctl.client.routing import diagnosis, timeouts
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.discovery.endpoints import NO_FILES, Endpoints
 from raftd.blobs.ref import FRAME_BYTES
-from raftd.errors import HANDLER_FAILED, ExitCode
+from raftd.errors import INTERNAL_CODE, ExitCode
 from raftd.pb.admin_pb2 import Cut
 from raftd.security import tls
 from tests.raftctl.harness.clients import make_client
@@ -271,8 +271,8 @@ async def upload(client: AsyncClient) -> None:
 
 
 async def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: ThreadedCluster) -> None:
-    cluster.nodes["n1"].failures["BlobPut"] = [Failure("", HANDLER_FAILED, grpc.StatusCode.INTERNAL)]
-    with pytest.raises(errors.RaftdError, match=HANDLER_FAILED):
+    cluster.nodes["n1"].failures["BlobPut"] = [Failure(INTERNAL_CODE, "a bug", grpc.StatusCode.INTERNAL)]
+    with pytest.raises(errors.RaftdError, match="a bug"):
         async with make_client(cluster) as client:
             await upload(client)
 

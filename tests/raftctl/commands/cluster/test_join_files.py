@@ -119,7 +119,7 @@ def test_an_address_needs_the_name_of_its_cluster_or_a_join_file(
     cluster.register("lab")
     only = ["--address", cluster.nodes["n2"].address]
     assert run([*only, "task", "list"]) == ExitCode.USAGE
-    assert "--join-file FILE" in capsys.readouterr().err
+    assert "HOST:PORT@FILE" in capsys.readouterr().err
     assert not any(node.calls.total() for node in cluster.nodes.values())
     for words in ([*only, "--join-file", "n1.join"], ["--join-file", "n1.join", *only], ["-c", "lab", *only]):
         assert run([*words, "task", "list"]) == ExitCode.OK

@@ -25,7 +25,8 @@ def test_the_command_says_how_to_start_the_node_and_changes_nothing_before(
     at = f"127.0.0.1:{free_port()}"
     ran = shell("node", "add", "n4", "--at", at, "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
-    assert "  raftd run --join-file n4.join\nerror: timed out: n4 has not started: " in ran.err
+    assert "  raftd run --join-file n4.join\nerror: timed out" in ran.err
+    assert "n4 has not started: " in ran.err
     assert f"try: raftctl node add n4 --at {at}" in ran.err
     assert cluster.rpc_count("AddMember") == 0
     ran = shell("node", "add", "w1", "--worker", "--timeout", "1s")
@@ -89,7 +90,7 @@ def test_a_removal_waits_until_a_majority_has_applied_it(shell: Shell, cluster: 
     cluster.nodes["n2"].override_response("NodeInfo", last_applied=1)
     ran = shell("node", "remove", "n3", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
-    assert "error: timed out: " in ran.err
+    assert "error: timed out" in ran.err
 
 
 @pytest.mark.cluster(3)

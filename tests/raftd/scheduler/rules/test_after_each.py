@@ -55,7 +55,7 @@ def test_a_task_that_waits_for_its_partner_does_not_use_up_a_turn(world: Pipelin
         (ArraySpec.each({"sample": list("ab")}), each(1), "j1 has 3 tasks, this one 2"),
         (ArraySpec.each({"sample": list("acb")}), each(1), "{sample} is 'c' here and 'b' in t2"),
         (ArraySpec(1, 3), each(1), "no task with index 3"),
-        (ArraySpec(0, 4), each(1), "limit with --after-each: 4"),
+        (ArraySpec(0, 4), each(1), "limit with element-wise dependencies: 4"),
         (None, each(1), "two job arrays"),
         (SAMPLES, Dependency(1, False, Condition.EACH), "two job arrays"),
         (SAMPLES, each(7), "job j7 not found"),

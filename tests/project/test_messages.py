@@ -1,0 +1,156 @@
+"""Static checks that messages are only displayed, and suit both CLI and SDK users."""
+
+import ast
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from raftctl.errors import option_name
+from tests.raftctl.cli.command_tree import every_command
+
+pytestmark = pytest.mark.ci
+
+ROOT = Path(__file__).parents[2]
+
+MESSAGE = re.compile(r"(.*\.(message|hint|summary|cause|fault|note|reason)|hint|summary|wait|str\(error\))")
+"""Matches expressions that hold a message."""
+
+TEXT_OPERATIONS = {
+    *(
+        "startswith",
+        "endswith",
+        "removeprefix",
+        "removesuffix",
+        "replace",
+        "partition",
+        "rpartition",
+        "split",
+    ),
+    *("find", "search", "match", "fullmatch", "sub", "findall", "finditer"),
+}
+
+FOREIGN_MESSAGES = {
+    "raftctl/client/pickling.py": "multiprocessing",
+    "raftctl/commands/submit/submission_file.py": "msgspec",
+    "raftd/tasks/builtin.py": "pickle",
+    "raftd/tasks/render/tile.py": "Mitsuba",
+}
+"""Modules that parse ``str(error)`` from a library without error codes."""
+
+SHARED_CODE = (
+    *("raftctl/client/**/*.py", "raftctl/discovery/find.py", "raftctl/discovery/target.py"),
+    *("raftd/scheduler/**/*.py", "raftd/services/**/*.py", "raftd/rpc/**/*.py", "raftd/blobs/*.py"),
+    *(
+        "raftd/codec/*.py",
+        "raftd/leader/*.py",
+        "raftd/tasks/*.py",
+        "raftd/base/cron.py",
+        "raftd/backup/create.py",
+    ),
+)
+"""Code whose errors reach both the CLI and the SDK."""
+
+PYTHON_ONLY = re.compile(
+    r"raftctl/client/(calls/|executor|memmaps|models|pickling|process/|program/main_program|shell_variables)"
+)
+"""Matches the modules whose errors only Python callers can cause."""
+
+
+@cache
+def parse(path: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(path.read_bytes())))
+
+
+def modules(*patterns: str) -> Iterator[tuple[str, list[ast.AST]]]:
+    for pattern in patterns:
+        paths = sorted(ROOT.glob(pattern))
+        assert paths, pattern
+        yield from ((path.relative_to(ROOT).as_posix(), parse(path)) for path in paths)
+
+
+def strings(*patterns: str) -> Iterator[tuple[str, str]]:
+    """Yield each module's name with its strings, except docstrings. Interpolated values become ``X``."""
+    for name, nodes in modules(*patterns):
+        skipped = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        for node in nodes:
+            if isinstance(node, ast.JoinedStr):
+                skipped.update(node.values)
+                yield name, "".join(map(format_part, node.values))
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in skipped:
+                yield name, node.value
+
+
+def format_part(part: ast.expr) -> str:
+    if isinstance(part, ast.Constant):
+        return str(part.value)
+    return "PROG" if ast.unparse(part) == "{prog()}" else "X"
+
+
+def inspected_operands(node: ast.AST) -> list[ast.expr]:
+    """Return the expressions whose text `node` searches, rewrites or compares with a constant."""
+    match node:
+        case ast.Call(func=ast.Attribute(value=receiver, attr=method)) if method in TEXT_OPERATIONS:
+            return [receiver, *node.args]
+        case ast.Compare(ops=[ast.In() | ast.NotIn()]):
+            return node.comparators
+        case ast.Compare(comparators=[ast.Constant(value=str())]):
+            return [node.left]
+        case ast.Compare(comparators=[ast.Name(id=name)]) if name.isupper():
+            return [node.left]
+    return []
+
+
+def test_no_code_matches_message_text() -> None:
+    violations = [
+        f"{name}: {ast.unparse(node)}"
+        for name, nodes in modules("raftd/**/*.py", "raftctl/**/*.py", "contrib/**/*.py")
+        for node in nodes
+        for operand in map(ast.unparse, inspected_operands(node))
+        if MESSAGE.fullmatch(operand) and not (operand == "str(error)" and name in FOREIGN_MESSAGES)
+    ]
+    assert not violations, "\n".join(("use a code or a field:", *violations))
+
+
+def test_shared_errors_spell_options_only_in_complete_commands() -> None:
+    violations = [
+        f"{name}: {text}"
+        for name, text in strings(*SHARED_CODE)
+        if " " in text and re.search(r"--[a-z]{2}", re.sub(r"(raftctl|raftd|PROG) .*?([,;] |$)", "", text))
+    ]
+    assert not violations, "\n".join(("set the error's parameter instead:", *violations))
+
+
+def test_shared_errors_contain_no_python_syntax() -> None:
+    violations = [
+        f"{name}: {text}"
+        for name, text in strings(*SHARED_CODE)
+        if re.search(r"[cC]lient(\.\w+)?\(|Executor\(|\w=(True|False|')", text)
+        and not PYTHON_ONLY.match(name)
+    ]
+    assert not violations, "\n".join(("set the error's parameter instead:", *violations))
+
+
+def test_each_error_parameter_exists_in_the_sdk_and_the_cli() -> None:
+    parameters = {
+        str(value.value)
+        for _, nodes in modules("raftd/**/*.py", "raftctl/**/*.py")
+        for node in nodes
+        if isinstance(node, ast.keyword) and node.arg == "parameter"
+        for value in ast.walk(node)
+        if isinstance(value, ast.Constant)
+    }
+    sdk = (
+        "raftctl/client/**/*.py",
+        "raftctl/cluster/local_cluster.py",
+        "raftd/scheduler/state/model/jobs.py",
+    )
+    nodes = [node for _, nodes in modules(*sdk) for node in nodes]
+    arguments = {node.arg for node in nodes if isinstance(node, ast.arg)}
+    fields = {ast.unparse(node.target) for node in nodes if isinstance(node, ast.AnnAssign)}
+    options = {name for _, command in every_command() for param in command.params for name in param.opts}
+    assert "mem" in parameters
+    assert parameters - arguments - fields == set()
+    assert set(map(option_name, parameters)) - options == set()
