@@ -19,12 +19,12 @@ __all__ = [
     "Needs", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict",
     "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused",
     "PayloadTooLarge", "PeerProgress", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate",
-    "RaftdError", "ReadInfo", "Refused", "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable",
-    "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError", "Submission", "Task",
-    "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting",
-    "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage",
-    "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI",
-    "WrongIdentity", "__version__",
+    "RaftdError", "ReadInfo", "Refused", "Rejected", "RequestExpired", "RequestIdConflict", "Requeued",
+    "ResultUnreadable", "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError",
+    "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult", "TaskState",
+    "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat",
+    "UnknownKind", "UnknownName", "Usage", "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass",
+    "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
 ]  # fmt: skip
 
 # The lookup order for public names. Modules that do not load gRPC come first.
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from raftctl.client.models import (
         Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition, Demand,
         Dependency, ExecutingRow, Explanation, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask, Job, JobRow,
-        LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Schedule, Selector,
+        LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Schedule, Selector,
         Status, Submission, Task, TaskResult, TaskState, Usage, Value, WaitingClass, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (

@@ -14,7 +14,7 @@ class IdKind(Enum):
     """The kind of id that a command operates on."""
 
     ALL = auto()  # tasks and jobs
-    TASKS = auto()  # a job expands to its tasks, each replaced by its latest retry
+    TASKS = auto()  # a job expands to its tasks
     JOBS = auto()  # a task maps to its job, if any; bare numbers and ``last`` select jobs
 
 
@@ -52,7 +52,7 @@ def warn_ambiguous(options: GlobalOptions, resolutions: Iterable[selectors.Resol
 async def _convert_id(client: AsyncClient, ident: str, kind: IdKind, *, stale: bool) -> Iterable[str]:
     """Expand a job to its tasks, or map a task to its job, as `kind` requires."""
     if kind is IdKind.TASKS and is_job(ident):
-        return await client.current_task_ids(ident, stale=stale)
+        return (await client.job(ident, stale=stale)).task_ids
     if kind is IdKind.JOBS and not is_job(ident):
         return [(await client.task(ident, stale=stale)).job_id or ident]
     return [ident]

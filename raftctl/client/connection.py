@@ -35,7 +35,7 @@ from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import CallSubmitter
-from raftctl.client.models import Accepted, Submission
+from raftctl.client.models import Accepted, Submission, Task
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.program.runtime_env import RuntimeEnv
@@ -83,12 +83,19 @@ class Connection:
         return CallSubmitter(self.maps, self.runtime_env).with_options(**options)
 
     def record_last(self, accepted: Accepted) -> Accepted:
-        """Record and return the latest submission. Only the first is saved immediately."""
-        revived = f",{accepted.revived[0]}-{accepted.revived[-1]}" if accepted.revived else ""
-        self._last = (accepted.task_id or accepted.task_ids[0]) + revived, accepted.request_id
+        """Record and return the latest submission."""
+        self._set_last(accepted.task_id or accepted.task_ids[0], accepted.request_id)
+        return accepted
+
+    def record_retry(self, task: Task, other_ids: list[str]) -> None:
+        """Point ``last`` at a retry's requeued work: `task` or its job, and the other jobs and tasks."""
+        self._set_last(",".join([task.task_id, *other_ids]), task.request_id)
+
+    def _set_last(self, ids: str, request_id: str) -> None:
+        """Update ``last``. Only the first update is saved immediately."""
+        self._last = ids, request_id
         if self._saved_last == ("", ""):
             self.save_last()
-        return accepted
 
     def save_last(self) -> None:
         """Save the latest submission for the ``last`` selector, if it has changed."""

@@ -21,7 +21,7 @@ from raftctl.base.arguments import Coerced, Duration, coerce_argument, coerce_fi
 from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
 from raftd.base.explanation_codes import ExplanationCode
-from raftd.errors import TaskNotFound
+from raftd.errors import RaftdError, TaskNotFound
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from raftd.scheduler.state.model import (
     ArraySpec,
@@ -35,7 +35,8 @@ __all__ = [
     "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat", "Change",
     "Condition", "Dependency", "ExecutingRow", "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Graph",
     "GraphEdge", "GraphTask", "Job", "JobRow", "LogChunk", "NodeRow", "NodeVerdict", "OutputStream", "Purged", "Quorum",
-    "ReadInfo", "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value", "WatchBatch", "WhoAmI",
+    "ReadInfo", "Requeued", "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value",
+    "WatchBatch", "WhoAmI",
 ]  # fmt: skip
 
 ArrayRange = ArraySpec
@@ -290,8 +291,7 @@ class Accepted(Record):
         job_id: empty for a single task.
         task_ids: the job's tasks, ordered by index or position.
         duplicate: whether the request id was already accepted. If so, the ids are those of the original submission.
-        revived: for a retry, the new tasks replacing dependents that the failure had cancelled.
-        note: a warning if a retry skipped tasks or the job exceeds ``tasks_kept``; otherwise empty.
+        note: a warning if the job exceeds ``tasks_kept``; otherwise empty.
     """
 
     request_id: str
@@ -299,8 +299,39 @@ class Accepted(Record):
     job_id: str
     task_ids: tuple[str, ...]
     duplicate: bool
-    revived: tuple[str, ...] = ()
     note: str = ""
+
+
+class Requeued(Record):
+    """The result of retrying one task or job.
+
+    Attributes:
+        requeued_count: the number of tasks that are pending again, including dependents.
+        job_ids: the jobs with requeued tasks.
+        task_ids: the requeued tasks outside jobs, or a schedule's new run.
+        evicted_count: unsuccessful tasks that were not requeued because their records are gone.
+        skipped_count: tasks that were not requeued because they cannot run, for example after losing an input.
+        blocked_count: dependents that stay cancelled because of another dependency, or have another owner.
+        paused_count: requeued tasks that do not start until they are resumed.
+        error: why the retry was rejected or is incomplete; None on success.
+    """
+
+    id: str
+    requeued_count: int
+    job_ids: tuple[str, ...]
+    task_ids: tuple[str, ...]
+    evicted_count: int
+    skipped_count: int
+    blocked_count: int
+    paused_count: int
+    error: RaftdError | None
+
+    @property
+    def ids(self) -> tuple[str, ...]:
+        """The jobs and tasks to wait for, starting with the retried one."""
+        if not self.requeued_count and self.error is None:  # another retry has just requeued it
+            return (self.id,)
+        return tuple(sorted(self.job_ids + self.task_ids, key=lambda ident: ident != self.id))
 
 
 class Affected(Record):
@@ -450,7 +481,6 @@ class Task(ReadResult):
         schedule: None unless it was submitted with `cron`.
         schedule_id: for a scheduled run, the schedule that created it.
         scheduled_at_ms: for a scheduled run, its due time.
-        replaced_by: the retry that replaces this unsuccessful task.
         paused: whether new attempts are held until `resume`. A paused schedule skips its runs.
         shell: the shell and options that replace ``sh`` in `args`, on nodes that have it.
         read: the response's freshness; None inside a `Change`.
@@ -502,7 +532,6 @@ class Task(ReadResult):
     scheduled_at_ms: int | None = None
     stdout: str = ""
     stderr: str = ""
-    replaced_by: str | None = None
     paused: bool = False
     read: ReadInfo | None = None
     shell: tuple[str, ...] = ()
@@ -523,8 +552,6 @@ class Task(ReadResult):
 class Job(ReadResult):
     """A job array or task graph, with task counts by state.
 
-    Counts include reused tasks. A retried task is represented by its latest retry.
-
     Attributes:
         kind: an array's task kind; empty for a graph.
         max_failures: the number of failures that cancels the remaining tasks; 0 means unlimited.
@@ -532,8 +559,7 @@ class Job(ReadResult):
         stopping: whether it starts no more tasks because it was cancelled or reached `max_failures`.
         graph: whether it is a task graph.
         paused: whether any unfinished task is paused.
-        reused_count: how many of `total` were reused by ``--resume`` or a retry.
-        evicted_count: how many of `total` were evicted or purged, with their results. Always 0 in `Client.jobs`.
+        evicted_count: how many of `total` were evicted or purged, with their results.
         args: an array's argument template. Omitted by `Client.jobs`.
         shell: the shell and options that replace ``sh`` in `args`, on nodes that have it.
         read: the response's freshness.
@@ -563,14 +589,13 @@ class Job(ReadResult):
     owner: str = ""
     usage: Usage | None = None
     paused: bool = False
-    reused_count: int = 0
     evicted_count: int = 0
     shell: tuple[str, ...] = ()
 
     @property
     def task_ids(self) -> tuple[str, ...]:
-        """Task ids ordered by index or position, excluding reused tasks. See also `current_task_ids`."""
-        return tuple(f"t{self.first_task_id + offset}" for offset in range(self.total - self.reused_count))
+        """Task ids ordered by index or position."""
+        return tuple(f"t{self.first_task_id + offset}" for offset in range(self.total))
 
     @property
     def ended(self) -> int:
@@ -762,9 +787,9 @@ class Change(Record):
 
     Attributes:
         index: the log index of the change.
-        change: submitted, running, succeeded, failed, cancelled, retrying, stopping, paused, resumed, node_up,
-            node_updated, node_unreachable, node_lost, node_stopped, node_removed, leader, job_submitted, job_stopping,
-            job_paused, job_resumed or job_finished. For schedules: fired, reset or skipped.
+        change: submitted, running, succeeded, failed, cancelled, retrying, requeued, stopping, paused, resumed,
+            node_up, node_updated, node_unreachable, node_lost, node_stopped, node_removed, leader, job_submitted,
+            job_stopping, job_paused, job_resumed, job_finished or job_requeued. For schedules: fired, reset or skipped.
         task: the updated task; None for node and job changes.
         by: the user or task (``t17``) that caused it; empty if the cluster did.
     """

@@ -196,6 +196,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
     submit_many = _blocking(AsyncClient.submit_many)
     submit_graph = _blocking(AsyncClient.submit_graph)
     retry = _blocking(AsyncClient.retry)
+    retry_many = _blocking(AsyncClient.retry_many)
     purge = _blocking(AsyncClient.purge)
     cancel = _blocking(AsyncClient.cancel)
     set_priority = _blocking(AsyncClient.set_priority)
@@ -218,7 +219,6 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
 
     watch = _blocking_iter(AsyncClient.watch)
     wait = _blocking(AsyncClient.wait)
-    current_task_ids = _blocking(AsyncClient.current_task_ids)
     wait_job = _blocking(AsyncClient.wait_job)
     result = _blocking(AsyncClient.result)
     logs = _blocking_iter(AsyncClient.logs)

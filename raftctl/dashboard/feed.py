@@ -237,6 +237,8 @@ class Feed:
             _put_lru(self._labels, task_id, format_values(task.values), MAX_TITLES)
         if task.state is TaskState.FAILED:
             _put_lru(self._reasons, task_id, task.reason, MAX_REASONS)
+        elif task_id in self._reasons:  # it was retried; the empty string clears the subscribers' copies
+            self._reasons[task_id] = ""
 
     def _flush_rows(self) -> None:
         if not self._changed_rows:

@@ -21,10 +21,10 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
 from raftctl.base.hints import hint_qualifier
-from raftctl.base.identifiers import is_job
+from raftctl.base.text import pluralize
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
-from raftctl.client.models import Accepted, Affected, TaskState
+from raftctl.client.models import Affected, TaskState
 from raftctl.dashboard.access import AccessMiddleware
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.pickle_text import describe
@@ -156,29 +156,16 @@ class Dashboard:
         return JSONResponse({"count": sum(reply.count for reply in replies)})
 
     async def _retry(self, request: Request) -> Response:
-        """Retry the listed tasks, and the failed tasks of the listed jobs. Return the new ids.
+        """Retry the listed tasks and jobs, and return each result.
 
-        A rejected id does not abort the batch; the first error is reported at the end. Otherwise the user would repeat
-        the request and run the earlier tasks twice.
+        A rejected id does not abort the batch; the first error is reported at the end.
         """
-        errors: list[RaftdError] = []
-        retries: list[Accepted] = []
-        for target in await _read_ids(request):
-            try:
-                retries.append(await self._client.retry(target, failed_only=is_job(target)))
-            except RaftdError as error:
-                errors.append(error)
-                if isinstance(error, Unavailable):
-                    break  # each remaining request would also time out
-        if errors and retries:
-            raise InvalidRequest(f"only {len(retries):,} were retried: {errors[0].message}")
-        if errors:
+        replies = await self._client.retry_many(*await _read_ids(request), missing_ok=True)
+        if errors := [reply.error for reply in replies if reply.error is not None]:
+            if count := sum(reply.requeued_count for reply in replies):
+                raise InvalidRequest(f"requeued only {pluralize(count, 'task')}: {errors[0].message}")
             raise errors[0]
-        rows = [
-            {"id": r.job_id or r.task_id, "revived": len(r.revived), "note": self._qualify(r.note)}
-            for r in retries
-        ]
-        return JSONResponse(rows)
+        return JSONResponse([data.dump_requeued(reply) for reply in replies])
 
     async def _change_node(self, request: Request) -> Response:
         name, action = request.path_params["name"], request.path_params["action"]

@@ -89,7 +89,6 @@ class TaskQueries:
             "reason": shorten_reason(task.reason or (attempt.reason if attempt else "")),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),
             "paused": task.paused and task.state in (TaskState.PENDING, TaskState.SCHEDULED),
-            "retried": task.replaced_by,
             "owner": task.owner,
             "attempt": attempt and attempt.number,
             "node": attempt and attempt.node,
@@ -114,7 +113,7 @@ class TaskQueries:
         jobs = {
             task.task_id: task.job_id
             async for task in self._find(query, [TaskState(query.state)], None)
-            if not task.hidden and not task.replaced_by
+            if not task.hidden
         }
         whole_jobs = {}
         if query.state == "pending" and not query.search and not query.ids:

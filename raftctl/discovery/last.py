@@ -30,7 +30,7 @@ def save_submission(cluster: str, task_id: str, request_id: str) -> None:
 
     Args:
         cluster: the cluster's name or address.
-        task_id: the first task's id. A retry appends the range of tasks that it requeued: ``t11,t12-t13``.
+        task_id: the first task's id. A retry appends the other jobs and tasks that it requeued: ``t2,j2,t9``.
     """
     with contextlib.suppress(OSError, CliError):  # the task was accepted, so the command must not fail
         file = _session_path(cluster)

@@ -163,7 +163,12 @@ def dump_failures(group: FailureGroup) -> Data:
 def dump_accepted(accepted: m.Accepted) -> Data:
     """Serialize a submission's task id, or its job id and task ids."""
     omitted = {"task_id": ""} if accepted.job_id else {"job_id": "", "task_ids": ""}
-    return dump_fields(accepted, **omitted, revived="", note="")
+    return dump_fields(accepted, **omitted, note="")
+
+
+def dump_requeued(requeued: m.Requeued) -> Data:
+    """Serialize the result of a retry."""
+    return dump_fields(requeued, error="") | {"error": requeued.error and requeued.error.message}
 
 
 def dump_affected(reply: m.Affected, count_key: str) -> Data:

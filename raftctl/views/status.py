@@ -445,6 +445,7 @@ _STYLES = {
     "node_up": "green",
     "leader": "bold green",
     "retrying": "yellow",
+    "requeued": "yellow",
 }
 
 

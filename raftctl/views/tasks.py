@@ -159,7 +159,6 @@ def render_task(task: Task, now: int) -> Group:
         ("paused", qualify(f"until `raftctl resume {task.task_id}`") if is_paused else None),
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", None if note in task.reason else note),
-        ("retried as", task.replaced_by),
         ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
         ("next run", format_next_run(task) or None),
         ("last run", format_last_run(task) or None),
@@ -255,8 +254,6 @@ def render_job(job: Job, now: int, groups: Sequence[FailureGroup] = ()) -> Rende
         if count:
             counts.append(f"{count} {state}  ", style=style.STATE_STYLES[state])
     span = f"{job.task_ids[0]} to {job.task_ids[-1]}" if job.task_ids else None
-    if job.reused_count:
-        span = f"{span}, and {job.reused_count} reused"
     return _render_fields(
         [
             ("job", Text(job.job_id, style="bold")),

@@ -238,7 +238,7 @@ def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: ProcessCluster
     wait_for_text(page, "#task-rows", "has-ended")
     page.press("#bulk-action")
     assert confirm(page) == "Retry 1 task"
-    wait_for_text(page, "#task-rows", "retried as t")
+    wait_for_text(page, "#notice", "Requeued 1 task")
     fill_in(page, "#state", "")
 
 
@@ -250,7 +250,7 @@ def test_a_retry_says_how_many_tasks_have_come_back(three: ProcessCluster, page:
     page.run(f"location.hash = '{failing}'")
     wait_for_text(page, "#details", "false")
     assert page.press("#details button") == "Retry"
-    wait_for_text(page, "#notice", "requeued 1 task")
+    wait_for_text(page, "#notice", "Requeued 2 tasks")
     page.run("location.hash = ''")
 
 
@@ -369,7 +369,7 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
             repaired.touch()
             assert page.press("#details button") == "Retry"
             wait_for_text(page, "#details", "succeeded")
-            assert page.run("location.hash") == "#t20001"
+            assert page.run("location.hash") == "#t7002"
 
 
 @pytest.mark.parametrize(("role", "expected"), [("submitter", ["Cancel own"]), ("viewer", [])])

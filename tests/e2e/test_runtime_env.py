@@ -249,8 +249,12 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
 
     with Client() as client:
         ids = submit_in_every_way(client, raftctl, tmp_path)
+        script = f"test -e {tmp_path}/fixed || exit 1; {CHECK}"
+        failing = Submission("shell", ("sh", "-c", script), env={"OWN": secret}, inherit_env=("INHERITED",))
+        [failed] = client.wait(client.submit(failing), timeout=60)
+        (tmp_path / "fixed").touch()
         monkeypatch.setenv("INHERITED", "changed")
-        ids.append(client.retry(ids[0]).task_id)
+        ids += client.retry(failed).ids
         assert {task.state for task in client.wait(ids, timeout=60)} == {"succeeded"}
         for node in pair.nodes():
             client.admin.take_snapshot(node)

@@ -1,7 +1,6 @@
 """Named maps: ``map`` calls that are submitted as one job array, so that a client can reattach to them later.
 
-Every task in a map has a *marker* file, named after `MAP_INPUT`, a random id and the call count. Retries keep their
-files and indexes, so the result of call i is in the newest task with that marker and index i, regardless of its job.
+Every task in a map has a *marker* file, named after `MAP_INPUT`, a random id and the call count.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from functools import partial
 from typing import Any
 
-from raftctl.base.identifiers import parse_id
 from raftctl.client import errors, wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
@@ -71,17 +69,20 @@ class MapRegistry:
 
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
-        by_marker: dict[str, list[Task]] = {}
-        newest = ""
+        tasks: list[Task] = []
+        newest_job, call_count = "", 0
         async for task in self.list_tasks(pb.ListRequest(name=name, owner=owner)):
             marker = next((file for file in task.files if file.startswith(MAP_INPUT)), "")
-            if marker and (task.name, task.owner) == (name, owner):  # an empty filter selects all tasks
-                by_marker.setdefault(marker, []).append(task)
-                newest = marker if task.job_id or not newest else newest
-        if not newest:
+            if (
+                marker and task.job_id and (task.name, task.owner) == (name, owner)
+            ):  # an empty filter selects all tasks
+                if task.job_id != newest_job:
+                    tasks, newest_job, call_count = [], task.job_id, int(marker.rpartition("-")[2])
+                tasks.append(task)
+        if not tasks:
             raise errors.JobNotFound(f"you have no map named {name!r}", "raftctl job list")
-        named_map = NamedMap(self, name, ((index,) for index in range(int(newest.rpartition("-")[2]))))
-        named_map.resume(by_marker[newest])
+        named_map = NamedMap(self, name, ((index,) for index in range(call_count)))
+        named_map.resume(newest_job, tasks)
         return named_map.futures
 
     async def close(self) -> None:
@@ -108,10 +109,7 @@ class NamedMap:
         self._accepted = concurrent.futures.Future[None]()
         self._message = pb.Submission()
         self._blobs: dict[str, bytes] = {}  # released once the job is accepted
-        self._job_id = ""  # the newest job
-        self._first_number = 0  # that job's first task number
-        # Unsuccessful tasks from older jobs. A large job creates its tasks lazily, so it may still retry them.
-        self._earlier_failures: dict[int, Task] = {}
+        self._job_id = ""
         self._seen: set[int] = set()
         self._deferred_cancels: set[int] = set()  # indexes whose tasks may not exist yet
         self._is_cancelled = False
@@ -151,14 +149,13 @@ class NamedMap:
                 self.cancel()
                 raise
 
-    def resume(self, tasks: list[Task]) -> None:
-        """Reattach to an existing map, given its tasks in id order. Call this on the event loop."""
+    def resume(self, job_id: str, tasks: list[Task]) -> None:
+        """Reattach to an existing map, given its tasks. Call this on the event loop."""
         self._maps.fork_guard.check()
         self._driver.adopt(self.futures)
         for task in tasks:
             self._pending[task.array_index or 0].task_id = task.task_id
-            if task.job_id and task.job_id != self._job_id:
-                self._job_id, self._first_number = task.job_id, parse_id(task.task_id)
+        self._job_id = job_id
         self._start(partial(self._resume, tasks))
 
     def cancel(self) -> None:
@@ -214,7 +211,7 @@ class NamedMap:
                 await work()
                 self._cancel_job()
                 for index in list(self._pending):
-                    self._finish(index, self._earlier_failures.get(index))
+                    self._finish(index, None)
         except ExceptionGroup as group:  # any error must reach the futures, or they would hang
             self._fail(group.exceptions[0])
 
@@ -235,7 +232,7 @@ class NamedMap:
         for index in self._pending:  # a loop variable would keep the last future alive during the watch
             self._pending[index].task_id = accepted.task_ids[index]
         self._accepted.set_result(None)
-        await self._watch(WatchFilter(job_id=self._job_id))
+        await self._watch()
 
     async def _send(self) -> Accepted:
         message = self._message
@@ -255,19 +252,15 @@ class NamedMap:
             raise
 
     async def _resume(self, tasks: list[Task]) -> None:
-        job_ids = {task.job_id for task in tasks if task.job_id and not task.state.terminal}
-        filters = [WatchFilter(job_id=job_id) for job_id in job_ids]
-        if task_ids := [task.task_id for task in tasks if not task.job_id and not task.state.terminal]:
-            filters.append(WatchFilter(task_ids=task_ids))
         while tasks:
             self._apply_update(tasks.pop())
-        if filters:
-            await asyncio.wait([self._group.create_task(self._watch(scope)) for scope in filters])
+        await self._watch()
 
-    async def _watch(self, scope: WatchFilter) -> None:
-        """Complete futures as their tasks finish, until no task in scope or no future remains."""
+    async def _watch(self) -> None:
+        """Complete futures as their tasks finish, until no unfinished task or no future remains."""
+        scope = WatchFilter(job_id=self._job_id)
         while self._pending:
-            unfinished, index = await retry(partial(self._sync, scope), self._should_retry)
+            unfinished, index = await retry(self._sync, self._should_retry)
             if not unfinished:
                 return
             async with contextlib.aclosing(self._maps.watcher.watch(index + 1, scope)) as batches:
@@ -279,13 +272,11 @@ class NamedMap:
                     if batch.gap or not unfinished or not self._pending:
                         break
 
-    async def _sync(self, scope: WatchFilter) -> tuple[set[str], int]:
+    async def _sync(self) -> tuple[set[str], int]:
         """Read and apply the tasks' current state. Return the unfinished ids and the first page's log index."""
         unfinished, index = set(), 0
         with contextlib.suppress(errors.JobNotFound):  # all tasks were evicted, which `_finish` reports
-            async for task in self._maps.list_tasks(
-                pb.ListRequest(job_id=scope.job_id, task_ids=scope.task_ids)
-            ):
+            async for task in self._maps.list_tasks(pb.ListRequest(job_id=self._job_id)):
                 assert task.read is not None
                 index = index or task.read.applied_index
                 self._apply_update(task)
@@ -294,19 +285,17 @@ class NamedMap:
         return unfinished, index
 
     def _apply_update(self, task: Task) -> None:
-        index, number = task.array_index or 0, parse_id(task.task_id)
+        index = task.array_index or 0
         self._seen.add(index)
         if index in self._deferred_cancels:
             self._deferred_cancels.remove(index)
             self._driver.queue_cancel(task.task_id)
         future = self._pending.get(index)
-        if future is None or number < parse_id(future.task_id or task.task_id):
+        if future is None:
             return
         future.task_id = task.task_id
         if task.state is TaskState.RUNNING:
             futures.mark_running(future)
-        elif task.state in (TaskState.FAILED, TaskState.CANCELLED) and number < self._first_number:
-            self._earlier_failures[index] = task
         elif task.state.terminal:
             self._finish(index, task)
 

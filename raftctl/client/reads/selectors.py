@@ -3,7 +3,7 @@
 ``t17``, ``j3``  A task id or a job id. A bare number is a task id, except in job commands.
 ``t3-t9``        A range of tasks or jobs. The prefixes are optional.
 ``last``         The latest submission from this terminal, or else by this user: a task, or the job of an array or
-                 graph. In job commands, the latest job.
+                 graph. In job commands, the latest job. After a retry, a list of the requeued jobs and tasks.
 ``map``          Anything else is a name, which the cluster resolves. It selects the user's newest submission with that
                  name, the unfinished ones, or both, depending on the operation.
 ``t1,j2,map``    A list of the above, unless the whole string is an existing name.
@@ -65,7 +65,6 @@ class TaskReader(Protocol):
     async def whoami(self) -> WhoAmI: ...
     async def task(self, task_id: str, *, stale: bool = False) -> Task: ...
     async def job(self, job_id: str, *, stale: bool = False) -> Job: ...
-    async def current_task_ids(self, job_id: str, *, stale: bool = False) -> tuple[str, ...]: ...
 
 
 class Resolution(Record):
@@ -143,7 +142,7 @@ async def resolve(
         if selector == LAST:
             client._save_last()  # noqa: SLF001  # in the protocol above, but not in the public API
             resolve_last = _resolve_last_job if prefer_jobs else _resolve_last
-            resolutions.append(await resolve_last(client, stale=stale))
+            resolutions += map(Resolution, await resolve_last(client, stale=stale))
         elif match := re.fullmatch(ID_RANGE, selector):
             resolutions += map(Resolution, _expand_range(match, "j" if prefer_jobs else "t"))
         elif found := await _find_name(client, selector, with_unfinished=not newest_only, stale=stale):
@@ -228,7 +227,7 @@ async def resolve_tasks(
     ids: list[str] = []
     for resolution in await resolve(client, as_list(items), stale=stale):
         for ident in resolution.ids:
-            ids += await client.current_task_ids(ident, stale=stale) if is_job(ident) else [ident]
+            ids += (await client.job(ident, stale=stale)).task_ids if is_job(ident) else [ident]
     return ids
 
 
@@ -381,25 +380,25 @@ def _expand_range(match: re.Match[str], default_prefix: str) -> list[str]:
     return [f"{prefix}{number}" for number in range(first, stop + 1)]
 
 
-async def _resolve_last(client: TaskReader, *, stale: bool) -> Resolution:
+async def _resolve_last(client: TaskReader, *, stale: bool) -> list[str]:
     """Resolve ``last`` to the latest submission from this terminal, or else by this user."""
-    last_task, _ = await _load_last_task(client, stale=stale)
+    last_task, other_ids = await _load_last_task(client, stale=stale)
     if last_task is not None:
-        return Resolution(last_task.job_id or last_task.task_id)
+        return [last_task.job_id or last_task.task_id, *other_ids]
     owner = (await client.whoami()).owner
     async for task in client.tasks(owner=owner, without_runs=True, newest_first=True, limit=1, stale=stale):
-        return Resolution(task.job_id or task.task_id)
+        return [task.job_id or task.task_id]
     raise NotFound("you have no tasks in this cluster", "raftctl task list")
 
 
-async def _resolve_last_job(client: TaskReader, *, stale: bool) -> Resolution:
+async def _resolve_last_job(client: TaskReader, *, stale: bool) -> list[str]:
     """Resolve ``last`` to the latest job from this terminal, or else by this user."""
-    last_task, _ = await _load_last_task(client, stale=stale)
+    last_task, other_ids = await _load_last_task(client, stale=stale)
     if last_task is not None and last_task.job_id is not None:
-        return Resolution(last_task.job_id)
+        return [last_task.job_id, *filter(is_job, other_ids)]
     owner = (await client.whoami()).owner
     async for job in client.jobs(owner=owner, newest_first=True, limit=1, stale=stale):
-        return Resolution(job.job_id)
+        return [job.job_id]
     raise NotFound("you have no jobs in this cluster", "raftctl job list")
 
 
@@ -408,10 +407,10 @@ async def _load_last_task(client: TaskReader, *, stale: bool) -> tuple[Task | No
     ids, request_id = last.load_submission(client.place)
     if not ids:
         return None, []
-    task_id, *revived = [item.newest for item in await resolve(client, ids.split(","))]
+    task_id, *other_ids = ids.split(",")
     try:
         task = await client.task(task_id, stale=stale)
     except TaskNotFound:
         return None, []
     # Another cluster with this name or address could have the same task id, but not the same request id.
-    return (task, revived) if task.request_id == request_id else (None, [])
+    return (task, other_ids) if task.request_id == request_id else (None, [])

@@ -142,7 +142,7 @@ class Watcher:
             read_tasks: returns the tasks and the applied index of that read.
             on_ended: called with each task as it finishes.
             on_interruption: called with the reason when the connection is lost. The wait continues.
-            on_update: called with each observed state of a task, up to its final one.
+            on_update: called with each observed state of a task, until it first finishes.
         """
         unfinished_ids = set(task_ids)
         finished: dict[str, Task] = {}
@@ -200,7 +200,7 @@ class Watcher:
         scope = WatchFilter(job_id=job_id, without_tasks=True)
         async with contextlib.aclosing(self._read_and_watch(read, scope)) as batches:
             async for batch in batches:
-                if any(change.change == "job_finished" or change.task for change in batch.changes):
+                if any(change.change == "job_finished" for change in batch.changes):
                     await _retry_read(read)
                 if job.ended == job.total:
                     break

@@ -228,7 +228,7 @@ class _TerminalDisplay(_Display):
         self._details = views.Details()
         self._size = screen.console.size
         self._first_status = asyncio.Future[Status]()
-        self._finished_job_ids = deque[str](maxlen=MAX_FINISHED)
+        self._changed_job_ids = deque[str](maxlen=MAX_FINISHED)
 
     async def replay(self) -> int:
         """Replay the node's bounded change feed, starting just before the recently finished tasks."""
@@ -248,8 +248,8 @@ class _TerminalDisplay(_Display):
             self._history.record_gap(now)
         for change in batch.changes:
             self._history.record_change(change, now)
-            if change.change == "job_finished":
-                self._finished_job_ids.append(change.message)
+            if change.change in ("job_finished", "job_requeued"):
+                self._changed_job_ids.append(change.message)
 
     async def on_status(self, lines: list[Text]) -> None:
         if (view := self._state.view) is not None and self._state.problem is None:
@@ -262,16 +262,16 @@ class _TerminalDisplay(_Display):
         self._draw()
 
     async def _read_jobs(self, *, stale: bool) -> None:
-        """Fetch the newest jobs, and any that just finished. The next poll reports an outage."""
+        """Fetch the newest jobs, and any that just finished or were requeued. The next poll reports an outage."""
         with suppress(TimeoutError, Unavailable):
             async with asyncio.timeout(POLL_TIMEOUT_S):
                 async for job in self._client.jobs(limit=MAX_FINISHED, newest_first=True, stale=stale):
                     self._history.record_work(job)
-                for _ in range(len(self._finished_job_ids)):
+                for _ in range(len(self._changed_job_ids)):
                     with suppress(NotFound):  # already evicted
-                        job = await self._client.job(self._finished_job_ids[0], stale=stale)
+                        job = await self._client.job(self._changed_job_ids[0], stale=stale)
                         self._history.record_work(job)
-                    self._finished_job_ids.popleft()
+                    self._changed_job_ids.popleft()
 
     async def run(self) -> None:
         loop, keys = asyncio.get_running_loop(), asyncio.Queue[bytes]()

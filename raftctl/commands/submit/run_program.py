@@ -55,6 +55,10 @@ class AttachedProgram:
         if self._finished_task is not None:  # signal handlers are restored, so Ctrl-C aborts a long download
             await downloader.fetch(self._finished_task)
             await downloader.finish()
+            if status and submission.outputs:
+                task_id = self._finished_task.task_id
+                output.suggest(self._options, f"to retry it: raftctl retry {task_id}")
+                downloader.suggest_download(task_id)
         return status
 
     async def _run(self, submission: Submission) -> int:

@@ -9,7 +9,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import NotFound
-from raftctl.client.models import Affected, TaskState
+from raftctl.client.models import Affected, Requeued, TaskState
 from raftd.errors import Refused
 
 _CANCEL_BATCH_SIZE = 1_000  # tasks or jobs per request
@@ -90,3 +90,35 @@ def _format_cancelled(reply: Affected) -> str:
         return f"{reply.id} cancelled"
     verb = "is" if reply.state == "cancelled" else "has"
     return f"{reply.id} {verb} already {reply.state}"
+
+
+def show_requeued(options: GlobalOptions, replies: Sequence[Requeued]) -> None:
+    """Print each retry's outcome, then raise the first error."""
+    ids = dict.fromkeys(ident for reply in replies for ident in reply.ids)
+    if ids or options.for_scripts:
+        documents = [views.data.dump_requeued(reply) for reply in replies]
+        lines = (_format_requeued(reply) for reply in replies if reply.ids)
+        output.emit(options, output.unwrap_single(documents), ids, lambda: "\n".join(lines))
+    # With several targets, one retry may requeue the dependents that another left cancelled.
+    if len(replies) == 1 and (count := replies[0].blocked_count):
+        output.notify(
+            options,
+            f"note: {pluralize(count, 'dependent')} not requeued, because of another dependency or owner",
+        )
+    if count := sum(reply.paused_count for reply in replies):
+        output.suggest(
+            options, f"note: {pluralize(count, 'task')} paused; to continue: raftctl resume {' '.join(ids)}"
+        )
+    if errors := [reply.error for reply in replies if reply.error is not None]:
+        for error in errors[1:]:
+            output.print_error(error.message, title="error:")
+        raise errors[0]
+
+
+def _format_requeued(reply: Requeued) -> str:
+    """Format a retry's outcome as ``j1: 6 tasks queued (j1 j2 t9)``."""
+    if not reply.requeued_count:
+        return f"{reply.id}: queued by another retry"
+    text = f"{reply.id}: {pluralize(reply.requeued_count, 'task')} queued"
+    preview = " ".join(reply.ids[:5]) + (" ..." if len(reply.ids) > 5 else "")
+    return text if preview == reply.id else f"{text} ({preview})"

@@ -16,16 +16,14 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.cli.selectors import IdKind, resolve_ids, resolve_newest
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import JobNotFound, RaftdError, Rejected, TaskFailed
-from raftctl.client.models import Accepted, Affected, TaskState, now_ms
+from raftctl.client.errors import RaftdError, TaskFailed
+from raftctl.client.models import Affected, TaskState, now_ms
 from raftctl.client.wire import reject_hidden, reject_schedule
 from raftctl.commands.task import listing
-from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused
+from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused, show_requeued
 from raftctl.commands.task.results import print_results, save_image, save_outputs, wants_image
 from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_each, read_tasks
 from raftctl.commands.waiting.follow import follow_tasks
-from raftctl.commands.waiting.messages import format_submitted
-from raftctl.commands.waiting.progress import warn_paused
 from raftctl.commands.waiting.task_output import print_output, print_outputs, resolve_last_runs
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_selectors
 from raftctl.errors import CliError, UsageError
@@ -210,54 +208,23 @@ async def retry(
     options: GlobalOptions,
     client: AsyncClient,
     ids: Ids,
-    failed: Annotated[bool, typer.Option("--failed", help="Only a job's failed or cancelled tasks.")] = False,
     mem: Annotated[str, typer.Option("--mem", metavar="8G", help="Override the memory request.")] = "",
 ) -> None:
-    """Resubmit finished tasks and jobs.
+    """Requeue failed and cancelled tasks.
 
-    Each task becomes a new task. The tasks of a job become one new job, with the same array indexes. They get the same
-    input files and environment as before. If you have changed a file that you sent with --in, submit again instead.
+    For a job, requeue all its tasks that failed or were cancelled. Dependents that their failure cancelled are requeued
+    too. Fails if some tasks were evicted or cannot run, after requeuing the rest.
 
-    Tasks that the job reuses, after --failed or --resume, run again only if they have failed or were cancelled.
-
-    Your dependent tasks that the failure cancelled are resubmitted too. Their names then refer to the new tasks.
+    Tasks keep their ids, input files and environment. To use a changed --in file, or to rerun a successful task, submit
+    it again instead.
 
     Retrying a schedule triggers a run immediately.
 
     Examples:
-      raftctl retry j1 --failed && raftctl wait last
+      raftctl retry j1 && raftctl wait last
     """
     targets = await resolve_newest(options, client, ids, own=True)
-    if failed and (tasks := [ident for ident in targets if not is_job(ident)]):
-        raise UsageError(f"--failed requires a job, but {tasks[0]} is a task", "raftctl retry j1 --failed")
-    accepted: dict[str, Accepted] = {}
-    try:
-        for ident in targets:
-            accepted[ident] = await client.retry(ident, failed_only=failed, mem=mem)
-            if note := accepted[ident].note:
-                output.suggest(options, f"note: {note}")
-    finally:
-        if accepted:  # even after an error or Ctrl-C, so that the user does not resubmit these tasks
-            _emit_retries(options, accepted)
-
-
-def _emit_retries(options: GlobalOptions, accepted: dict[str, Accepted]) -> None:
-    documents = [
-        views.data.dump_accepted(reply) | {"retry_of": original, "revived": list(reply.revived)}
-        for original, reply in accepted.items()
-    ]
-    ids = [ident for reply in accepted.values() for ident in (reply.job_id or reply.task_id, *reply.revived)]
-    lines = (_format_retry(original, reply) for original, reply in accepted.items())
-    output.emit(options, output.unwrap_single(documents), ids, lambda: "\n".join(lines))
-
-
-def _format_retry(original: str, reply: Accepted) -> str:
-    text = f"{format_submitted(reply)}; retry of {original}"
-    if not reply.revived:
-        return text
-    first, *rest = reply.revived
-    id_range = f"{first}-{rest[-1]}" if rest else first
-    return f"{text}\nsubmitted {id_range}; cancelled dependents of {original}"
+    show_requeued(options, await client.retry_many(*targets, mem=mem, missing_ok=True))
 
 
 @app.command()
@@ -275,8 +242,6 @@ async def purge(
 ) -> None:
     """Delete the records of finished tasks and jobs.
 
-    A job includes the retries of its tasks, except those that are jobs of their own. Reused tasks are kept.
-
     Examples:
       raftctl task purge --older-than 1h --state succeeded
     """
@@ -288,33 +253,12 @@ async def purge(
     states = _parse_states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
     targets = await resolve_ids(client, ids or (), own=True)
-    for job_id in list(filter(is_job, targets)):
-        targets += await _find_standalone_retries(client, job_id)
-    purged = await client.purge(
-        *dict.fromkeys(targets), older_than=age_ms and age_ms / 1000, states=states, missing_ok=True
-    )
+    purged = await client.purge(*targets, older_than=age_ms and age_ms / 1000, states=states, missing_ok=True)
     rejections = [{"id": ident, "error": str(error)} for ident, error in purged.refused]
     document = {"purged": purged.count, "refused": rejections}
     output.emit(options, document, [], lambda: f"deleted {pluralize(purged.count, 'record')}")
     for _, error in purged.refused:
         raise error
-
-
-async def _find_standalone_retries(client: AsyncClient, job_id: str) -> list[str]:
-    """Return the retries of a job's tasks, transitively, except those that belong to another job."""
-    try:
-        job = await client.job(job_id)
-    except JobNotFound:
-        return []  # the purge reports this and continues with the other ids
-    replaced = set(job.task_ids).difference(await client.current_task_ids(job_id))
-    if (replaced or job.reused_count) and (count := job.total - job.ended):
-        raise Rejected(f"job {job_id} has {pluralize(count, 'unfinished task')}", f"raftctl wait {job_id}")
-    retry_ids: list[str] = []
-    while replaced:
-        tasks = [task async for task in client.tasks(task_ids=list(replaced))]
-        retry_ids += [task.task_id for task in tasks if task.job_id is None]
-        replaced = {task.replaced_by for task in tasks if task.replaced_by}
-    return retry_ids
 
 
 @app.command()
@@ -426,11 +370,7 @@ async def resume(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl resume last
     """
-    replies = await client.resume(*ids, missing_ok=True)
-    show_paused(options, replies, "resumed")
-    for reply in replies:
-        if is_job(reply.id) and (await client.job(reply.id)).paused:  # it reuses paused tasks
-            await warn_paused(options, client, reply.id)
+    show_paused(options, await client.resume(*ids, missing_ok=True), "resumed")
 
 
 @app.command(context_settings={"ignore_unknown_options": True})  # a negative N looks like an option

@@ -83,8 +83,7 @@ async def save_image(
         reasons = ", ".join(f"{count} {state}" for state, count in counts.items())
         message = f"{file} was not written: missing {counts.total()} of {total} tiles ({reasons})"
         if failed := next((task for task in missing if task.state.terminal), None):
-            target = f"{failed.job_id} --failed" if failed.job_id else failed.task_id
-            raise TaskFailed(message, f"raftctl retry {target}")
+            raise TaskFailed(message, f"raftctl retry {failed.job_id or failed.task_id}")
         hint = f"raftctl wait {missing[0].job_id or missing[0].task_id}" if missing else "render it again"
         raise CliError(message, hint)
     frame = image.assemble([tile async for _, tile in read_each(tasks, partial(image.fetch_tile, client))])

@@ -86,8 +86,7 @@ class Downloader:
             self._deleted_files_task_id = task.task_id
         if task.state is not TaskState.SUCCEEDED or not self._into:
             return
-        directory = shlex.quote(os.path.join(self._into, ""))
-        hint = f"raftctl result {task.job_id or task.task_id} --into {directory}"
+        hint = self._format_command(task.job_id or task.task_id)
         try:
             await self.save(task)
         except asyncio.CancelledError:
@@ -101,6 +100,15 @@ class Downloader:
             return
         if task.job_id and len(self._failures) == 1:  # warn now: the job may run for hours
             output.notify(self._options, f"note: {self._failures[0].message}; the other tasks continue")
+
+    def _format_command(self, ident: str) -> str:
+        return f"raftctl result {ident} --into {shlex.quote(os.path.join(self._into, ''))}"
+
+    def suggest_download(self, ident: str) -> None:
+        """Explain how to get a task's or job's files after a retry, which runs in the background."""
+        if self._into:
+            hint = f"raftctl wait {ident} && {self._format_command(ident)}"
+            output.suggest(self._options, f"to download the files after a retry: {hint}")
 
     async def sync(self) -> None:
         """Make all downloaded files durable. Raises CliError if that fails."""

@@ -19,7 +19,6 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, format_rough_duration, render_bar
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Job, Task, TaskState
-from raftctl.commands.waiting.bulk_read import read_tasks
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
@@ -65,19 +64,8 @@ async def _watch_for_pause(
         await asyncio.sleep(delay_s := min(2 * delay_s, MAX_POLL_INTERVAL_S))
         with suppress(RaftdError):  # the main wait handles the same error
             if ident := await _find_paused(client, [item for item in ids if item not in finished]):
-                await warn_paused(options, client, ident)
+                output.suggest(options, f"note: {ident} is paused; to continue: raftctl resume {ident}")
                 return
-
-
-async def warn_paused(options: GlobalOptions, client: AsyncClient, ident: str) -> None:
-    """Report that a task or job is paused, and how to resume it."""
-    paused: set[str] = set()
-    # Resuming a job does not affect its reused tasks, so suggest their original jobs.
-    if is_job(ident) and (await client.job(ident)).reused_count:
-        tasks = await read_tasks(client, await client.current_task_ids(ident))
-        paused = {task.job_id or task.task_id for task in tasks if task.paused and not task.state.terminal}
-    ids = " ".join(sorted(paused)) or ident
-    output.suggest(options, f"note: {ident} is paused; to continue: raftctl resume {ids}")
 
 
 async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:

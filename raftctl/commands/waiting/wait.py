@@ -136,6 +136,8 @@ async def wait_for(
     except (asyncio.CancelledError, BrokenPipeError) as reason:
         if cancel:
             await _cancel(options, client, unfinished())
+            if printer is not None and printer.downloader is not None:
+                printer.downloader.suggest_download(ids[0])
         elif isinstance(reason, asyncio.CancelledError):
             report_detached(options, unfinished())
         raise
@@ -199,8 +201,11 @@ async def _follow(
     async with show_progress(options, client, ids, finished):
         task_ids = (await client.job(ident)).task_ids
         printed = await printer.run(task_ids, ident)
-        finished[ident] = job = await client.wait_job(ident)  # reused tasks may finish later
+        finished[ident] = job = await client.wait_job(ident)
     await _summarize(options, client, job, partial(notify, options))
+    unsuccessful = [task.task_id for task in printed if task.state is not TaskState.SUCCEEDED]
+    if unsuccessful and printer.downloader is not None:
+        printer.downloader.suggest_download(ident)
     printer.check_complete()
     if job.succeeded == job.total:
         raise_if_missing(task_ids, printed)
@@ -225,9 +230,9 @@ async def _summarize(
         notify(options, f"cannot read the failure reasons: {error.message}")
     if job.failed:
         failed = [task for failure in failures for task in failure.tasks]
-        # A graph cannot be retried as a whole.
-        target = f"{job.job_id} --failed" if job.kind else " ".join(task.task_id for task in failed) or "TASK"
-        output.suggest(options, f"to retry the failures: raftctl retry {target}{suggest_mem_flag(failed)}")
+        output.suggest(
+            options, f"to retry the failures: raftctl retry {job.job_id}{suggest_mem_flag(failed)}"
+        )
 
 
 async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:
@@ -238,7 +243,7 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
         report_detached(options, ids)
         raise
     for reply in replies:
-        hint = f"to retry them: raftctl retry {reply.id} --failed"
+        hint = f"to retry them: raftctl retry {reply.id}"
         output.suggest(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {hint}")
 
 

@@ -1,7 +1,7 @@
 /** Button actions, with confirmation dialogs and result notices. */
 
 import { post } from './connection.js'
-import { byId, createLink, setText } from './dom.js'
+import { byId, setText } from './dom.js'
 import { formatCount, formatTasks } from './format.js'
 
 const NOTICE_MS = 10_000
@@ -84,12 +84,14 @@ export async function setPaused(id, paused) {
   return [paused ? `Paused ${formatTasks(total)}. Running tasks continue.` : `Resumed ${formatTasks(total)}.`]
 }
 
-/** Retry tasks and jobs, pass the first new id to `open`, and return the notice to show. */
-export async function retry(ids, open = () => {}) {
-  const retries = (await postInBatches('/retry', ids)).flat()
-  const revived = retries.reduce((sum, reply) => sum + reply.revived, 0)
-  const note = retries.findLast(reply => reply.note)?.note // a later retry may requeue what an earlier one skipped
-  const suffix = `${revived ? `, and requeued ${formatTasks(revived)} cancelled by the failure` : ''}.${note ? ` Note: ${note}` : ''}`
-  open(retries[0].id)
-  return ids.length === 1 ? [`Retried ${ids[0]} as `, createLink(retries[0].id), suffix] : [`Retried ${formatTasks(retries.length)}${suffix}`]
+/** Retry tasks and jobs, and return the notice to show. */
+export async function retry(ids) {
+  const replies = (await postInBatches('/retry', ids)).flat()
+  const total = field => replies.reduce((sum, reply) => sum + reply[field], 0)
+  const paused = total('paused_count')
+  const blocked = replies.at(-1).blocked_count // a later retry may requeue what an earlier one left cancelled
+  return [
+    `Requeued ${formatTasks(total('requeued_count'))}${paused ? ` (${formatCount(paused)} paused)` : ''}.`,
+    blocked ? ` Left ${formatTasks(blocked)} cancelled because of another dependency or owner.` : '',
+  ]
 }

@@ -2,7 +2,7 @@
 
 import { cancel, retry, runAction } from './actions.js'
 import { get, isLive, post, request, streamText } from './connection.js'
-import { byId, create, createLink, navigate, setText } from './dom.js'
+import { byId, create, createLink, setText } from './dom.js'
 import { formatCount, formatDate, formatDuration } from './format.js'
 import { Refresher } from './refresher.js'
 
@@ -52,11 +52,12 @@ export class DetailPanel {
       setText(this.panel.querySelector('h2'), `${id}: ${task.title}`)
       fields.replaceChildren(...renderTask(task))
       setText(button, task.finished_at ? 'Retry' : 'Cancel')
-      button.hidden = !this.cluster.canModify(task.owner) || Boolean(task.cron && task.finished_at)
-      button.onclick = () => runAction(button, () => (task.finished_at ? retry([id], navigate) : cancel([id])))
+      button.hidden = !this.cluster.canModify(task.owner) || task.state === 'succeeded' || Boolean(task.cron && task.finished_at)
+      button.onclick = () => runAction(button, () => (task.finished_at ? retry : cancel)([id]))
       if (isLive && !task.hidden) {
         if (task.state === 'succeeded' && previous?.state !== task.state) this.#showResult(result, task, signal).catch(showErrorIn(result))
-        if (task.attempts.length && !previous?.attempts.length) this.#showOutput(output, id, signal).catch(showErrorIn(output))
+        // A retry adds an attempt, whose output replaces the previous one's.
+        if (task.attempts.at(-1)?.number !== previous?.attempts.at(-1)?.number) this.#showOutput(output, id, signal).catch(showErrorIn(output))
       }
       if (!previous) this.panel.scrollIntoView({ block: 'nearest' })
       previous = task
@@ -201,7 +202,6 @@ function renderTask(task) {
   const required = Object.entries(task.require ?? {}).map(([name, value]) => `--require ${name}=${value}`)
   const fields = [
     ['State', task.state],
-    ['Retried as', task.replaced_by && createLink(task.replaced_by)],
     ['Command', !task.hidden && (task.kind === 'python' ? `function call (Python ${task.args})` : task.command)],
     ['Values', Object.entries(task.values ?? {}).map(([name, value]) => `${name}=${value}`).join(' ')],
     ['Job', task.job_id && createLink(task.job_id)],

@@ -139,7 +139,7 @@ export class TaskList {
       // Put sweep values first, because long command lines are truncated.
       task.label && task.title.length > MAX_TITLE_CHARS && !task.title.startsWith(`${task.label}: `)
         ? `${task.label} · ${task.title.replace(` ${task.label}`, '')}` : task.title,
-      `${status}${task.attempt > 1 ? `, attempt ${task.attempt}` : ''}${task.retried ? ` (retried as ${task.retried})` : ''}`,
+      `${status}${task.attempt > 1 ? `, attempt ${task.attempt}` : ''}`,
       [hasOwners && task.owner, task.node].filter(Boolean).join(', '),
       task.started ? formatDuration(task.until - task.started) : '',
     ]
@@ -147,7 +147,7 @@ export class TaskList {
       const cell = row.cells[column]
       setText(cell, text)
       cell.title = text
-      cell.className = column === 1 ? '' : column === 2 && state === 'failed' && !task.retried ? 'danger' : 'muted'
+      cell.className = column === 1 ? '' : column === 2 && state === 'failed' ? 'danger' : 'muted'
     })
   }
 
@@ -156,7 +156,7 @@ export class TaskList {
     const { filter } = this.result
     const verb = BULK_ACTIONS[filter.state]
     const { ids, jobs, count: total } = await get('/selection', filter)
-    if (!total) return [`No matching tasks that you can ${verb.toLowerCase()}${verb === 'Retry' ? ' and have not retried' : ''}.`]
+    if (!total) return [`No matching tasks that you can ${verb.toLowerCase()}.`]
     const warning = jobs.length ? ` This stops all of ${joinNames(jobs)}, including running tasks.` : ''
     if (!await askConfirmation(`${verb} all ${filter.state} tasks that match the filter?${warning}`, `${verb} ${formatTasks(total)}`)) return null
     return verb === 'Retry' ? retry(ids.reverse()) : cancel([...jobs, ...ids])

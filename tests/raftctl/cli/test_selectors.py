@@ -81,7 +81,7 @@ def test_the_other_commands_take_lists_of_ids_and_names(shell: Shell) -> None:
     assert shell("result", "map,t4").err.startswith("error: t2 and 2 other tasks have no result")
     assert values(shell, "task purge t4,last")[0]["purged"] >= 3
     assert printed_ids(shell, "task list") == "t1 t2 t3"
-    assert [one["retry_of"] for one in values(shell, "retry solo,map")] == ["t1", "j1"]
+    assert [one["id"] for one in values(shell, "retry solo,map")] == ["t1", "j1"]
 
 
 def test_job_cancel_cancels_only_what_is_named(shell: Shell) -> None:

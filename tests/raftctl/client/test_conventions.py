@@ -61,7 +61,7 @@ def test_all_selectors_have_the_same_outcome(
 ) -> None:
     is_job = name == "job_id"
     accepted = client.submit(Submission("noop", name="x", array=range(1) if is_job else None))
-    if method not in ("retry", "purge"):  # these would change what the selectors mean
+    if method not in ("retry", "retry_many", "purge"):  # these would change what the selectors mean
         cluster.end("t1")
 
     def outcome(selector: object) -> str:

@@ -68,15 +68,6 @@ def test_a_failure_does_not_hide_evicted_results(
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["t2.txt"]
 
 
-@pytest.mark.usefixtures("job")
-def test_reused_tasks_count_in_the_warning_and_as_evicted(shell: Shell, cluster: ThreadedCluster) -> None:
-    assert shell("job", "info", "j1", "-o", "json").value["evicted_count"] == 0
-    cluster.end("t3", pb.TASK_STATE_FAILED)
-    assert "tasks_kept" in shell("retry", "j1", "--failed").err
-    cluster.end("t4")
-    assert shell("job", "info", "j2", "-o", "json").value["evicted_count"] == 2
-
-
 def test_the_sdk_names_the_setting(cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture) -> None:
     with Client(cluster.endpoints) as client:
         client.with_options(name="vec").map(abs, [1, 2])

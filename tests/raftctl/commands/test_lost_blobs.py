@@ -139,7 +139,7 @@ def test_a_task_with_a_lost_payload_is_not_retried(shell: Shell, cluster: Thread
     shell("run", "-d", "--stdin", "input", "false")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.propose(DropCopies("n1", (digest_of(DATA[:20_000]),)))
-    assert "the task's input is lost" in shell("retry", "t1").err
+    assert "input is lost" in shell("retry", "t1").err
 
 
 @pytest.mark.usefixtures("_no_repairs")

@@ -18,8 +18,8 @@ import pytest
 from raftctl.cli.root import ALIASES
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
-from raftctl.client.errors import NoLeader, TaskNotFound
-from raftctl.client.models import Accepted, LogChunk, Submission
+from raftctl.client.errors import NoLeader
+from raftctl.client.models import LogChunk, Submission
 from raftctl.commands.render import image
 from raftctl.commands.render.command import format_summary
 from raftd.errors import ExitCode
@@ -393,18 +393,6 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
     assert len(cluster.tasks) == 5
 
 
-def test_a_failed_retry_prints_what_was_submitted(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def retry(client: AsyncClient, task_id: str, **_: object) -> Accepted:
-        if task_id == "t99":
-            raise TaskNotFound("task t99 not found")
-        return await client.submit(Submission("noop"))
-
-    shell("submit", "noop", "--array", "0-1")
-    monkeypatch.setattr(AsyncClient, "retry", retry)
-    ran = shell("task", "retry", "t1", "t99")
-    assert (ran.code, ran.out) == (ExitCode.NOT_FOUND, "submitted t3; retry of t1\n")
-
-
 @pytest.mark.parametrize(
     "words",
     [
@@ -511,7 +499,7 @@ def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster
         "submitted j1: 3 tasks, t1 to t3\n"
         "==> t2 noop [8] <==\nno light\nt2 failed on n1 in 0ms: exit status 1\n==> t1 noop [7] <==\n"
         "j1 finished: 2 succeeded, 1 failed\n"
-        "1 x exit status 1 (8)\nto retry the failures: raftctl retry j1 --failed\n"
+        "1 x exit status 1 (8)\nto retry the failures: raftctl retry j1\n"
     )
 
 
@@ -644,7 +632,7 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Thre
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit status 1: no camera")
     ran = waiting.result()
     why = "1 x no light (8)\n1 x no camera (9)\n"
-    again = "to retry the failures: raftctl retry j1 --failed\n"
+    again = "to retry the failures: raftctl retry j1\n"
     summary = f"j1 finished: 1 succeeded, 2 failed\n{why}"
     assert (ran.out, ran.err) == (f"submitted j1: 3 tasks, t1 to t3\n{summary}", again)
     assert (
@@ -652,7 +640,7 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Thre
         == shell("wait", "j1")
         == CommandResult(ExitCode.TASK_FAILED, summary, again)
     )
-    assert shell("job", "retry", "j1", "--failed").err.endswith("try: raftctl task retry j1 --failed\n")
+    assert shell("job", "retry", "j1").err.endswith("try: raftctl task retry j1\n")
 
 
 def test_a_terminal_shows_the_value_that_a_function_returned(

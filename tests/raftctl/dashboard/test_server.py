@@ -113,7 +113,7 @@ async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(
         await client.retry("t1")
     async with open_browser(cluster) as (browser, _):
         assert (await browser.get("/selection?state=failed")).value["ids"] == ["t2"]
-        assert (await browser.get("/tasks/t1")).value["replaced_by"] == "t3"
+        assert (await browser.get("/tasks/t1")).value["state"] == "pending"
         assert (await browser.get("/jobs/j1")).value["failed"] == 1
 
 
@@ -124,8 +124,8 @@ async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: Threade
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
     async with open_browser(cluster) as (browser, _):
-        [new] = (await browser.post("/retry", ["t1"])).value
-        assert (new["id"], new["revived"], "t4" in new["note"]) == ("t5", 1, True)
+        [reply] = (await browser.post("/retry", ["t1"])).value
+        assert (reply["task_ids"], reply["blocked_count"]) == (["t1", "t3"], 1)
 
 
 async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster: ThreadedCluster) -> None:
@@ -153,10 +153,10 @@ async def test_pages_cancel_and_retry_work(cluster: ThreadedCluster) -> None:
         answer = await browser.post("/cancel", ["t1", "t2"])
         assert json.loads(answer.body) == {"count": 2}
         assert cluster.tasks["t2"].state == pb.TASK_STATE_CANCELLED
-        assert (await browser.post("/retry", ["t3"])).status == 200
-        assert cluster.tasks["t4"].kind == "noop"
         shown = json.loads((await browser.get("/tasks/t3")).body)
         assert (shown["state"], shown["reason"]) == ("failed", "exit code 3")
+        assert (await browser.post("/retry", ["t3"])).status == 200
+        assert cluster.tasks["t3"].state == pb.TASK_STATE_PENDING
 
 
 async def test_a_refused_retry_does_not_stop_the_others(cluster: ThreadedCluster) -> None:
@@ -166,7 +166,7 @@ async def test_a_refused_retry_does_not_stop_the_others(cluster: ThreadedCluster
     async with open_browser(cluster) as (browser, _):
         answer = await browser.post("/retry", ["t1", "t2", "t99", "t3"])
         assert (answer.status, "t2 " in json.loads(answer.body)["message"]) == (400, True)
-        assert list(cluster.tasks) == ["t1", "t2", "t3", "t4", "t5"]
+        assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_PENDING}
 
 
 async def test_output_that_cannot_be_read_ends_with_the_reason(cluster: ThreadedCluster) -> None:

@@ -66,16 +66,14 @@ def test_only_own_maps_are_found(cluster: ThreadedCluster, client: Client) -> No
 
 
 @pytest.mark.parametrize("max_array", [2, 100])
-def test_the_newest_retry_of_each_call_counts(
-    cluster: ThreadedCluster, client: Client, max_array: int
-) -> None:
+def test_reattached_futures_reflect_retries(cluster: ThreadedCluster, client: Client, max_array: int) -> None:
     client.admin.set_settings({"max_array": max_array})
     client.with_options(name="vec").map(abs, range(6))
     cluster.end("t1", inline=pickle.dumps("first"))
     for number in range(2, 7):
         cluster.end(f"t{number}", pb.TASK_STATE_FAILED)
     client.retry("t2")
-    client.retry("j1", failed_only=True)
+    client.retry("j1")
     futures = client.futures("vec")
     with FunctionRunner(cluster):
         assert client.gather(futures, timeout=DEADLINE_S) == ["first", 1, 2, 3, 4, 5]

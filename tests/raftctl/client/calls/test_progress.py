@@ -143,3 +143,12 @@ def test_the_straggler_hint_fits_in_80_columns(monkeypatch: pytest.MonkeyPatch) 
     futures[0].task_id = "t123456"
     futures[0].set_running_or_notify_cancel()
     assert "raftctl task stack t123456" in CallProgress(futures).refresh().__rich__().plain[:80]
+
+
+def test_estimate_restarts_after_a_retry() -> None:
+    clock_s = [0.0]
+    progress = TaskProgress("j1", 20, lambda: clock_s[0])
+    for finished in (15, 0, 10):
+        clock_s[0] += 30
+        progress.update(finished=finished, running=1, failed=0)
+    assert progress.__rich__().plain.endswith("30 s left")

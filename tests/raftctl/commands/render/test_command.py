@@ -54,9 +54,9 @@ def test_result_writes_nothing_while_tiles_are_missing(shell: Shell, cluster: Th
     finish(cluster, 0)
     assert_missing(ExitCode.ERROR, "raftctl wait j1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="no light")
-    assert_missing(ExitCode.TASK_FAILED, "raftctl retry j1 --failed")
-    shell("retry", "j1", "--failed")
-    cluster.end("t3", blob=tile_bytes(FRAME, 1))
+    assert_missing(ExitCode.TASK_FAILED, "raftctl retry j1")
+    shell("retry", "j1")
+    cluster.end("t2", blob=tile_bytes(FRAME, 1))
     assert shell("result", "j1", "-o", "b.png").code == 0
     assert shell("task", "purge", "t1").code == 0
     assert_missing(ExitCode.ERROR, "deleted")
@@ -91,20 +91,6 @@ def test_other_results_are_not_mistaken_for_tiles(
     with on_terminal(monkeypatch) as terminal:
         assert shell("result", "t1").code == 0
     assert "is the magic" in terminal.text()
-
-
-@pytest.mark.parametrize("selector", ["frame", "last", "j2"])
-def test_a_partial_retry_yields_the_whole_image(
-    shell: Shell, cluster: ThreadedCluster, selector: str
-) -> None:
-    shell(*RENDER, "-d", "--name", "frame")
-    finish(cluster, 0)
-    cluster.end("t2", pb.TASK_STATE_FAILED)
-    shell("retry", "j1", "--failed")
-    cluster.end("t3", blob=tile_bytes(FRAME, 1))
-    shell("result", "j1", "-o", "whole.png")
-    assert shell("result", selector, "-o", "a.png").code == 0
-    assert Path("a.png").read_bytes() == Path("whole.png").read_bytes()
 
 
 def test_a_job_with_one_of_two_tiles_is_no_image(shell: Shell, cluster: ThreadedCluster) -> None:

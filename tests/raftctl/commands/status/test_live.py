@@ -111,7 +111,7 @@ def test_ctrl_c_cancels_the_tasks_of_run(cluster: ThreadedCluster) -> None:
     with spawn_command(cluster, "run", "--array", "1-2", "ls") as running:
         wait_until(cluster.watch_stream_count, 60, "it waits")
         assert running.interrupt() == ExitCode.INTERRUPTED
-        assert running.err[-1] == "j1: 2 tasks cancelled; to retry them: raftctl retry j1 --failed\n"
+        assert running.err[-1] == "j1: 2 tasks cancelled; to retry them: raftctl retry j1\n"
     assert {task.state for task in cluster.tasks.values()} == {scheduler_pb2.TASK_STATE_CANCELLED}
 
 

@@ -137,21 +137,6 @@ def test_a_note_says_that_the_braces_of_find_become_the_index(shell: Shell) -> N
     assert "index" not in shell("submit", "--each", "dir=a,b", "--each", "text={}", *find, "{text}", "+").err
 
 
-def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
-    def ids(*words: str) -> list[str]:
-        return shell(*words, "-o", "name").out.split()
-
-    shell("submit", "--name", "ex", "--array", "1-3", "sleep", "{}")
-    cluster.end("t2", pb.TASK_STATE_FAILED)
-    shell("retry", "t2")
-    assert ids("task", "info", "ex") == ["t1", "t4", "t3"]
-    assert ids("job", "info", "ex") == ["j1"]
-    for task_id in ("t1", "t3", "t4"):
-        cluster.end(task_id)
-    assert shell("wait", "ex").code == 0
-    assert ids("cancel", "ex") == ["j1"]
-
-
 def test_cancel_all_cancels_what_runs_last(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

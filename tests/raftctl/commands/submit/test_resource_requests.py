@@ -105,9 +105,9 @@ def test_the_advice_after_too_much_memory_raises_the_limit(
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=memory_request_error(used_mib << 20, 104 << 20))
     assert "may need more; try: raftctl retry t1 --mem 160M" in shell("wait", "t1").out
     advice = shell("wait", "j1").err.rpartition("raftctl ")[2]
-    assert advice == "retry j1 --failed --mem 1G\n"
+    assert advice == "retry j1 --mem 1G\n"
     assert shell(*advice.split()).code == 0
-    assert cluster.tasks["t4"].needs == pb.Needs(memory_mib=1024, limits={"db": 3})
+    assert cluster.tasks["t1"].needs == pb.Needs(memory_mib=1024, limits={"db": 3})
     assert "and a unit" in shell("retry", "t1", "--mem", "8").err
     shell("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
     assert "--replace" in shell("retry", "yearly", "--mem", "1G").err

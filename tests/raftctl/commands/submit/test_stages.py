@@ -45,14 +45,14 @@ def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
     cluster.end("t10")
     assert shell("wait", "count").code == ExitCode.TASK_FAILED
 
-    assert shell("retry", "t2", "-q").out.split() == ["t11", "t12", "t13"]
-    for task_id in ("t11", "t12", "t13"):
+    assert shell("retry", "t2", "-q").out.split() == ["j1", "j2", "j3"]
+    for task_id in ("t2", "t5", "t8"):
         cluster.end(task_id, files={"b.out": b"x"})
-    assert [task["task_id"] for task in shell("wait", "count", "-o", "json").value] == ["t7", "t13", "t9"]
+    assert [task["task_id"] for task in shell("wait", "count", "-o", "json").value] == ["t7", "t8", "t9"]
     assert shell("wait", "map", "sort", "count").code == 0
 
     stage(shell, "later", "--after-each", "count", "--in", "count:{s}.out")
-    assert [list(cluster.tasks[f"t{number}"].inputs) for number in (14, 15)] == [["t7:a.out"], ["t13:b.out"]]
+    assert [list(cluster.tasks[f"t{number}"].inputs) for number in (11, 12)] == [["t7:a.out"], ["t8:b.out"]]
 
 
 def test_a_file_has_the_same_dependencies_and_retry_names_what_comes_back(
@@ -69,14 +69,4 @@ def test_a_file_has_the_same_dependencies_and_retry_names_what_comes_back(
     assert shell("submit", "--file", "next.json").code == 0
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED)
-    assert "t9-t10" in shell("retry", "map", "--failed").out
-
-
-def test_last_includes_what_a_retry_has_brought_back(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("run", "-d", "first")
-    shell("run", "-d", "--after", "last", "second")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    shell("retry", "t1")
-    cluster.end("t3")
-    cluster.end("t4", pb.TASK_STATE_FAILED)
-    assert shell("wait", "last").code == ExitCode.TASK_FAILED
+    assert "4 tasks queued (j1 j2)" in shell("retry", "map").out

@@ -73,25 +73,6 @@ def test_purge(shell: Shell, cluster: ThreadedCluster, words: str) -> None:
     assert shell("task", "purge", "j1").code == 3
 
 
-def test_purge_includes_the_retries_of_single_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "1-1")
-    for task_id in ("t1", "t2"):
-        cluster.end(task_id, pb.TASK_STATE_FAILED)
-        shell("retry", task_id)
-    assert "unfinished task" in shell("task", "purge", "j1").err
-    cluster.end("t3")
-    assert shell("task", "purge", "j1").out == "deleted 3 records\n"
-
-
-def test_purge_refuses_a_job_whose_reused_task_has_not_ended(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "1-2")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    shell("retry", "j1", "--failed")
-    cluster.end("t3")
-    assert "unfinished task" in shell("task", "purge", "j2").err
-    assert "t3" in cluster.tasks
-
-
 def test_explain(shell: Shell, failed: list[str]) -> None:
     shell("node", "cordon", "n1")
     waiting, *others = shell("task", "explain", "j1").out.splitlines()
@@ -126,8 +107,8 @@ def test_commands_that_change(shell: Shell, failed: list[str], cancel: str) -> N
 
 @pytest.mark.usefixtures("succeeded")
 def test_retry(shell: Shell, cluster: ThreadedCluster, failed: list[str]) -> None:
-    assert shell("retry", "j1", *["--failed"] * bool(failed)).code == 0
-    assert len(cluster.tasks) == 6 + len(failed or ALL)
+    assert shell("retry", "j1").code == (0 if failed else 6)
+    assert [task.task_id for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING] == failed
 
 
 @pytest.mark.usefixtures("succeeded")

@@ -2,33 +2,28 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from raftctl.cli import output
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import TaskProgress
-from raftctl.client.reads.pagination import PAGE_SIZE
-from raftd.errors import ExitCode, JobNotFound
+from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import ArraySpec
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import BackgroundCommand, Shell
-from tests.support.waiting import eventually, wait_until
+from tests.support.waiting import wait_until
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(PAGE_SIZE + 5, marks=pytest.mark.ci)])
-def test_commands_reach_all_retries_of_a_job(shell: Shell, cluster: ThreadedCluster, count: int) -> None:
+def test_commands_apply_to_a_retried_job(shell: Shell, cluster: ThreadedCluster) -> None:
+    count = 3
     cluster.hold()
     cluster.submit(array=ArraySpec(1, count))
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="old reason")
     shell("cancel", "j1")
     assert shell("pause", "j1").out == "j1 has already finished\n"
-    shell("retry", "j1", "--failed")
-    cluster.end(f"t{count + 1}", pb.TASK_STATE_FAILED, reason="new reason")
-    assert set(shell("task", "list", "j1", "-q").out.split()) == {f"t{count + 1 + at}" for at in range(count)}
+    shell("retry", "j1")
+    cluster.end("t1", pb.TASK_STATE_FAILED, reason="new reason")
     assert shell("pause", "j1", "-o", "json").value["paused_count"] == count - 1
     assert f"({count - 1} paused)" in shell("status").out
     for line in ("resume j1", "task priority j1 5", "cancel j1"):
@@ -37,35 +32,6 @@ def test_commands_reach_all_retries_of_a_job(shell: Shell, cluster: ThreadedClus
     assert ran.code == ExitCode.TASK_FAILED
     assert f"j1 finished: 1 failed, {count - 1} cancelled" in ran.out
     assert ("new reason" in ran.out, "old reason" in ran.out) == (True, False)
-
-
-@pytest.mark.parametrize(("job_id", "first", "last"), [("j1", "t2", "t3"), ("j2", "t3", "t2")])
-def test_wait_includes_retries_and_reused_tasks(
-    shell: Shell, cluster: ThreadedCluster, job_id: str, first: str, last: str
-) -> None:
-    cluster.submit(array=ArraySpec(1, 2))
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    shell("retry", "j1", "--failed")
-    cluster.end(first, pb.TASK_STATE_SUCCEEDED, first.encode())
-    waiting = BackgroundCommand(shell, "wait", job_id)
-    wait_until(lambda: cluster.rpc_count("Watch"), 30, "the command waits")
-    cluster.end(last, pb.TASK_STATE_SUCCEEDED, last.encode())
-    ran = waiting.result()
-    assert (ran.code, ran.out) == (0, f"{job_id} finished: 2 succeeded\n")
-    assert shell("result", job_id).out == "t3t2"
-
-
-async def test_a_wait_ends_if_the_job_is_purged_during_its_retry(cluster: ThreadedCluster) -> None:
-    cluster.submit(array=ArraySpec(1, 1))
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    async with AsyncClient(cluster.endpoints) as client:
-        await client.retry("t1")
-        waiting = asyncio.create_task(client.wait_job("j1"))
-        await eventually(lambda: cluster.rpc_count("Watch"), 30, "the client waits")
-        await client.purge("j1")
-        cluster.end("t2")
-        with pytest.raises(JobNotFound):
-            await waiting
 
 
 @pytest.mark.parametrize("options", [(), ("--array", "1-2"), ("--cron", "@yearly")])
@@ -92,18 +58,6 @@ def test_wait_says_that_the_work_is_paused(
     cluster.propose(Cancel(job_id=1))
     waiting.result()
     assert said[0] == f"note: {ident} is paused; to continue: raftctl resume {ident}"
-
-
-def test_resume_names_the_job_of_reused_tasks_that_stay_paused(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
-    cluster.hold()
-    cluster.submit(array=ArraySpec(1, 2))
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    shell("pause", "j1")
-    shell("retry", "j1", "--failed")
-    assert shell("resume", "j2").err == "note: j2 is paused; to continue: raftctl resume j1\n"
-    assert shell("resume", "j1", "j2").err == ""
 
 
 def test_the_bar_has_no_time_left_during_a_pause() -> None:

@@ -1,0 +1,176 @@
+"""``raftctl retry``, and the commands that race with it."""
+
+import asyncio
+import io
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftctl.client.errors import Rejected
+from raftctl.client.models import TaskState
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.commands import Cancel, Retry
+from raftd.scheduler.state.model import ArraySpec
+from tests.raftctl.harness.clients import make_client
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.command_process import spawn_command
+from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
+from tests.support.waiting import eventually, wait_until
+
+DEADLINE_S = 30
+
+
+@pytest.fixture(autouse=True)
+def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+
+
+def retry_command(task_id: int) -> Retry:
+    return Retry(request_id=f"retry-{task_id}", digest=bytes(16), created_ms=0, task_id=task_id)
+
+
+def run_download_hint(shell: Shell, stderr: str) -> None:
+    """Run the suggested ``raftctl wait ID && raftctl result ID --into DIR``."""
+    [line] = [line for line in stderr.splitlines() if "--into" in line]
+    for command in line.split(" && "):
+        assert shell(*shlex.split(command.partition("raftctl ")[2])).code == 0
+
+
+@pytest.mark.parametrize("targets", ["j1", "t1", "j2 j1", "t1 t3"])
+def test_last_selects_all_requeued_work(shell: Shell, cluster: ThreadedCluster, targets: str) -> None:
+    shell("submit", "noop", "--array", "1-2")
+    shell("submit", "noop", "--array", "1-2", "--after-each", "j1")
+    shell("submit", "noop", "--after", "j2")
+    shell("submit", "noop")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    for task_id in ("t2", "t4", "t6"):
+        cluster.end(task_id)
+    result = shell("retry", "-q", *targets.split())
+    assert (result.code, set(result.out.split()) - {"t3"}) == (0, {"j1", "j2", "t5"})
+    cluster.end("t1")
+    cluster.end("t3")
+    cluster.end("t5", pb.TASK_STATE_FAILED)
+    assert shell("wait", "last").code == ExitCode.TASK_FAILED
+
+
+def test_rejected_target_does_not_stop_the_others(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.submit(count=2)
+    cluster.end("t1")
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    result = shell("retry", "-q", "t1", "t99", "t2")
+    assert (result.code, result.out) == (ExitCode.REJECTED, "t2\n")
+
+
+def test_reports_blocked_and_paused_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.submit(count=2)
+    shell("submit", "noop", "--after", "t1,t2")
+    shell("submit", "noop", "--after", "t1")
+    shell("pause", "t4")
+    shell("cancel", "t1", "t2")
+    result = shell("retry", "t1", "-o", "json")
+    assert (result.code, result.value["blocked_count"], result.value["paused_count"]) == (0, 1, 1)
+    assert "raftctl resume t1 t4" in result.err
+
+
+async def test_partial_retry_raises_after_requeuing_the_rest(cluster: ThreadedCluster) -> None:
+    cluster.submit(array=ArraySpec(1, 2))
+    cluster.propose(Cancel(job_id=1))
+    async with make_client(cluster) as client:
+        await client.purge("t1")
+        with pytest.raises(Rejected, match="1 task"):
+            await client.retry("j1")
+        assert (await client.task("t2")).state is TaskState.PENDING
+
+
+async def test_lost_response_returns_the_original_totals(cluster: ThreadedCluster) -> None:
+    cluster.submit(array=ArraySpec(1, 2))
+    cluster.propose(Cancel(job_id=1))
+    cluster.nodes["n1"].failures["Retry"].append(Failure("unavailable", after_applying=True))
+    async with make_client(cluster) as client:
+        assert (await client.retry("j1")).requeued_count == 2
+    assert cluster.rpc_count("Retry") >= 2
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("options", "ident"), [((), "t1"), (("--array", "1-1"), "j1")])
+def test_hints_of_a_failed_run_download_its_files(
+    shell: Shell, cluster: ThreadedCluster, options: tuple[str, ...], ident: str
+) -> None:
+    with spawn_command(cluster, "run", *options, "--out", "a", "--into", "my dir/{}", "true") as command:
+        cluster.end("t1", pb.TASK_STATE_FAILED, exit_status=1)
+        assert command.end() != 0
+    stderr = "".join(command.err)
+    assert f"raftctl retry {ident}\n" in stderr
+    shell("retry", ident)
+    cluster.end("t1", files={"a": b"done"})
+    run_download_hint(shell, stderr)
+    assert [path.read_text() for path in Path("my dir").glob("*/a")] == ["done"]
+
+
+def test_run_fails_if_it_missed_the_output_of_a_retry(shell: Shell, cluster: ThreadedCluster) -> None:
+    command = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "{}.txt", "true")
+    wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cluster.propose(retry_command(1))
+    cluster.end("t1", files={"1.txt": b""})
+    cluster.end("t2", files={"2.txt": b""})
+    result = command.result()
+    assert result.code != 0
+    run_download_hint(shell, result.err)
+    assert Path("1.txt").exists()
+
+
+@pytest.mark.parametrize(
+    ("line", "code"),
+    [
+        ("wait t1", ExitCode.TASK_FAILED),
+        ("logs -f t1", ExitCode.OK),
+        ("submit noop --follow", ExitCode.TASK_FAILED),
+    ],
+)
+def test_task_watch_ends_at_a_failure_that_is_retried_immediately(
+    shell: Shell, cluster: ThreadedCluster, line: str, code: ExitCode
+) -> None:
+    if "t1" in line:
+        cluster.submit()
+    command = BackgroundCommand(shell, *line.split())
+    wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
+    cluster.propose(Cancel(task_id=1), retry_command(1))
+    assert command.result().code == code
+
+
+async def test_job_wait_continues_if_the_job_is_reopened(cluster: ThreadedCluster) -> None:
+    cluster.submit(array=ArraySpec(1, 1))
+    async with make_client(cluster) as client:
+        cluster.fail_rpcs("Watch", Failure("unavailable"))
+        waiting = asyncio.create_task(client.wait("j1"))
+        await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
+        cluster.end("t1", pb.TASK_STATE_FAILED)
+        cluster.propose(retry_command(1))
+        read_count = cluster.rpc_count("GetJob")
+        cluster.fail_rpcs("Watch", None)
+        await eventually(lambda: cluster.rpc_count("GetJob") > read_count, DEADLINE_S, "another read")
+        cluster.end("t1")
+        assert [task.state for task in await waiting] == [TaskState.SUCCEEDED]
+
+
+async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: ThreadedCluster) -> None:
+    cluster.submit(array=ArraySpec(1, 2))
+    async with make_client(cluster) as client:
+        ended = asyncio.Event()
+        cluster.fail_rpcs("Watch", Failure("unavailable"))
+        waiting = asyncio.create_task(client.wait(["t1", "t2"], job_id="j1", on_ended=lambda _: ended.set()))
+        await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
+        cluster.end("t1", pb.TASK_STATE_FAILED)
+        cluster.reset_change_feeds()
+        cluster.end("t2")  # the watch replays the end of the job, but not the failure
+        cluster.propose(retry_command(1))
+        cluster.fail_rpcs("Watch", None)
+        await ended.wait()
+        cluster.end("t1")
+        assert [task.task_id for task in await waiting] == ["t1", "t2"]
