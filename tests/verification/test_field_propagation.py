@@ -72,8 +72,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "changed_index output_files values": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "spec schedule": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "not_before_ms after": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "returns revivable counts_in keeps_files input_waits": f"{STORAGE_STEPS} packed",
-        "replaced_by": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "returns revivable attempts_before_retry input_waits": f"{STORAGE_STEPS} packed",
         "stored": STORAGE_STEPS,
     },
     Attempt: {
@@ -90,11 +89,14 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     Job: {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "changed_index owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "min_queue_deadline_ms forgotten uncreated returned retrying repaired reused size_bytes": STORAGE_STEPS,
-        "last_retry_id more_cancelled failed_again retry_of priority": STORAGE_STEPS,
+        "changed_index owner paused forgotten": f"{STORAGE_STEPS} {CLIENT_STEPS}",
+        "min_queue_deadline_ms uncreated returned size_bytes": STORAGE_STEPS,
+        "uncreated_cancelled retried priority": STORAGE_STEPS,
     },
-    model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORAGE_STEPS},
+    model.LargeArray: {
+        "job_id request_id spec array after values_bytes released_at_ms revivable": STORAGE_STEPS
+    },
+    model.PendingRetry: {"request_id job_id owner memory_mib worklist": STORAGE_STEPS},
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
         "operator_labels drain_deadline_ms reserved out_of_memory_at_ms waiting added_slots ended_at_ms "
@@ -107,7 +109,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "cordon_new_nodes": STORAGE_STEPS,
     },
     model.RequestRecord: {
-        "request_id digest first_task_id count job_id expires_at_ms has_age revived_count": STORAGE_STEPS,
+        "request_id digest first_task_id count job_id expires_at_ms has_age retry": STORAGE_STEPS,
         "number": "",
     },
     model.BlobRecord: {"ref holders used_at_ms is_payload last_removed unreadable": STORAGE_STEPS},
@@ -123,11 +125,11 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
 # created, and those that refer to other records.
 MOVED: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
-    "after output_files stored schedule revivable replaced_by keeps_files input_waits",
+    "after output_files stored schedule revivable attempts_before_retry input_waits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "extra_slots seal gpus measured",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
-    "changed_index uncreated returned usage retrying repaired reused last_retry_id more_cancelled failed_again",
+    "changed_index uncreated returned usage uncreated_cancelled retried",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
     "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms down_at_ms",
 }
@@ -137,7 +139,7 @@ PARTS = {
     model.FencingToken,
     model.BlobRef,
     model.ReceivedFile,
-    model.ReusedTask,
+    model.RetryResult,
     model.ArraySpec,
     model.Backoff,
     model.Needs,

@@ -102,11 +102,11 @@ class Recorder(SchedulerWorld):
         """Submit a task or an array, and return the first task id."""
         return self.accept(self.request(array, after, **spec)).first_task_id
 
-    def retry(self, task_id: int) -> Reply:
+    def send_retry(self, task_id: int) -> Reply:
         return self.do(resubmission(self.new_request_id(), task_id))
 
-    def retry_job(self, job_id: int, failed_only: bool = True) -> Reply:
-        return self.do(job_resubmission(self.new_request_id(), job_id, failed_only=failed_only))
+    def send_job_retry(self, job_id: int) -> Reply:
+        return self.do(job_resubmission(self.new_request_id(), job_id))
 
     def finish(
         self,

@@ -152,7 +152,7 @@ COMMANDS: list[Command] = [
     RemoveBlobName("scene"),
     Submit("id", b"", 0, TaskSpec("noop", files=(("scene.xml", "ab" * 32),))),
     Submit("id", b"", 0, TaskSpec("noop"), ArraySpec(1, 3, 0, (5, 2**53), 4)),
-    Retry(0, "id", b"", 0, job_id=3, failed_only=True),
+    Retry(None, "id", b"", 0, job_id=3),
     Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, output_files=(("frame 1.png", REF), ("plots/", REF))),
     SetWaiting("n1", 3, (TOKEN,)),
     NodeLost("n1", 3, (TOKEN,)),

@@ -29,7 +29,6 @@ from raftd.scheduler.state.model import (
     BlobRef,
     Dependency,
     Eligibility,
-    ReusedTask,
     Schedule,
     TaskSpec,
     TaskState,
@@ -105,7 +104,6 @@ def test_a_schedule_does_not_start_or_expire_and_its_run_is_a_copy_with_the_date
 
 def test_an_array_cannot_reuse_a_schedule() -> None:
     world = CronWorld(new_schedule("* * * * *"))
-    world.expect_rejection(submission("array", TaskSpec("noop"), ArraySpec(1, 2, reused=(ReusedTask(1, 0),))))
 
 
 def test_a_paused_schedule_skips_its_times() -> None:

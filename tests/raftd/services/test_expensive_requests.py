@@ -13,7 +13,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import ArraySpec
 from raftd.security.tls import store_name
-from raftd.services.scheduler import submissions, validation
+from raftd.services.scheduler import submissions
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
 
@@ -96,16 +96,6 @@ def test_values_cannot_make_a_task_large(
     assert reason in reply.refusal.message
 
 
-def test_retries_create_no_more_tasks_than_submissions(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(validation, "MAX_TASKS", 5)
-    item = pb.RetryItem(job_id="j1")
-    assert call(cluster, "Retry", pb.RetryRequest(items=[item])).replies[0].accepted.task_count == 3
-    with pytest.raises(grpc.aio.AioRpcError, match="6 tasks in one request"):
-        call(cluster, "Retry", pb.RetryRequest(items=[item, item]))
-
-
 def test_requests_that_read_many_records_do_not_share_an_entry(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,10 +112,6 @@ def test_requests_that_read_many_records_do_not_share_an_entry(
     call(cluster, "Cancel", pb.CancelRequest(ids=[job.job_id]))
     reader = pb.Submission(kind="noop", inputs=[f"{job.job_id}:a"])
     first, second = entries_of("Submit", pb.SubmitRequest(submissions=[reader, reader]))
-    assert first < second
-    reused = [pb.ReusedTask(task_id=f"t{job.first_task_id + one}", index=one + 1) for one in range(3)]
-    resumed = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(reused=reused))
-    first, second = entries_of("Submit", pb.SubmitRequest(submissions=[resumed, resumed]))
     assert first < second
 
 

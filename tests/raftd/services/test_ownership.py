@@ -72,8 +72,8 @@ async def submit_graph(stub: Any, **fields: Any) -> pb.SubmitReply:
     return reply
 
 
-async def retry(stub: Any, **fields: Any) -> pb.SubmitReply:
-    reply: pb.SubmitReply = (await stub.Retry(pb.RetryRequest(items=[pb.RetryItem(**fields)]))).replies[0]
+async def retry(stub: Any, **fields: Any) -> pb.RetryReply:
+    reply: pb.RetryReply = (await stub.Retry(pb.RetryRequest(items=[pb.RetryItem(**fields)]))).replies[0]
     return reply
 
 
@@ -114,11 +114,11 @@ async def test_the_owner_comes_from_the_token(cluster: ThreadedCluster) -> None:
         await open_run(anna, owner="bob", request_id="run")
         attempt = connect(attempt_token(cluster, "t1"))
         await submit(attempt, owner="bob")
-        cluster.end("t2")
-        await retry(connect("olga"), task_id="t2")
+        await anna.Cancel(pb.CancelRequest(ids=["t6"]))
+        assert (await retry(connect("olga"), task_id="t6")).result.requeued_count == 1
         await submit(connect("olga"), owner="bob")
         await submit(connect(cluster.token), owner="bob")
-        assert [task.owner for task in cluster.tasks.values()] == [*["anna"] * 7, "olga", "bob"]
+        assert [task.owner for task in cluster.tasks.values()] == [*["anna"] * 6, "olga", "bob"]
         assert await attempt.WhoAmI(pb.WhoAmIRequest()) == pb.WhoAmIResponse(role="attempt", owner="anna")
 
         tasks = [pb.GraphTask(submission=pb.Submission(kind="noop", owner=name)) for name in ("anna", "bob")]
@@ -143,7 +143,10 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
                 replies = [*(await stub.Cancel(pb.CancelRequest(ids=ids))).replies]
                 replies += (await stub.SetPriority(pb.SetPriorityRequest(ids=ids, priority=9))).replies
                 assert {reply.refusal.code for reply in replies} == {code}
-            submitted = [await retry(stub, task_id="t2"), await retry(stub, job_id="j1")]
+            submitted: list[pb.RetryReply | pb.SubmitReply] = [
+                await retry(stub, task_id="t2"),
+                await retry(stub, job_id="j1"),
+            ]
             for text in ("t2", "j1:model", "t1:later"):
                 submitted += [await submit(stub, inputs=[text]), await submit_graph(stub, inputs=[text])]
             assert {reply.refusal.code for reply in submitted} == {"refused"}
@@ -168,7 +171,7 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
         anna = connect("anna")
         assert (await submit(connect("bob"), after=[pb.Dependency(id="t1")])).HasField("accepted")
         assert (await submit(anna, inputs=["j1:model"])).HasField("accepted")
-        assert (await retry(anna, job_id="j1")).HasField("accepted")
+        assert (await retry(anna, job_id="j1")).refusal.code == "rejected"  # it succeeded
         assert (await anna.Purge(pb.PurgeRequest(ids=["j1"]))).purged_count == 1
         assert [one.count for one in (await anna.Cancel(pb.CancelRequest(ids=["t4", "t1"]))).replies] == [
             0,
@@ -288,7 +291,7 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
 
 
 CHECKED_FIELDS: dict[Any, int] = {
-    pb.Job: 25,
+    pb.Job: 24,
     pb.JobRow: 11,
     pb.ExecutingRow: 11,
     pb.StatusResponse: 27,

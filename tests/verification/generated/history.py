@@ -341,7 +341,7 @@ class GeneratedHistory:
             (
                 *[graph(request_id, *[GraphTask(spec)] * 4)] * 2,
                 submission(request_id, spec, ArraySpec(0, 1), random.choice(((), each))),
-                job_resubmission(request_id, task.job_id or 0, failed_only=random.random() < 0.5),
+                job_resubmission(request_id, task.job_id or 0),
             )
         )
         self.propose([self._mutate(command) if random.random() < 0.3 else command])
@@ -427,7 +427,6 @@ class GeneratedHistory:
             "recent_count": 100,
             "from_index": 1,
             "to_index": self._state.applied_index,
-            "with_reused": True,
         }
         for method in METHODS:
             if AccessRole.VIEWER not in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]:

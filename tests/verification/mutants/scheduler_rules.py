@@ -8,6 +8,7 @@ ATTEMPTS = "raftd/scheduler/rules/occupy_vacate.py"
 DEPENDENCIES = "raftd/scheduler/rules/dependencies.py"
 INDEXES = "raftd/scheduler/state/indexes.py"
 REGISTRATION = "raftd/scheduler/rules/nodes.py"
+RETRY = "raftd/scheduler/rules/retries.py"
 SLOTS = "raftd/scheduler/state/node_slots.py"
 CREATION = "raftd/scheduler/rules/task_creation.py"
 SUBMISSION = "raftd/scheduler/rules/submission.py"
@@ -20,6 +21,7 @@ NODE_TESTS = (
 PURGE_TESTS = ("tests/raftd/scheduler/rules/test_purge.py",)
 QUEUE_TESTS = ("tests/raftd/scheduler/planning/test_queue.py",)
 PREFETCH_TESTS = ("tests/raftd/scheduler/rules/test_prefetch.py",)
+RETRY_TESTS = ("tests/raftd/scheduler/rules/test_retries.py",)
 SLOT_TESTS = ("tests/raftd/scheduler/rules/test_multi_slot.py",)
 WAITING_TESTS = ("tests/raftd/scheduler/rules/test_nested_waits.py",)
 
@@ -129,7 +131,7 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 INDEXES,
-                "if any(attempt.occupied_at_ms or attempt.started_at_ms for attempt in task.attempts):",
+                "if any(attempt.occupied_at_ms or attempt.started_at_ms for attempt in attempts):",
                 "if False:",
             ),
         ),
@@ -329,13 +331,6 @@ OPERATIONS = (
         tests=PURGE_TESTS,
     ),
     Mutant(
-        "retry an unfinished task",
-        "only ended tasks are retried",
-        (Edit("raftd/scheduler/rules/retries.py", "if not task.state.terminal:", "if False:"),),
-        checks=DEFAULT_CHECKS,
-        tests=PURGE_TESTS,
-    ),
-    Mutant(
         "keep half of a change of settings",
         "either all settings of a command change or none",
         (
@@ -377,13 +372,6 @@ RESOURCE_REQUESTS = (
 
 JOB_CONTROL = (
     Mutant(
-        "cancel a job without its retries",
-        "a job includes its retries",
-        (Edit("raftd/scheduler/rules/cancellation.py", " + _stop_retries(ctx, target, reason)", ""),),
-        checks=(TESTS,),
-        tests=("tests/raftd/scheduler/rules/test_pause_priority.py",),
-    ),
-    Mutant(
         "place a paused task",
         "a paused task gets no attempt, even if the leader has planned one before the pause",
         (Edit(ATTEMPTS, "if task.spec.paused:", "if False:"),),
@@ -392,4 +380,77 @@ JOB_CONTROL = (
     ),
 )
 
-MUTANTS = (*DEPENDENCIES_AND_QUEUE, *PREFETCHING, *OPERATIONS, *RESOURCE_REQUESTS, *JOB_CONTROL)
+RETRIES = (
+    Mutant(
+        "retry a successful task",
+        "success is final",
+        (Edit(RETRY, "if target.state is TaskState.SUCCEEDED:", "if False:"),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
+        "requeue without a budget",
+        "one entry requeues at most max_array tasks",
+        (Edit(RETRY, "self._batch.task_budget -= 1", "pass"),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
+        "retry a job without its uncreated tasks",
+        "a retry includes tasks that were never created",
+        (Edit(RETRY, "worklist.append(target.first_uncreated_id)", "pass"),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
+        "requeue uncreated siblings",
+        "retrying one task restarts no sibling",
+        (Edit(RETRY, "job.uncreated_cancelled and not is_target", "job.uncreated_cancelled"),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
+        "requeue a graph in id order",
+        "a task is requeued after its dependencies",
+        (Edit(RETRY, "if job is None or job.kind:", "if True:"),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
+        "hide evicted tasks from a retry",
+        "a retry reports the tasks that it cannot requeue",
+        (Edit(RETRY, "            self._count_evicted()\n", ""),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
+        "requeue another owner's dependent",
+        "a retry starts only its owner's tasks",
+        (Edit(RETRY, "source.spec.owner != self._pending.owner", "False"),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
+        "keep the failure count across a retry",
+        "a retry has a fresh failure budget",
+        (Edit(RETRY, "        failures=0,\n", ""),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
+        "stop a retried job for old failures",
+        "only a new failure triggers max_failures",
+        (Edit("raftd/scheduler/rules/state_machine.py", "if has_new_failure:", "if True:"),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
+        "drop pending retries from snapshots",
+        "a retry survives a restart",
+        (Edit("raftd/scheduler/state/replicated.py", "tuple(self.retries.values())", "()"),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+)
+
+MUTANTS = (*DEPENDENCIES_AND_QUEUE, *PREFETCHING, *OPERATIONS, *RESOURCE_REQUESTS, *JOB_CONTROL, *RETRIES)

@@ -8,10 +8,10 @@ from raftd.codec.api import encode_task
 from raftd.scheduler.reads.queries import build_assignment, list_blobs
 from raftd.scheduler.rules.blob_records import is_unused
 from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
-from raftd.scheduler.state.file_names import SURROUNDINGS, name_for_index
+from raftd.scheduler.state.file_names import name_for_index
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, BlobRef, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Affected, Named
-from tests.raftd.scheduler.world import SchedulerWorld, resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 DIGEST, OTHER = "ab" * 32, "cd" * 32
 RETENTION_MS = Settings().blob_retention_ms
@@ -56,17 +56,6 @@ def test_the_files_of_a_task_are_kept_until_it_has_ended_and_the_time_counts_fro
     assert world.do(ForgetBlobs((DIGEST,))) == Affected(0, None)
     world.later(RETENTION_MS)
     assert world.do(ForgetBlobs((DIGEST,))) == Affected(1, None)
-
-
-def test_the_environment_of_a_task_is_kept_so_that_the_task_can_be_retried() -> None:
-    world = world_with(DIGEST)
-    task_id = submit(world, DIGEST, SURROUNDINGS)
-    world.run(task_id)
-    world.later(2 * RETENTION_MS)
-    assert unused(world) == []
-    assert isinstance(world.do(resubmission("again", task_id)), Accepted)
-    world.do(Purge((task_id,)))
-    assert world.do(ForgetBlobs((DIGEST,), at_once=True)) == Affected(0, None), "the new task needs it"
 
 
 def test_output_files_are_kept_as_long_as_the_record_of_their_task() -> None:

@@ -20,7 +20,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Rejection
-from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 LONG = "x" * 60_000
 REF = BlobRef("ab" * 32, 50_000)
@@ -66,15 +66,10 @@ def test_the_payload_of_a_failed_task_is_kept_for_a_retry() -> None:
     first = accepted(submit(world, TaskSpec("noop", payload_ref=REF)))
     world.occupy(first)
     world.end(first, AttemptOutcome.FAILED)
-    reply = world.do(resubmission("again", first))
-    assert isinstance(reply, Accepted)
-    world.do(Purge(task_ids=(first,)))
+    world.retry(first)
     assert world.state.blob(REF.digest) is not None
-    world.run(reply.first_task_id)
+    world.run(first)
     assert world.state.blob(REF.digest) is None
-    refused = world.do(resubmission("once more", reply.first_task_id))
-    assert isinstance(refused, Rejection)
-    assert (refused.code, refused.hint) == ("blob_not_found", "submit the task again")
 
 
 @pytest.mark.parametrize("max_array", [1, 3])
@@ -85,9 +80,6 @@ def test_an_array_shares_its_payload(max_array: int) -> None:
         assert world.state.blob(REF.digest) is not None
         world.run(task_id)
     assert world.state.blob(REF.digest) is None
-    refused = world.do(job_resubmission("again", 1))
-    assert isinstance(refused, Rejection)
-    assert refused.code == "blob_not_found"
 
 
 def test_a_cancelled_array_keeps_the_payload_of_its_tasks_without_records() -> None:
@@ -160,8 +152,8 @@ def test_a_retry_needs_room_for_the_values_of_its_tasks() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
     accepted(submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(10)})))
     world.cancel_job(1)
-    world.accept(job_resubmission("first", 1))
-    assert world.expect_rejection(job_resubmission("second", 1)) == "queue_full"
+    accepted(submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(10)})))
+    assert world.retry_job(1).skipped_count
 
 
 def test_the_size_of_an_array_with_several_specs_returns_to_zero() -> None:

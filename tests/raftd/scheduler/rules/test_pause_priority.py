@@ -1,4 +1,4 @@
-"""Tests for pausing and reprioritizing work, including a job's retries."""
+"""Tests for pausing and reprioritizing work."""
 
 from __future__ import annotations
 
@@ -8,52 +8,15 @@ from raftd.scheduler.state.commands import Expire, Occupy, SetPaused
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
-    Condition,
-    Dependency,
     Settings,
     StopReason,
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Accepted, Affected
-from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
+from raftd.scheduler.state.replies import Affected
+from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 FAILED = AttemptOutcome.FAILED
-
-
-def counts(world: SchedulerWorld, job_id: int) -> tuple[int, int, int, int, int]:
-    job = job_progress.with_retries(world.state, world.state.jobs[job_id])
-    return job.pending, job.running, job.succeeded, job.failed, job.cancelled
-
-
-def active_job_ids(world: SchedulerWorld) -> list[int]:
-    return [job.id for job in job_progress.active_jobs(world.state)]
-
-
-def retry(world: SchedulerWorld, task_id: int) -> Accepted:
-    return world.accept(resubmission(world.new_request_id(), task_id))
-
-
-def retry_failed(world: SchedulerWorld) -> Accepted:
-    return world.accept(job_resubmission(world.new_request_id(), 1, failed_only=True))
-
-
-def world_with_retry() -> SchedulerWorld:
-    """Return a world in which j1 has t1 and t2, and j2 has t3, the retry of t1."""
-    world = SchedulerWorld(["n1"])
-    world.submit_array(2)
-    world.run(1, FAILED)
-    retry_failed(world)
-    return world
-
-
-def world_with_requeued_job(max_failures: int = 0) -> SchedulerWorld:
-    """Return a world in which the retry t5 has requeued j1's tasks as t6 to t8."""
-    world = SchedulerWorld(["n1"])
-    world.submit_after(Dependency(world.submit(), False, Condition.OK), count=3, max_failures=max_failures)
-    world.run(1, FAILED)
-    retry(world, 1)
-    return world
 
 
 def test_no_task_of_a_paused_job_gets_an_attempt() -> None:

@@ -1,4 +1,4 @@
-"""Tests for deleting finished tasks (Purge) and resubmitting failed ones (Retry)."""
+"""Tests for deleting finished tasks (Purge)."""
 
 import pytest
 

@@ -124,6 +124,13 @@ def test_retrying_one_task_restarts_no_sibling(any_size: Pipeline) -> None:
     assert run_all(any_size) == [2, 3, 4, 5, 6]
 
 
+def test_retrying_one_dependent_restarts_no_uncreated_sibling(any_size: Pipeline) -> None:
+    any_size.add(Dependency(any_size.add(owner="bob")), array=SIX)
+    any_size.fail(1)
+    any_size.retry(1)
+    assert any_size.retry(2).requeued_count == 1
+
+
 # --- jobs -------------------------------------------------------------------------------------------------------------
 
 

@@ -47,9 +47,9 @@ def world_with_task_in(state: TaskState) -> tuple[SchedulerWorld, int]:
     return world, task_id
 
 
-def test_terminal_states_never_change() -> None:
+def test_only_success_is_final() -> None:
     for state in TaskState:
-        assert state.terminal == (not TRANSITIONS[state])
+        assert (state is TaskState.SUCCEEDED) == (not TRANSITIONS[state])
 
 
 @pytest.mark.parametrize("state", TaskState)

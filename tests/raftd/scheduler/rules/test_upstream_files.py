@@ -306,9 +306,8 @@ def test_a_task_with_inputs_can_be_retried() -> None:
     again = world.accept(resubmission("again", second)).first_task_id
     assert files(world, again) == {"a": first}
     world.do(Purge((first,)))
-    reply = world.do(resubmission("too-late", second))
-    assert isinstance(reply, Rejection)
-    assert reply.message == f"cannot use the files of t{first}: not found or evicted"
+    world.cancel(second)
+    assert world.retry(second).first_skipped_id == second
 
 
 def test_a_retried_task_waits_for_an_earlier_task_that_still_runs() -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.state.model import ArraySpec, TaskSpec, Value
 from raftd.scheduler.state.placeholders import MAX_TITLE_CHARS, MODIFIERS, fill, task_args, task_title
-from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 NAMES = st.text("ab{}$.*\\", max_size=3)
 
@@ -86,18 +86,6 @@ def test_each_task_gets_its_values() -> None:
     world.occupy(3)
     assert build_assignment(world.task(3)).outputs == ("0.01.csv",)
     assert build_assignment(world.task(3)).args == ("--lr", "0.01", "3")
-
-
-def test_a_retry_keeps_the_values() -> None:
-    world = world_with_array(ArraySpec.each(["a", "b", "c"]), TaskSpec("noop", ("{}",)))
-    world.run(1)
-    world.cancel(2)
-    world.cancel(3)
-    one = world.accept(resubmission("again", 2)).first_task_id
-    assert task_args(world.task(one)) == ("b",)
-    world.cancel(one)
-    others = world.accept(job_resubmission("all", 1, failed_only=True)).task_ids
-    assert [task_args(world.task(task_id)) for task_id in others] == [("b",), ("c",)]
 
 
 @pytest.mark.parametrize(
