@@ -8,9 +8,8 @@ from typing import Any
 
 import typer
 
-from raftctl.base.hints import hint_qualifier, qualify
-from raftctl.cli import hint_validation, output, root, suggestions
-from raftctl.cli.hint_target import add_target
+from raftctl.base.hints import command_prefix
+from raftctl.cli import output, root, suggestions
 from raftctl.cli.options import GlobalOptions
 from raftctl.errors import CliError, format_error, format_os_error, hint_for_os_error
 from raftd.errors import ExitCode, RaftdError
@@ -21,13 +20,13 @@ def run(argv: Sequence[str]) -> int:
     if argv and argv[0] == "help":
         argv = [*argv[1:], "--help"]
     options = GlobalOptions(tuple(argv))
-    token = hint_qualifier.set(lambda hint: add_target(hint, options.target))
+    token = command_prefix.set(lambda: options.target.command_prefix)
     try:
         code = _invoke_and_report(argv, options)
     except KeyboardInterrupt:
         code = ExitCode.INTERRUPTED
     finally:
-        hint_qualifier.reset(token)
+        command_prefix.reset(token)
     if code == ExitCode.INTERRUPTED and sys.stderr.isatty():
         output.print_error("")  # start the shell prompt on a new line after the echoed ^C
     output.flush_or_discard()
@@ -79,10 +78,9 @@ def _report_error(error: Exception, options: GlobalOptions) -> int:
         output.print_error("".join(traceback.format_exception(error)).rstrip())
     output.print_error(" ".join(message.split()), title="error:")
     for line in error.details if isinstance(error, CliError) else ():
-        output.print_error(f"  {qualify(line)}")
-    # A node with another version may suggest commands that this raftctl does not have.
-    if hint and all(map(hint_validation.is_valid, hint_validation.extract_commands(hint))):
-        output.print_error(f"try: {qualify(hint)}")
+        output.print_error(f"  {line}")
+    if hint:
+        output.print_error(f"try: {hint}")
     return code
 
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftctl.base.durations import parse_duration_ms
+from raftctl.base.hints import prog
 from raftctl.discovery import defaults
 from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S
 from raftctl.discovery.target import Target, default_join_file, find_override_variable, resolve_cluster
@@ -141,7 +142,7 @@ def resolve_options(ctx: typer.Context, cluster: str | None = None) -> GlobalOpt
     if options.output_file is not None and ctx.info_name not in _FILE_OUTPUT_COMMANDS:
         hint = "-o table, wide, json or name"
         if ctx.info_name in ("run", "submit"):  # in Slurm, -o redirects the program's output
-            hint = "raftctl run --stdout FILE PROGRAM, to redirect the program's output"
+            hint = f"{prog()} run --stdout FILE PROGRAM, to redirect the program's output"
         raise UsageError(f"invalid output format '{options.output_file}'", hint)
     return options
 

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 import typer
 
-from raftctl.base.hints import qualify
 from raftctl.base.text import sanitize, to_json
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.errors import CliError, UsageError
@@ -130,11 +129,6 @@ def notify(options: GlobalOptions, text: str) -> None:
     """Print a message to stderr unless ``-q`` is set."""
     if not options.quiet:
         print_error(text)
-
-
-def suggest(options: GlobalOptions, hint: str) -> None:
-    """Like `notify`, for a message that suggests commands: add the target flags to them."""
-    notify(options, qualify(hint))
 
 
 def print_error(text: str, *, title: str = "") -> None:

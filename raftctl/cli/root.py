@@ -84,16 +84,6 @@ COMMANDS = {
     name: entry for section in (*_HELP_SECTIONS.values(), _OTHER_COMMANDS) for name, entry in section.items()
 }
 
-LOCAL_COMMANDS = {
-    *("kill", "partition", "isolate", "heal", "chaos"),
-    *(f"cluster {name}" for name in ("start", "stop", "restart", "down", "info", "recover")),
-    *(f"node {name}" for name in ("start", "stop", "restart", "kill", "freeze", "thaw", "logs")),
-}
-"""Commands that reject ``--address`` and ``--join-file``. Declared here so that a hint imports no command module."""
-
-UNTARGETED_COMMANDS = {f"cluster {name}" for name in ("up", "list", "use", "prepare")}
-"""Commands that need no target flags in a hint: they name their cluster in an argument, or use none."""
-
 ALIASES = {
     "up": ("cluster", "up"),
     "watch": ("status", "--watch"),

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 from pathlib import Path
 
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_methods
+from raftctl.base.hints import prog
 from raftctl.client import errors, wire
 from raftctl.client import nodes as n
 from raftctl.client.blobs.backups import IDLE_TIMEOUT_S, write_backup
@@ -18,9 +19,6 @@ from raftd.pb import admin_pb2 as admin
 from raftd.scheduler.state.resources import check_labels
 
 # Hints for `OutcomeUnknown`: the commands that show whether a change took effect.
-_NODES = "raftctl node list"
-_SETTINGS = "raftctl settings"
-_INVITATIONS = "raftctl cluster invitations"
 
 
 @validate_methods()
@@ -157,7 +155,7 @@ class Administration:
 
     async def why_no_leader(self) -> errors.RaftdError:
         """Diagnose why the cluster has no leader. The error, including its hint, is returned rather than raised."""
-        return await diagnosis.explain(self._router, errors.NoLeader("no leader", "raftctl raft status"))
+        return await diagnosis.explain(self._router, errors.NoLeader("no leader", f"{prog()} raft status"))
 
     # --- individual nodes ---------------------------------------------------------------------------------------------
 
@@ -278,7 +276,9 @@ class Administration:
             NodeNotFound: no node has this name.
         """
         request = admin.SetEligibilityRequest(node=node, eligibility=eligibility, deadline_ms=to_ms(deadline))
-        response = await self._sender.call_once(lambda s: s.admin.SetEligibility, request, timeout, _NODES)
+        response = await self._sender.call_once(
+            lambda s: s.admin.SetEligibility, request, timeout, f"{prog()} node list"
+        )
         return response.running
 
     async def set_labels(
@@ -297,7 +297,9 @@ class Administration:
         """
         check_labels((set_ or {}).items())
         request = admin.SetLabelsRequest(node=node, set=dict(set_ or {}), remove=list(remove))
-        response = await self._sender.call_once(lambda s: s.admin.SetLabels, request, timeout, _NODES)
+        response = await self._sender.call_once(
+            lambda s: s.admin.SetLabels, request, timeout, f"{prog()} node list"
+        )
         return dict(response.labels)
 
     async def declare_node_dead(self, node: str, *, timeout: Duration | None = None) -> None:
@@ -308,7 +310,7 @@ class Administration:
             Rejected: the node's lease has not expired.
         """
         request = admin.DeclareDeadRequest(node=node)
-        await self._sender.call_once(lambda s: s.admin.DeclareDead, request, timeout, _NODES)
+        await self._sender.call_once(lambda s: s.admin.DeclareDead, request, timeout, f"{prog()} node list")
 
     async def forget_node(self, node: str, *, force: bool = False, timeout: Duration | None = None) -> None:
         """Delete the record of a lost node that is not a member.
@@ -322,7 +324,7 @@ class Administration:
             Rejected: the node is up, or is a member.
         """
         request = admin.ForgetNodeRequest(node=node, force=force)
-        await self._sender.call_once(lambda s: s.admin.ForgetNode, request, timeout, _NODES)
+        await self._sender.call_once(lambda s: s.admin.ForgetNode, request, timeout, f"{prog()} node list")
 
     async def settings(self, *, timeout: Duration | None = None) -> tuple[n.Setting, ...]:
         """Return the replicated settings: limits, retention, leases."""
@@ -338,7 +340,9 @@ class Administration:
             InvalidRequest: a name is unknown, or a value is out of range.
         """
         request = admin.SetSettingsRequest(changes=dict(changes))
-        response = await self._sender.call_once(lambda s: s.admin.SetSettings, request, timeout, _SETTINGS)
+        response = await self._sender.call_once(
+            lambda s: s.admin.SetSettings, request, timeout, f"{prog()} settings"
+        )
         return tuple(map(wire.SETTING.from_message, response.settings))
 
     async def invite(
@@ -355,7 +359,11 @@ class Administration:
             NameTaken: an invitation with this name already exists.
         """
         request = admin.InviteRequest(name=name, role=role, duration_ms=to_ms(duration))
-        return (await self._sender.call_once(lambda s: s.admin.Invite, request, timeout, _INVITATIONS)).token
+        return (
+            await self._sender.call_once(
+                lambda s: s.admin.Invite, request, timeout, f"{prog()} cluster invitations"
+            )
+        ).token
 
     async def uninvite(
         self, name: str, *, now: bool = False, timeout: Duration | None = None
@@ -372,7 +380,9 @@ class Administration:
             NotFound: no invitation has this name.
         """
         request = admin.UninviteRequest(name=name, now=now)
-        response = await self._sender.call_once(lambda s: s.admin.Uninvite, request, timeout, _INVITATIONS)
+        response = await self._sender.call_once(
+            lambda s: s.admin.Uninvite, request, timeout, f"{prog()} cluster invitations"
+        )
         return dict(sorted(response.workers.items()))
 
     async def renew_key(self, certificates: str = "", *, timeout: Duration | None = None) -> n.KeyRenewal:
@@ -405,5 +415,5 @@ class Administration:
             await probe.discover_members(self._router, timeout_s)
         address = self._router.nodes.address_of(node)
         if address is None:
-            raise errors.NodeNotFound(f"node {node!r} not found", "raftctl node list")
+            raise errors.NodeNotFound(f"node {node!r} not found", f"{prog()} node list")
         return address

@@ -17,6 +17,7 @@ from typing import Any, Never, Self, TypeVar
 from msgspec.structs import replace
 
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_call, validate_methods
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, is_task_id
 from raftctl.client import errors, wire
 from raftctl.client import models as m
@@ -292,7 +293,7 @@ class AsyncClient(Caller, FileTransfers):
         count, age_ms, started_s = 0, request.older_than_ms, time.monotonic()
         while True:
             response = await self._sender.call_once(
-                lambda s: s.scheduler.Purge, request, hint="raftctl task list"
+                lambda s: s.scheduler.Purge, request, hint=f"{prog()} task list"
             )
             purged = wire.decode_purged(response)
             if count and any(isinstance(error, errors.JobNotFound) for _, error in purged.refused):
@@ -375,7 +376,7 @@ class AsyncClient(Caller, FileTransfers):
     ) -> list[m.Affected]:
         async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
             request.ids[:] = batch
-            response = await self._sender.call_once(rpc, request, hint="raftctl task list")
+            response = await self._sender.call_once(rpc, request, hint=f"{prog()} task list")
             return map(wire.decode_affected, response.replies)
 
         affected = await selectors.apply_to(self, ids, send)
@@ -397,7 +398,7 @@ class AsyncClient(Caller, FileTransfers):
         task_id = await selectors.resolve_task(self, task_id, own=True, runs=True)
         request = pb.SignalRequest(task_id=task_id, signal=name)
         await self._sender.call_once(
-            lambda s: s.scheduler.Signal, request, hint=f"raftctl task info {task_id}"
+            lambda s: s.scheduler.Signal, request, hint=f"{prog()} task info {task_id}"
         )
 
     async def stack(self, task_id: m.Selector) -> str:
@@ -784,7 +785,7 @@ class AsyncClient(Caller, FileTransfers):
         if record.state is not m.TaskState.SUCCEEDED:
             suffix = f": {record.reason}" if record.reason else ""
             raise errors.TaskFailed(
-                f"{record.task_id} {record.state}{suffix}", f"raftctl logs {record.task_id}"
+                f"{record.task_id} {record.state}{suffix}", f"{prog()} logs {record.task_id}"
             )
         if record.stdout_tail:
             return await join_stdout(record, self.logs(record.task_id))

@@ -23,8 +23,9 @@ from __future__ import annotations
 
 from concurrent.futures import BrokenExecutor, CancelledError
 
+from raftctl.base.hints import with_target_note
 from raftd.errors import *  # noqa:F403  # the SDK also raises node errors
-from raftd.errors import ExitCode, NoQuorum, NotFound, RaftdError, Rejected, Unavailable
+from raftd.errors import ExitCode, NoQuorum, NotFound, RaftdError, Rejected, Unavailable, from_code
 
 
 class NodeUnreachable(Unavailable):
@@ -87,3 +88,11 @@ class PathRefused(RaftdError):
 
 class BlobDamaged(RaftdError):
     """A downloaded blob is corrupt: its content does not match its digest."""
+
+
+def from_node(code: str, message: str, hint: str, parameter: str) -> RaftdError:
+    """Reconstruct a node's error. Its hint may suggest a command, but the node does not know the target flags."""
+    error = from_code(code, message, hint, parameter)
+    if not parameter:  # otherwise the next step is to correct the same command
+        error.hint = with_target_note(error.hint)
+    return error

@@ -12,6 +12,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise, product
 
+from raftctl.base.hints import prog
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.shell_variables import VariableScanner
 from raftd.scheduler.state.file_names import PRIVATE_CWD, from_utf8
@@ -188,7 +189,7 @@ def validate_separators(args: Sequence[str]) -> None:
         if re.fullmatch(r"::::?\+?", token):
             raise InvalidRequest(
                 f"{token} is GNU parallel syntax and is not supported",
-                f"a job array, as in `raftctl run --each NAME=A,B,C PROGRAM`; {_LITERAL_HINT}",
+                f"a job array, as in `{prog()} run --each NAME=A,B,C PROGRAM`; {_LITERAL_HINT}",
                 parameter="literal_braces",
             )
 

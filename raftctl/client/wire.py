@@ -13,11 +13,12 @@ import reprlib
 from msgspec.structs import fields, replace
 
 from raftctl.base.arguments import coerce_argument, to_ms
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import MAX_RANGE, is_job, is_selector
 from raftctl.base.text import pluralize
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.errors import EVICTED, InvalidRequest, RaftdError, Refused, Rejected, from_code
+from raftctl.client.errors import EVICTED, InvalidRequest, RaftdError, Refused, Rejected, from_node
 from raftctl.client.placeholders import fill, reject_path_traversal, validate_separators, validate_templates
 from raftd.base import cron
 from raftd.pb import admin_pb2
@@ -201,7 +202,7 @@ def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:
             if isinstance(cause, UnicodeError):
                 return InvalidRequest(
                     f"{field.name} is not valid UTF-8: {text}",
-                    "rename the file, or use a shell glob: raftctl run -d 'cat *.txt'",
+                    f"rename the file, or use a shell glob: {prog()} run -d 'cat *.txt'",
                 )
             return InvalidRequest(f"invalid {field.name} {text}: {cause}")
     return InvalidRequest(f"invalid submission: {error}")
@@ -251,7 +252,7 @@ def unwrap_reply(reply: pb.SubmitReply) -> m.Accepted:
 
 def decode_refusal(message: pb.Refusal) -> RaftdError:
     """Decode the rejection of one batch item into an error."""
-    return from_code(message.code, message.message, getattr(message, "try"), message.parameter)
+    return from_node(message.code, message.message, getattr(message, "try"), message.parameter)
 
 
 def decode_affected(reply: pb.Affected) -> m.Affected:
@@ -305,7 +306,7 @@ def reject_hidden(*tasks: m.Task) -> None:
         if task.hidden:
             raise Refused(
                 f"permission denied: {task.task_id} belongs to {task.owner or 'another owner'}",
-                "ask its owner or an operator, or list your own: raftctl task list --mine",
+                f"ask its owner or an operator, or list your own: {prog()} task list --mine",
             )
 
 
@@ -315,7 +316,7 @@ def reject_schedule(task: m.Task) -> None:
         run = task.schedule.last_run
         raise InvalidRequest(
             f"{task.task_id} is a schedule: it never finishes and has no result",
-            f"its last run: {run}" if run else f"raftctl task info {task.task_id}",
+            f"its last run: {run}" if run else f"{prog()} task info {task.task_id}",
         )
 
 

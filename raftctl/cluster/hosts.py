@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from shlex import join, quote
 
+from raftctl.base.hints import prog
 from raftctl.cluster import backend, spawn, ssh, start_errors
 from raftctl.cluster.backend import LaunchStatus
 from raftctl.cluster.membership import LEADER
@@ -202,7 +203,7 @@ class SshBackend:
         directory, name, options = self._directory, node.name, record.options
         if directory.status(name).label == NO_FILES and not node.worker:  # see LocalBackend._spawn
             problem = f"{name} cannot be started: its data directory on {node.ssh} is missing or empty"
-            hint = f"mount its disk; if it is lost: raftctl node replace {name} {name}"
+            hint = f"mount its disk; if it is lost: {prog()} node replace {name} {name}"
             raise StartFailed(name, problem, (), hint, Remedy.REPLACE)
         make_directories(directory.node(name), 0o700)
         # Record the host before spawning: from then on, only the host knows whether the node is running.
@@ -326,7 +327,7 @@ class SshBackend:
             host = decode(read_small(self._directory.host_file(name)), HostFile)
         except ValueError as error:
             raise ssh.HostError(
-                f"its host.json is corrupt: {error}", "raftctl cluster down --purge"
+                f"its host.json is corrupt: {error}", f"raftctl cluster down {self.directory.name} --purge"
             ) from None
         return await self._connect(name, host.ssh).run(f"node={quote(host.path)}{_PRELUDE}{script}", extra_s)
 

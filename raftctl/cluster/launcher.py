@@ -17,6 +17,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftctl.base.durations import format_duration, format_iso
+from raftctl.base.hints import prog
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
@@ -277,7 +278,7 @@ class Launcher:
             states = {name: self.directory.state(name) for name in names}
             down = [name for name in names if states[name] is ProcessState.GONE]
             if down and signum != signal.SIGKILL:
-                raise CliError(f"{down[0]} is down", f"raftctl node start {down[0]}", ExitCode.UNAVAILABLE)
+                raise CliError(f"{down[0]} is down", f"{prog()} node start {down[0]}", ExitCode.UNAVAILABLE)
             targets = [name for name in names if states[name] is not STATE_BY_SIGNAL[signum]]
             return await backend.signal(targets, signum)
 
@@ -486,7 +487,7 @@ class Launcher:
             partitions.update_cuts(directory)
             if resource_split.has_share(directory, name):
                 self.notify(
-                    f"the next node that starts gets the memory and GPUs of {name}: raftctl node restart NODE"
+                    f"the next node that starts gets the memory and GPUs of {name}: {prog()} node restart NODE"
                 )
         if keep_data and node.ssh:
             directory.remove(name)  # the local files are only copies

@@ -7,6 +7,7 @@ only the remaining steps, so it can be retried with the same arguments after an 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 
+from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
@@ -136,7 +137,7 @@ async def add_member(
     if (member := before.member(name)) is not None:
         old_stays = (old_member := before.member(old)) is not None and not old_member.leaving
         if old_stays and member.replaces != old and not managed:
-            hint = f"choose another name; if {name} is the new node: raftctl node remove {old}"
+            hint = f"choose another name; if {name} is the new node: {prog()} node remove {old}"
             raise CliError(f"member {name} already exists", hint, ExitCode.REJECTED)
         store_id = member.store_id
     else:
@@ -285,7 +286,7 @@ async def remove_member(
         with suppress(errors.NodeNotFound):  # an interrupted command's request just removed it
             await client.admin.remove_member(name, force=force, timeout=poller.remaining_s)
     elif not members.leads and not force:
-        raise CliError("there is no leader", f"raftctl node remove {name} --force", ExitCode.UNAVAILABLE)
+        raise CliError("there is no leader", f"{prog()} node remove {name} --force", ExitCode.UNAVAILABLE)
     return await _await_removal(client, poller, name, force=force)
 
 

@@ -8,6 +8,7 @@ import json
 from collections.abc import Collection, Iterable, Sequence
 from itertools import permutations, product
 
+from raftctl.base.hints import prog
 from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.discovery.locks import lock_cluster
 from raftctl.errors import UsageError
@@ -25,7 +26,7 @@ def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Cut]
     Raises:
         UsageError: groups overlap, or one group contains every node.
     """
-    example = "raftctl partition n1,n2 n3,n4,n5"
+    example = f"{prog()} partition n1,n2 n3,n4,n5"
     grouped = [name for group in groups for name in group]
     if duplicates := sorted({name for name in grouped if grouped.count(name) > 1}):
         raise UsageError(f"{', '.join(duplicates)} cannot be in two groups", example)

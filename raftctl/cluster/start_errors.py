@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
+from raftctl.base.hints import prog
 from raftctl.cluster.readiness import NOT_STARTED, UNREACHABLE, format_reasons
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, has_quorum
@@ -29,7 +30,7 @@ class StartFailed(CliError):
     def __init__(
         self, node: str, message: str, log_lines: Sequence[str], hint: str = "", remedy: Remedy = Remedy.NONE
     ) -> None:
-        super().__init__(message, hint or f"raftctl node logs {node}, then raftctl node start {node}")
+        super().__init__(message, hint or f"{prog()} node logs {node}, then {prog()} node start {node}")
         self.node, self.remedy = node, remedy
         self.log_lines = tuple(log_lines)
 
@@ -74,7 +75,7 @@ class NotReady(NodesFailed):
         self.exit_code = ExitCode.WAIT_TIMED_OUT
         self.hint = "run the same command again, with a longer --timeout"
         if unreachable := [name for name, reason in reasons.items() if reason == UNREACHABLE]:
-            self.hint += f", or raftctl node restart {' '.join(unreachable)}"
+            self.hint += f", or {prog()} node restart {' '.join(unreachable)}"
             if directory.ssh_nodes():
                 self.hint += "; open each node's port and the next one in the firewall"
 
@@ -155,14 +156,14 @@ def early_exit_error(directory: ClusterDirectory, node: str, exit_code: int | No
     if error.remedy is not Remedy.NONE:
         return StartFailed(node, message, lines, *_resolve_remedy(directory, node, error.remedy))
     is_storage_error = error.hint and exit_code in (None, _STORAGE_EXIT_CODE)
-    hint = f"{error.hint}: raftctl node start {node}" if is_storage_error else ""
+    hint = f"{error.hint}: {prog()} node start {node}" if is_storage_error else ""
     return StartFailed(node, message, lines, hint)
 
 
 def timeout_error(directory: ClusterDirectory, node: str, reason: str) -> StartFailed:
     """Return the error for a node that did not become ready in time. `reason` is as in `explain_unready`."""
-    hints = {UNREACHABLE: f"raftctl node restart {node}", NOT_STARTED: "raftctl cluster start"}
-    hint = hints.get(reason, "raftctl cluster wait")
+    hints = {UNREACHABLE: f"{prog()} node restart {node}", NOT_STARTED: f"{prog()} cluster start"}
+    hint = hints.get(reason, f"{prog()} cluster wait")
     message = f"{node} is not ready in time: it {reason}"
     return StartFailed(node, message, read_log_tail(directory, node, 5), hint)
 
@@ -183,12 +184,12 @@ def lost_store_error(directory: ClusterDirectory, record: ClusterRecord, node: s
 def _lost_member_hint(record: ClusterRecord, node: str, lost: Collection[str]) -> str:
     """Suggest replacing a permanently failed member, or recovery if it and the `lost` members break quorum."""
     if record.has_quorum_without({node, *lost}):
-        return f"raftctl node replace {node}"
+        return f"{prog()} node replace {node}"
     return lost_majority_hint(record.name)
 
 
 def _disk_full_hint(node: str) -> str:
-    return f"free some disk space, then raftctl node start {node}"
+    return f"free some disk space, then {prog()} node start {node}"
 
 
 def _resolve_remedy(directory: ClusterDirectory, node: str, remedy: Remedy) -> tuple[str, Remedy]:
@@ -196,12 +197,12 @@ def _resolve_remedy(directory: ClusterDirectory, node: str, remedy: Remedy) -> t
     if remedy is Remedy.RECOVER:
         return directory.recovery_hint(node), remedy
     if remedy is Remedy.REMOVE:  # `node remove` or `node replace` was interrupted
-        return f"raftctl node remove {node}", remedy
+        return f"{prog()} node remove {node}", remedy
     absent = directory.unavailable_nodes()
     lost = {name for name, reason in absent.items() if reason == NO_FILES}
     record = directory.require()
     if record.node(node).worker:  # `node replace` works only for members
-        return f"raftctl node remove {node}, then raftctl node add --worker", Remedy.REMOVE
+        return f"{prog()} node remove {node}, then {prog()} node add --worker", Remedy.REMOVE
     return _lost_member_hint(record, node, lost), Remedy.REPLACE
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cluster.join_files import Backup
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord, NodeRecord
@@ -100,7 +101,7 @@ class UpOptions:
         for option, value, hint in (
             ("-n", self.size, "omit it: each host has one node"),
             ("--workers", self.workers, "--worker-hosts w1,w2"),
-            ("--fault-injection", self.fault_injection, "raftctl kill NODE, or raftctl node freeze NODE"),
+            ("--fault-injection", self.fault_injection, f"{prog()} kill NODE, or {prog()} node freeze NODE"),
             ("--slow", self.slow, "omit it"),
             ("--metrics", self.metrics, 'for a new cluster: --config FILE, with metrics = "0.0.0.0:7413"'),
             ("--from", self.backup, "raftctl cluster prepare NAME HOST:PORT... --from FILE"),
@@ -111,7 +112,7 @@ class UpOptions:
     def check_matches(self, record: ClusterRecord) -> None:
         """Raise CliError (exit code 6) if an existing cluster conflicts with these options."""
         current, members, workers = record.options, len(record.members), len(record.workers)
-        problem, hint = "", "raftctl node add, or raftctl node remove NODE"
+        problem, hint = "", f"{prog()} node add, or {prog()} node remove NODE"
         new_cluster = f"choose another NAME, or raftctl cluster down {record.name}"
         if self.backup is not None:
             problem, hint = "but --from requires a new cluster", "choose another NAME for the new cluster"
@@ -127,7 +128,7 @@ class UpOptions:
         elif self.slow and not current.slow:
             problem, hint = "with fast elections", new_cluster
         elif self.apply_to(current) != current:
-            problem, hint = "with other options", "pass them to raftctl cluster restart"
+            problem, hint = "with other options", f"pass them to {prog()} cluster restart"
         if problem:
             raise CliError(f"cluster {record.name!r} already exists, {problem}", hint, ExitCode.REJECTED)
 

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
@@ -52,7 +53,7 @@ async def backup(
     if check:
         if allow_missing or without_results:
             option = "--allow-missing" if allow_missing else "--without-results"
-            raise UsageError(f"--check cannot be used with {option}", f"raftctl backup --check {file}")
+            raise UsageError(f"--check cannot be used with {option}", f"{prog()} backup --check {file}")
         from raftd.backup.restore import check_restorable  # slow to import
 
         with interrupts.interruptible():

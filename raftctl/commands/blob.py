@@ -12,6 +12,7 @@ from typing import Annotated, BinaryIO
 import typer
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
@@ -178,7 +179,7 @@ async def verify(
       raftctl blob verify --all
     """
     if bool(blobs) == all_:
-        raise UsageError("expected either BLOB or --all", "raftctl blob verify --all")
+        raise UsageError("expected either BLOB or --all", f"{prog()} blob verify --all")
     targets = blobs or [info.blob.digest for info in await client.blobs()]
     if not all_:
         for blob in targets:

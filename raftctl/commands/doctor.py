@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from importlib.util import find_spec
@@ -30,7 +30,7 @@ from rich.console import Group
 from rich.text import Text
 
 import raftctl
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog
 from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
@@ -72,8 +72,7 @@ async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
     """
     with output.progress(options) as show_progress:
         show_progress("checking")
-        results = await _run_checks(options, client)
-    findings = [replace(item, hint=qualify(item.hint)) for item in results]
+        findings = await _run_checks(options, client)
     output.emit(
         options,
         [
@@ -107,7 +106,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
             view = structs.replace(view, problem=await client.admin.why_no_leader())
         elif (await client.admin.members()).certificates.count("BEGIN") > 1:
             message = "key rotation is incomplete: the old signing key is still accepted"
-            findings.append(Finding(WARNING, message, "raftctl cluster renew-key"))
+            findings.append(Finding(WARNING, message, f"{prog()} cluster renew-key"))
     except RaftdError as error:
         return [*findings, _diagnose_error(error)]
     return [*findings, *check_nodes(view, locate(options.target)), *await _check_blobs(client, view)]
@@ -136,7 +135,6 @@ FSYNC_SAMPLES = 9
 MAX_LISTED_BLOBS = 10
 MAX_CLOCK_SKEW_MS = 2_000
 IMPORT_TIMEOUT_S = 60.0
-RENDERER_HINT = f"{INSTALL}, then raftctl cluster restart"
 
 
 class Runbook(StrEnum):
@@ -202,7 +200,11 @@ def check_machine() -> Iterator[Finding]:
 
 def _check_renderer() -> Finding:
     if find_spec(PACKAGE) is None:
-        return Finding(OK, "the renderer is not installed; local nodes cannot render", RENDERER_HINT)
+        return Finding(
+            OK,
+            "the renderer is not installed; local nodes cannot render",
+            f"{INSTALL}, then {prog()} cluster restart",
+        )
     if platform.system() == "Linux":
         try:
             ctypes.CDLL("libatomic.so.1")
@@ -225,7 +227,9 @@ def _check_renderer() -> Finding:
     if result.returncode == 0:
         return Finding(OK, "the renderer (Mitsuba) can be loaded")
     reason = (result.stderr.strip().splitlines() or [f"exit code {result.returncode}"])[-1]
-    return Finding(WARNING, f"the renderer cannot be loaded: {reason}", RENDERER_HINT)
+    return Finding(
+        WARNING, f"the renderer cannot be loaded: {reason}", f"{INSTALL}, then {prog()} cluster restart"
+    )
 
 
 def _check_disk_space(directory: Path) -> Finding:
@@ -312,7 +316,7 @@ def check_files(directory: cluster_files.ClusterDirectory, record: ClusterRecord
             yield Finding(
                 WARNING,
                 f"{node.name}'s port {port} is in use",
-                f"raftctl node start {node.name}, which picks a free port",
+                f"{prog()} node start {node.name}, which picks a free port",
             )
 
 
@@ -327,7 +331,7 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
         yield Finding(ERROR, error.message, error.hint, Runbook.DISK_LOST)
     is_all_cordoned = all_cordoned(view.status.nodes)
     if is_all_cordoned:
-        yield Finding(WARNING, "all nodes are cordoned", "raftctl node uncordon --all", Runbook.RESTORE)
+        yield Finding(WARNING, "all nodes are cordoned", f"{prog()} node uncordon --all", Runbook.RESTORE)
     for node in view.status.nodes:
         name = node.name
         if node.is_removed or ((name in diverged or node.is_in_pool) and name not in view.infos):
@@ -338,14 +342,14 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
             yield _diagnose_unreachable(view, node, endpoints)
         elif node.eligibility not in ("ready", "") and not is_all_cordoned:
             yield Finding(
-                WARNING, f"{name} is {node.eligibility}: no new tasks", f"raftctl node uncordon {name}"
+                WARNING, f"{name} is {node.eligibility}: no new tasks", f"{prog()} node uncordon {name}"
             )
     for name in find_truncated_nodes(view.infos.values()):
         yield Finding(
-            ERROR, f"{name} lost acknowledged log entries", f"raftctl node replace {name}", Runbook.DISK_LOST
+            ERROR, f"{name} lost acknowledged log entries", f"{prog()} node replace {name}", Runbook.DISK_LOST
         )
     if view.cuts:
-        yield Finding(WARNING, "nodes are partitioned by fault injection", "raftctl heal")
+        yield Finding(WARNING, "nodes are partitioned by fault injection", f"{prog()} heal")
     yield from _check_versions(view, endpoints)
     for info in sorted(view.infos.values(), key=lambda info: info.name):
         yield from _check_node_health(info)
@@ -379,17 +383,17 @@ def _diagnose_unreachable(view: ClusterView, node: NodeRow, endpoints: Endpoints
     name, reason = node.name, view.absent.get(node.name, "")
     if reason == NO_FILES or name in endpoints.failed_entries():
         if view.status.quorum.ok:
-            return Finding(ERROR, f"{name} is {reason}", f"raftctl node replace {name}", Runbook.DISK_LOST)
+            return Finding(ERROR, f"{name} is {reason}", f"{prog()} node replace {name}", Runbook.DISK_LOST)
         # Replacing a node requires a quorum. The leader finding explains how to restore one.
         return Finding(ERROR, f"{name} is {reason}")
     if reason:
-        hint = f"raftctl node {'thaw' if reason == 'paused' else 'start'} {name}"
+        hint = f"{prog()} node {'thaw' if reason == 'paused' else 'start'} {name}"
         return Finding(ERROR, f"{name} is {reason}", hint, Runbook.NODE_DOWN)
-    restart = f"raftctl node restart {name}" if endpoints.cluster else remote_start_hint(name)
+    restart = f"{prog()} node restart {name}" if endpoints.cluster else remote_start_hint(name)
     return Finding(
         ERROR,
         f"{name} is unreachable",
-        f"{restart}, or raftctl node {'replace' if node.is_member else 'remove'} {name}",
+        f"{restart}, or {prog()} node {'replace' if node.is_member else 'remove'} {name}",
         Runbook.NODE_DOWN,
     )
 
@@ -398,7 +402,7 @@ def _check_versions(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding
     infos = sorted(view.infos.values(), key=lambda info: info.name)
     mismatches = [f"{info.name} has {info.version}" for info in infos if info.version != raftctl.__version__]
     if mismatches:
-        restart = "raftctl cluster restart --rolling" if endpoints.cluster else "restart the nodes"
+        restart = f"{prog()} cluster restart --rolling" if endpoints.cluster else "restart the nodes"
         yield Finding(
             WARNING,
             f"raftctl has version {raftctl.__version__}, but {', '.join(mismatches)}",
@@ -424,7 +428,7 @@ def _check_node_health(info: NodeInfo) -> Iterator[Finding]:
         )
     elif info.fsync_ms > SLOW_FSYNC_MS:
         yield Finding(
-            WARNING, f"{name}'s last fsync took {info.fsync_ms:.0f} ms", "raftctl bench", Runbook.SLOW_NODE
+            WARNING, f"{name}'s last fsync took {info.fsync_ms:.0f} ms", f"{prog()} bench", Runbook.SLOW_NODE
         )
     if info.old_certificate_ends_ms is not None:
         expires_at = datetime.fromtimestamp(info.old_certificate_ends_ms / 1000).astimezone()
@@ -461,7 +465,7 @@ async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
     """Report under-replicated, unreadable and lost blobs. Only operators may list them individually."""
     findings = []
     if count := view.status.blobs_with_too_few_copies:
-        hint = "start or replace down members, free disk space, then raftctl blob list --under-replicated"
+        hint = f"start or replace down members, free disk space, then {prog()} blob list --under-replicated"
         findings.append(Finding(ERROR, pluralize(count, "under-replicated blob"), hint, Runbook.FEW_COPIES))
     if count := view.status.unreadable_blobs:
         hint = "fix the nodes' disks or mounts; the waiting tasks then start automatically"
@@ -469,7 +473,7 @@ async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
             Finding(ERROR, f"{pluralize(count, 'blob')} unreadable", hint, Runbook.BLOB_UNREADABLE)
         )
     if count := view.status.lost_blobs:
-        hint = "upload it again with raftctl blob put FILE, or rerun the task that produced it"
+        hint = f"upload it again with {prog()} blob put FILE, or rerun the task that produced it"
         findings.append(Finding(ERROR, f"{pluralize(count, 'blob')} lost", hint, Runbook.BLOB_LOST))
     if view.stale or not (view.status.unreadable_blobs or view.status.lost_blobs):
         return findings
@@ -487,7 +491,7 @@ def _describe_unavailable_blob(stat: BlobStat) -> Finding:
     used_by = references and f"; used by {references}"
     if stat.unreadable:
         message = f"{blob} is unreadable on {', '.join(stat.unreadable)}{used_by}"
-        return Finding(ERROR, message, f"raftctl node logs {stat.unreadable[0]}")
-    purge = f"raftctl task purge {' '.join(stat.task_ids)}, then " if stat.task_ids else ""
-    remove = f"raftctl blob remove {sanitize(shlex.join(stat.names)) or stat.blob.digest}"
+        return Finding(ERROR, message, f"{prog()} node logs {stat.unreadable[0]}")
+    purge = f"{prog()} task purge {' '.join(stat.task_ids)}, then " if stat.task_ids else ""
+    remove = f"{prog()} blob remove {sanitize(shlex.join(stat.names)) or stat.blob.digest}"
     return Finding(ERROR, f"{blob} is lost{used_by}", f"discard it: {purge}{remove}")

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import views
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog, with_target_note
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -46,7 +46,7 @@ async def kinds(
     if name is None:
         output.emit(options, list(rows.values()), rows, lambda: _render_table(rows.values()))
         if not options.for_scripts:
-            output.suggest(options, "\nfor details: raftctl kinds NAME")
+            output.notify(options, f"\nfor details: {prog()} kinds NAME")
     elif name in rows:
         footer = "" if offers is None else f"\n\n{_describe_availability(installed, name, offers)}"
         output.emit(options, rows[name], [name], lambda: f"{name}: {rows[name]['description']}{footer}")
@@ -112,5 +112,5 @@ def _describe_availability(installed: Registry, name: str, offers: dict[str, lis
     if nodes := offers.get(name):
         return f"Available on: {' '.join(nodes)}"
     kind = installed.kinds.get(name)
-    hint = "raftctl cluster restart" if kind is None else kind.how_to_offer()
-    return f"Not available on any node. To enable it: {qualify(hint)}"
+    hint = f"{prog()} cluster restart" if kind is None else with_target_note(kind.how_to_offer())
+    return f"Not available on any node. To enable it: {hint}"

@@ -9,6 +9,7 @@ import typer
 
 from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
+from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -44,13 +45,15 @@ async def settings(
 def _parse_assignment(text: str) -> tuple[str, int]:
     name, equals, value = text.partition("=")
     if not equals:
-        raise UsageError(f"invalid setting {text!r}: expected NAME=VALUE", "raftctl settings max_queue=10000")
+        raise UsageError(
+            f"invalid setting {text!r}: expected NAME=VALUE", f"{prog()} settings max_queue=10000"
+        )
     if name == "placement":
         policies = {"spread": 1, "binpack": 2}
         if value not in policies:
             raise UsageError(
                 f"invalid placement {value!r}: expected spread or binpack",
-                "raftctl settings placement=spread",
+                f"{prog()} settings placement=spread",
             )
         return name, policies[value]
     if value.isdecimal():

@@ -11,6 +11,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from raftctl.base.hints import prog
 from raftctl.errors import CliError, attach_filename
 from raftd.base.bounded_read import decode, open_input
 
@@ -51,7 +52,7 @@ def read_messages(path: Path, warn: Callable[[str], None] = lambda _: None) -> I
             while line := file.readline(MAX_MESSAGE_BYTES):
                 total_bytes += len(line)
                 if len(line) == MAX_MESSAGE_BYTES or total_bytes > MAX_TOTAL_BYTES or count == MAX_MESSAGES:
-                    raise CliError(f"{path} is too large to replay", "raftctl record FILE --for 1h")
+                    raise CliError(f"{path} is too large to replay", f"{prog()} record FILE --for 1h")
                 if decode(line, _Message).type != "everything" and not count:
                     break
                 count += 1
@@ -63,4 +64,4 @@ def read_messages(path: Path, warn: Callable[[str], None] = lambda _: None) -> I
             if count:
                 raise CliError(f"{path} is corrupt: {error}", "copy the file again") from None
     if not count:
-        raise CliError(f"{path} is not a recording", "raftctl record FILE")
+        raise CliError(f"{path} is not a recording", f"{prog()} record FILE")

@@ -18,9 +18,9 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Receive, Scope, Send
 
-from raftctl.base.hints import hint_qualifier
+from raftctl.base.hints import command_prefix, prog
 from raftctl.base.text import pluralize
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
@@ -51,7 +51,6 @@ class Dashboard:
         cluster: the cluster's display name.
         node_actions: the actions available for local nodes, such as ``kill`` and ``start``.
         is_slow: whether the cluster was started with ``--slow``.
-        command_prefix: ``raftctl`` with its target flags, for the hints in the browser.
     """
 
     def __init__(
@@ -61,12 +60,9 @@ class Dashboard:
         node_actions: Mapping[str, NodeAction],
         *,
         is_slow: bool = False,
-        command_prefix: str = "raftctl",
     ) -> None:
         self._client = client
         self._node_actions = node_actions
-        self._command_prefix = command_prefix
-        self._qualify = hint_qualifier.get()  # request handlers may not inherit this context
         self.feed = Feed(client, cluster, tuple(node_actions), is_slow=is_slow)
         self._queries = TaskQueries(client, self.feed.reads)
 
@@ -78,7 +74,7 @@ class Dashboard:
         routes = [
             Route("/", lambda _: HTMLResponse(index)),
             Mount("/page", StaticFiles(directory=STATIC_DIR)),
-            Route("/command-prefix", lambda _: JSONResponse(self._command_prefix)),
+            Route("/command-prefix", lambda _: JSONResponse(prog())),
             Route("/messages", self._stream_messages),
             Route("/tasks", partial(_search, self._queries.list_rows)),
             Route("/failures", partial(_search, self._queries.list_failures)),
@@ -94,9 +90,14 @@ class Dashboard:
             Route("/retry", self._retry, methods=["POST"]),
             Route("/nodes/{name}/{action}", self._change_node, methods=["POST"]),
         ]
-        on_error = partial(_handle_error, self._qualify)
-        app = Starlette(routes=routes, exception_handlers={RaftdError: on_error})
-        return AccessMiddleware(app, port, token, url)
+        app = Starlette(routes=routes, exception_handlers={RaftdError: _handle_error})
+        prefix = command_prefix.get()
+
+        async def handle(scope: Scope, receive: Receive, send: Send) -> None:
+            command_prefix.set(prefix)  # request handlers may not inherit the command's context
+            await app(scope, receive, send)
+
+        return AccessMiddleware(handle, port, token, url)
 
     async def _stream_messages(self, _: Request) -> Response:
         return StreamingResponse(self.feed.messages(), media_type="application/x-ndjson")
@@ -107,7 +108,7 @@ class Dashboard:
         explanation = None if task.state.terminal else await self._client.explain(task.task_id)
         argv = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
         details = {
-            "waits": explanation and self._qualify(format_summary(explanation)),
+            "waits": explanation and format_summary(explanation),
             "command": shlex.join(argv),
             "resources": task.needs and resources.format_requests(task.needs),
         }
@@ -137,7 +138,7 @@ class Dashboard:
         if blob is not None and blob.size_bytes > MAX_RESULT_BYTES:
             raise InvalidRequest(
                 f"result too large for the dashboard: {blob.size_bytes:,} bytes",
-                f"raftctl result {task.task_id} -o FILE",
+                f"{prog()} result {task.task_id} -o FILE",
             )
         result = await self._client.result(task)
         if task.kind == "python":
@@ -201,11 +202,11 @@ async def _read_ids(request: Request) -> list[str]:
         raise InvalidRequest(f"invalid body: expected a list of ids such as t17 and j3: {error}") from None
 
 
-async def _handle_error(qualify: Callable[[str], str], _: Request, error: Exception) -> Response:
+async def _handle_error(_: Request, error: Exception) -> Response:
     """Convert a RaftdError to a JSON error response."""
     assert isinstance(error, RaftdError)
     status_code = 503 if isinstance(error, Unavailable) else 400
-    return JSONResponse({"message": error.message, "try": qualify(error.hint)}, status_code)
+    return JSONResponse({"message": error.message, "try": error.hint}, status_code)
 
 
 def create_replay_app(html: str, port: int, token: str) -> AccessMiddleware:

@@ -24,6 +24,7 @@ from typing import Annotated, Any, Final, NoReturn
 import msgspec
 
 from raftctl.base.durations import format_iso
+from raftctl.base.hints import prog
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.discovery import slow_elections
@@ -420,10 +421,10 @@ class ClusterDirectory:
         reason = unavailable.get(name, "")
         if name in self.failed_entries():
             has_quorum = self.require().has_quorum_without(unavailable)
-            return f"raftctl node replace {name}" if has_quorum else failed_entry_hint(self.name)
+            return f"{prog()} node replace {name}" if has_quorum else failed_entry_hint(self.name)
         if reason == "paused":
-            return f"raftctl node thaw {name}"
-        return f"raftctl node replace {name}" if reason == NO_FILES else local_start_hint(name)
+            return f"{prog()} node thaw {name}"
+        return f"{prog()} node replace {name}" if reason == NO_FILES else local_start_hint(name)
 
     def state(self, name: str) -> ProcessState:
         """Return the state of a node's most recent process.

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 from msgspec.structs import replace
 
+from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.errors import CliError
 from raftd.base.formats import BASE_FORMAT
@@ -110,7 +111,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
                 return node
         hint = f"one of: {', '.join(node.name for node in self.nodes)}, leader"
         if re.fullmatch(_TASK_OR_JOB_ID, name):
-            hint = f"raftctl cancel {name}, to stop a task or job"
+            hint = f"{prog()} cancel {name}, to stop a task or job"
         raise CliError(f"node {name!r} not found in cluster {self.name!r}", hint, ExitCode.NOT_FOUND)
 
     def require_nodes(self, names: Iterable[str]) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize
 from raftctl.discovery.target import Target
@@ -13,7 +14,7 @@ DEFAULT_TIMEOUT_S = 10.0
 
 def local_start_hint(node: str) -> str:
     """Return the command that starts a stopped local node."""
-    return f"raftctl node start {node}"
+    return f"{prog()} node start {node}"
 
 
 def remote_start_hint(node: str) -> str:

@@ -58,7 +58,9 @@ class Target(Record):
     @property
     def command_prefix(self) -> str:
         """``raftctl``, followed by the shell-quoted flags that select this target."""
-        flags = {"-c": self.cluster, "--join-file": self.join_file, "--address": self.addresses}
+        # A local cluster's name is enough, and commands such as `node start` reject --address.
+        addresses = None if self.cluster and not self.join_file else self.addresses
+        flags = {"-c": self.cluster, "--join-file": self.join_file, "--address": addresses}
         return "raftctl" + "".join(f" {flag} {shlex.quote(value)}" for flag, value in flags.items() if value)
 
 

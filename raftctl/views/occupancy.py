@@ -1,5 +1,6 @@
 """Classifies nodes as executing, free or away."""
 
+from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import sanitize
 from raftctl.client.models import ExecutingRow, FreeNodeRow, NodeRow
@@ -82,7 +83,7 @@ def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
 
 def describe_fault(node: NodeRow) -> tuple[str, str]:
     """Return the message and the hint for an unhealthy node."""
-    hint = f"fix its disk or installation; to move its tasks: raftctl node drain {node.name} --deadline 1s"
+    hint = f"fix its disk or installation; to move its tasks: {prog()} node drain {node.name} --deadline 1s"
     return f"{node.name} is unhealthy: {sanitize(node.fault)}", hint
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from raftctl.base.durations import format_age, format_elapsed
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Job, NodeRow, Task, now_ms
@@ -120,7 +120,7 @@ def render_screen(
     note = f"{'stale' if problem else 'no leader' if stale else voters}; last {seconds} s"
     screen = [header, *_draw_panel("Nodes", note, body, columns, rows["Nodes"])]
     if warnings := [Text(problem, "red")] if problem else status.render_warnings(view):
-        suffix = qualify(f"and {len(warnings) - 1} more: raftctl status") if warnings[1:] else ""
+        suffix = f"and {len(warnings) - 1} more: {prog()} status" if warnings[1:] else ""
         screen[-1] = _draw_border("╰╯", warnings[0], columns, suffix)
     screen += [Text.assemble(*pair) for pair in zip(executing, free, strict=True)]
     if rows["Jobs"]:

@@ -17,7 +17,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raftctl.base.durations import format_duration, format_elapsed, format_span, format_time
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize, sanitize
 from raftctl.client.calls.progress import format_rough_duration, render_bar
@@ -39,7 +39,6 @@ FAILURE_WINDOW_MS = 3_600_000
 """Older failures are hidden."""
 TITLE_WIDTH = 24
 """The maximum title width in the *Failed* table, in columns."""
-ALL_CORDONED = "all nodes are cordoned, so no task can start; try: raftctl node uncordon --all"
 LAST_SEEN_WARNING_MS = 2_000
 """Healthy nodes contact the leader more often than this."""
 
@@ -401,16 +400,18 @@ def _format_overflow(count: int) -> str:
 def render_warnings(view: ClusterView) -> list[Text]:
     """Render one line per cluster-wide problem, most severe first."""
     errors = [f"{error.message}; try: {error.hint}" for error in view.different_states.values()]
-    errors += [f"{view.lacking_blobs}; try: raftctl doctor"] * bool(view.lacking_blobs)
+    errors += [f"{view.lacking_blobs}; try: {prog()} doctor"] * bool(view.lacking_blobs)
     if faulty := [node for node in list_nodes(view) if node.fault]:
         first, names = faulty[0], join_names([node.name for node in faulty])
-        group = f"{names} are unhealthy ({first.name}: {sanitize(first.fault)})", "raftctl doctor"
+        group = f"{names} are unhealthy ({first.name}: {sanitize(first.fault)})", f"{prog()} doctor"
         errors.append("; try: ".join(group if faulty[1:] else describe_fault(first)))
-    warnings = [format_partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
+    warnings = [format_partition(view)]
+    if all_cordoned(view.status.nodes):
+        warnings.append(f"all nodes are cordoned, so no task can start; try: {prog()} node uncordon --all")
     return [
         *style.render_log_loss(find_truncated_nodes(view.infos.values())),
-        *(Text(qualify(text), "bold red") for text in errors),
-        *(Text(qualify(text), "bold yellow") for text in warnings if text),
+        *(Text(text, "bold red") for text in errors),
+        *(Text(text, "bold yellow") for text in warnings if text),
     ]
 
 

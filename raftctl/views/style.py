@@ -14,7 +14,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.client.calls import progress
 from raftctl.client.models import ReadInfo
@@ -72,9 +72,7 @@ def render_staleness(read: ReadInfo | None, reason: str = "") -> Text | None:
 def render_log_loss(names: Iterable[str]) -> list[Text]:
     """Render a warning and a replacement hint for each node that lost acknowledged log entries."""
     message = "lost acknowledged log entries"
-    return [
-        Text(qualify(f"{name} {message}; try: raftctl node replace {name}"), "bold red") for name in names
-    ]
+    return [Text(f"{name} {message}; try: {prog()} node replace {name}", "bold red") for name in names]
 
 
 def colorize(state: str) -> Text:

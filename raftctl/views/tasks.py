@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftctl.base.durations import format_age, format_duration, format_iso, format_span
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog
 from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.client.models import (
     Attempt,
@@ -126,7 +126,7 @@ def format_outcome(task: Task) -> str:
         text += f" and returned {summarize_files([task])}"
     reason = sanitize(task.reason)
     if option := suggest_mem_flag([task]):
-        reason = reason.replace(option, qualify(f": raftctl retry {task.task_id}{option}"))
+        reason = reason.replace(option, f": {prog()} retry {task.task_id}{option}")
     return f"{text}: {reason}" if reason else text
 
 
@@ -156,7 +156,7 @@ def render_task(task: Task, now: int) -> Group:
         _render_command(task),
         ("env", " ".join(task.env_names) or None),
         ("state", style.colorize(str(task.state))),
-        ("paused", qualify(f"until `raftctl resume {task.task_id}`") if is_paused else None),
+        ("paused", f"until `{prog()} resume {task.task_id}`" if is_paused else None),
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", None if note in task.reason else note),
         ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
@@ -265,7 +265,7 @@ def render_job(job: Job, now: int, groups: Sequence[FailureGroup] = ()) -> Rende
             ("progress", style.render_progress(job.ended / job.total if job.total else 1.0)),
             ("states", counts),
             ("evicted", format_eviction(job) if job.evicted_count else None),
-            ("paused", qualify(f"until `raftctl resume {job.job_id}`") if job.paused else None),
+            ("paused", f"until `{prog()} resume {job.job_id}`" if job.paused else None),
             ("failures", _render_lines(failures.format_groups(groups))),
             ("max failures", str(job.max_failures) if job.max_failures else None),
             ("max running", str(job.max_running) if job.max_running else None),
@@ -344,7 +344,7 @@ def _format_result(task: Task) -> str | None:
     if result is None:
         return None
     if task.stdout_tail:
-        return qualify(f"at least {result['size_bytes']} bytes; see `raftctl result {task.task_id}`")
+        return f"at least {result['size_bytes']} bytes; see `{prog()} result {task.task_id}`"
     if "digest" in result:
         return f"blob {result['digest'][:16]}…, {result['size_bytes']} bytes"
     text = result.get("text")
@@ -360,8 +360,8 @@ def format_summary(explanation: Explanation) -> str:
 
 def _format_next_step(explanation: Explanation) -> str:
     if explanation.needs_repair or explanation.code == ExplanationCode.NODE_UNHEALTHY:
-        return qualify("; try: raftctl doctor")
-    return qualify(f"; try: raftctl resume {explanation.paused_id}") if explanation.paused_id else ""
+        return f"; try: {prog()} doctor"
+    return f"; try: {prog()} resume {explanation.paused_id}" if explanation.paused_id else ""
 
 
 def render_explanation(explanation: Explanation) -> RenderableType:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftctl.cli.root import COMMANDS
 from raftctl.errors import option_name
 from tests.raftctl.cli.command_tree import every_command
 
@@ -55,8 +56,14 @@ SHARED_CODE = (
 
 PYTHON_ONLY = re.compile(
     r"raftctl/client/(calls/|executor|memmaps|models|pickling|process/|program/main_program|shell_variables)"
+    r"|raftd/tasks/(builtin|main_program|package_versions|pickles)|raftd/scheduler/planning/exclusions"
 )
-"""Matches the modules whose errors only Python callers can cause."""
+"""Matches the modules whose advice concerns Python calls."""
+
+UNTARGETED = re.compile(r"raftctl/(cli/(completion|other_tools)|client/(calls/|pickling)|dashboard/access)")
+"""Matches the modules whose commands need no target flags: static examples, and messages that only the SDK shows."""
+
+NEEDS_NO_TARGET = r"cluster (up|list|use|prepare|\w+ X|down --all)|[a-z ]*--help|bench X"
 
 
 @cache
@@ -72,11 +79,13 @@ def modules(*patterns: str) -> Iterator[tuple[str, list[ast.AST]]]:
 
 
 def strings(*patterns: str) -> Iterator[tuple[str, str]]:
-    """Yield each module's name with its strings, except docstrings. Interpolated values become ``X``."""
+    """Yield each module's name with its strings, except docstrings and help. Interpolated values become ``X``."""
     for name, nodes in modules(*patterns):
         skipped = {node.value for node in nodes if isinstance(node, ast.Expr)}
         for node in nodes:
-            if isinstance(node, ast.JoinedStr):
+            if isinstance(node, ast.Subscript) and ast.unparse(node.value) == "Annotated":
+                skipped.update(ast.walk(node))
+            elif isinstance(node, ast.JoinedStr):
                 skipped.update(node.values)
                 yield name, "".join(map(format_part, node.values))
             elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in skipped:
@@ -98,7 +107,9 @@ def inspected_operands(node: ast.AST) -> list[ast.expr]:
             return node.comparators
         case ast.Compare(comparators=[ast.Constant(value=str())]):
             return [node.left]
-        case ast.Compare(comparators=[ast.Name(id=name)]) if name.isupper():
+        case ast.Compare(comparators=[ast.Name(id=name)]) if (
+            name.isupper() and name != "NO_OP"
+        ):  # an entry type
             return [node.left]
     return []
 
@@ -154,3 +165,13 @@ def test_each_error_parameter_exists_in_the_sdk_and_the_cli() -> None:
     assert "mem" in parameters
     assert parameters - arguments - fields == set()
     assert set(map(option_name, parameters)) - options == set()
+
+
+def test_suggested_commands_carry_the_target_flags() -> None:
+    bare_command = re.compile(rf"raftctl (?!{NEEDS_NO_TARGET})(-q )?({'|'.join(COMMANDS)})\b")
+    violations = [
+        f"{name}: {text}"
+        for name, text in strings("raftctl/**/*.py")
+        if bare_command.search(text) and not UNTARGETED.match(name)
+    ]
+    assert not violations, "\n".join(("start the command with {prog()}:", *violations))

@@ -8,6 +8,7 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.client import errors
 from raftctl.client.routing import diagnosis, probe, timeouts
@@ -105,4 +106,6 @@ def _combine_failures(
     for name, error in failures.items():
         names.setdefault(error.message, []).append(name)
     reasons = "; ".join(f"on {', '.join(group)}: {message}" for message, group in names.items())
-    return type(cause)(f"backup failed {reasons}", cause.hint or "raftctl doctor", parameter=cause.parameter)
+    return type(cause)(
+        f"backup failed {reasons}", cause.hint or f"{prog()} doctor", parameter=cause.parameter
+    )

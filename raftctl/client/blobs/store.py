@@ -12,6 +12,7 @@ from tempfile import TemporaryFile, gettempdir
 from typing import BinaryIO
 
 from raftctl.base.arguments import Duration, to_s, validate_methods
+from raftctl.base.hints import prog
 from raftctl.client import errors
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.transfer import Transfers
@@ -25,7 +26,6 @@ from raftd.pb import blobs_pb2 as pb
 from raftd.tasks.files import reject_special_file
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_HINT = "raftctl blob list"  # shows whether a change with an unknown outcome took effect
 
 
 @validate_methods()
@@ -182,7 +182,9 @@ class BlobStore:
             BlobNotFound: the blob does not exist.
         """
         request = pb.NameBlobRequest(name=name, digest=digest)
-        response = await self._router.call_once(lambda s: s.blobs.Name, request, self._timeout_s, _HINT)
+        response = await self._router.call_once(
+            lambda s: s.blobs.Name, request, self._timeout_s, f"{prog()} blob list"
+        )
         return BlobRef(response.blob.digest, response.blob.size_bytes)
 
     async def blob_remove(self, *blobs: str) -> int:
@@ -198,7 +200,9 @@ class BlobStore:
         digests = [blob for blob in blobs if _DIGEST.fullmatch(blob)]
         names = [blob for blob in blobs if blob not in digests]
         request = pb.RemoveBlobsRequest(digests=digests, names=names)
-        response = await self._router.call_once(lambda s: s.blobs.Remove, request, self._timeout_s, _HINT)
+        response = await self._router.call_once(
+            lambda s: s.blobs.Remove, request, self._timeout_s, f"{prog()} blob list"
+        )
         return response.removed_count
 
     async def blob_verify(self, blob: str) -> dict[str, bool]:

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from msgspec import field
 from msgspec.structs import replace
 
+from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize
 from raftctl.client import errors
@@ -93,10 +94,10 @@ class ClusterView(Record):
         if name in self.infos:  # it would have exited had it diverged from a majority
             return errors.RaftdError(
                 f"{name} has diverged from the leader, and neither state has a majority",
-                "compare them with raftctl status --stale --address HOST:PORT, then replace the faulty node",
+                f"compare them with {prog()} status --stale --address HOST:PORT, then replace the faulty node",
             )
         return errors.RaftdError(
-            f"{name} exited because its state diverged from the majority", f"raftctl node replace {name}"
+            f"{name} exited because its state diverged from the majority", f"{prog()} node replace {name}"
         )
 
     @property

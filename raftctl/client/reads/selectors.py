@@ -19,6 +19,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from raftctl.base.durations import format_age
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_id, is_job
 from raftctl.base.record import Record
 from raftctl.client import wire
@@ -177,7 +178,7 @@ async def resolve_unambiguous(
         if item.conflicts:
             all_ids = ",".join((*item.conflicts, item.newest))
             if item.more_conflicts:
-                all_ids = f"those from: raftctl task list {shlex.quote(item.name)} -q"
+                all_ids = f"those from: {prog()} task list {shlex.quote(item.name)} -q"
             raise AmbiguousName(
                 item.ambiguity_warning, f"the id {item.newest} or, for all of them, {all_ids}"
             )
@@ -217,7 +218,7 @@ async def job_of(client: TaskReader, ident: str, *, stale: bool = False) -> str:
     """Return a job id unchanged, or a task's job id. Raises InvalidRequest for a standalone task."""
     if job_id := ident if is_job(ident) else (await client.task(ident, stale=stale)).job_id:
         return job_id
-    raise InvalidRequest(f"{ident} is a task that belongs to no job", f"raftctl task info {ident}")
+    raise InvalidRequest(f"{ident} is a task that belongs to no job", f"{prog()} task info {ident}")
 
 
 async def resolve_tasks(
@@ -256,7 +257,7 @@ def raise_if_missing(failures: Iterable[Exception | None], missing_ok: bool) -> 
 
 def unknown_name_error(name: str) -> UnknownName:
     """Return the error for a name that matches nothing."""
-    return UnknownName(f"task or job {name!r} not found", "raftctl task list, or raftctl job list")
+    return UnknownName(f"task or job {name!r} not found", f"{prog()} task list, or {prog()} job list")
 
 
 def get_id(item: Task | Job) -> str:
@@ -272,7 +273,7 @@ def last_run_id(schedule: Task) -> str:
 
 
 def _no_run_error(schedule_id: str) -> NotFound:
-    return NotFound(f"schedule {schedule_id} has no runs", f"raftctl task info {schedule_id}")
+    return NotFound(f"schedule {schedule_id} has no runs", f"{prog()} task info {schedule_id}")
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
@@ -388,7 +389,7 @@ async def _resolve_last(client: TaskReader, *, stale: bool) -> list[str]:
     owner = (await client.whoami()).owner
     async for task in client.tasks(owner=owner, without_runs=True, newest_first=True, limit=1, stale=stale):
         return [task.job_id or task.task_id]
-    raise NotFound("you have no tasks in this cluster", "raftctl task list")
+    raise NotFound("you have no tasks in this cluster", f"{prog()} task list")
 
 
 async def _resolve_last_job(client: TaskReader, *, stale: bool) -> list[str]:
@@ -399,7 +400,7 @@ async def _resolve_last_job(client: TaskReader, *, stale: bool) -> list[str]:
     owner = (await client.whoami()).owner
     async for job in client.jobs(owner=owner, newest_first=True, limit=1, stale=stale):
         return [job.job_id]
-    raise NotFound("you have no jobs in this cluster", "raftctl job list")
+    raise NotFound("you have no jobs in this cluster", f"{prog()} job list")
 
 
 async def _load_last_task(client: TaskReader, *, stale: bool) -> tuple[Task | None, list[str]]:

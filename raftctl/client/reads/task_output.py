@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Callable
 
 from msgspec.structs import replace
 
+from raftctl.base.hints import prog
 from raftctl.client import errors, wire
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.routing.failover import Failover
@@ -54,7 +55,7 @@ async def join_stdout(task: Task, logs: AsyncIterable[LogChunk]) -> bytes:
         stdout = b"".join(chunk.data for chunk in chunks)
         if stdout.endswith(task.stdout_tail) and not any(chunk.left_out_bytes for chunk in chunks):
             return stdout
-    hint = f"raftctl logs {task.task_id} for what remains; rerun it with a stdout file to keep everything"
+    hint = f"{prog()} logs {task.task_id} for what remains; rerun it with a stdout file to keep everything"
     raise errors.LogsGone(
         f"the cluster has only part of the stdout of {task.task_id}",
         f"its stdout file, {task.stdout}" if task.stdout else hint,

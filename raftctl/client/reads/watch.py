@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 
 from msgspec.structs import asdict, replace
 
+from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.client import errors, wire
 from raftctl.client.models import Job, Task, WatchBatch
@@ -234,7 +235,7 @@ async def wait_timeout(timeout_s: float | None, ids: Sequence[str]) -> AsyncIter
         if not timeout.expired():  # raised by a callback
             raise
         subject = ids[0] if len(ids) == 1 else f"{len(ids) or 'the'} tasks"
-        hint = f"raftctl wait {ids[0]}" if ids else "raftctl status"
+        hint = f"{prog()} wait {ids[0]}" if ids else f"{prog()} status"
         raise errors.WaitTimedOut(f"{subject} did not finish within {timeout_s:g} s", hint) from None
 
 

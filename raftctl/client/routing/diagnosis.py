@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import TypeVar
 
+from raftctl.base.hints import prog
 from raftctl.client import errors
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import probe, timeouts
@@ -32,7 +33,7 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
         by_state[state].append(name)
     states = "; ".join(f"{state}: {', '.join(names)}" for state, names in sorted(by_state.items()))
     is_managed = bool(router.endpoints.cluster)
-    hint = "raftctl cluster start" if is_managed else "check the address and that raftd is running"
+    hint = f"{prog()} cluster start" if is_managed else "check the address and that raftd is running"
     message = f"{message}; {states}" if states else message
     if router.endpoints.runs_elsewhere():
         return errors.NodeUnreachable(message, endpoints.WRONG_HOST_HINT)
@@ -94,7 +95,7 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
         return errors.DiskFull(message + detail, "free up disk space; the cluster resumes automatically")
     return errors.NoLeader(
         f"no leader elected, although {up} of {len(voters)} voters are up",
-        "raftctl heal" if prober.cuts else "raftctl raft status",
+        f"{prog()} heal" if prober.cuts else f"{prog()} raft status",
     )
 
 

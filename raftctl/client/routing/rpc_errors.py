@@ -36,7 +36,7 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     details = error.details() or error.code().name.lower()
     if code := metadata.get("raftd-error"):
         message = f"{address}: {details}" if code == INTERNAL_CODE else details
-        return errors.from_code(
+        return errors.from_node(
             code, message, metadata.get("raftd-try", ""), metadata.get("raftd-parameter", "")
         )
     cls = _ERROR_BY_STATUS.get(error.code())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftctl.base.arguments import Duration, to_s
+from raftctl.base.hints import prog
 from raftctl.client import errors
 from raftctl.client.routing import diagnosis
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
@@ -48,9 +49,10 @@ class Sender:
         rpc: UnaryRpc[Req, Res],
         request: Req,
         timeout: Duration | None = None,
-        hint: str = "raftctl raft members",
+        hint: str = "",
     ) -> Res:
         """Send a non-idempotent request. See `Router.call_once`."""
+        hint = hint or f"{prog()} raft members"
         try:
             return await self.router.call_once(rpc, request, self.resolve_timeout(timeout), hint)
         except (errors.OutcomeUnknown, errors.TransferFailed):

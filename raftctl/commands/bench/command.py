@@ -12,6 +12,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raftctl.base.durations import parse_duration_ms
+from raftctl.base.hints import prog
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify, progress
@@ -105,7 +106,7 @@ def _select_measurements(
     kinds = {kind for row in status.nodes if row.slots for kind in row.kinds}
     if not kinds:
         raise CliError(
-            "nothing can be measured: no node has slots", "raftctl node add --worker", ExitCode.REJECTED
+            "nothing can be measured: no node has slots", f"{prog()} node add --worker", ExitCode.REJECTED
         )
     selected, skipped = [], {}
     for name in names or MEASUREMENTS:
@@ -114,7 +115,8 @@ def _select_measurements(
             selected.append(name)
             continue
         reason = f"no node allows {kind} tasks"
-        hint = f"{'raftctl cluster restart' if is_local else 'start `raftd run` again with'} --allow {kind}"
+        restart = f"{prog()} cluster restart" if is_local else "start `raftd run` again with"
+        hint = f"{restart} --allow {kind}"
         if names:
             raise CliError(f"{name} cannot be measured: {reason}", hint, ExitCode.REJECTED)
         skipped[name] = f"{reason}; {hint}"
@@ -130,13 +132,13 @@ def _check_failover(status: Status) -> None:
     if status.pending or status.running:
         raise CliError(
             f"killing the leader would disturb other work: {_describe_load(status)}",
-            "raftctl cluster wait --for idle",
+            f"{prog()} cluster wait --for idle",
             ExitCode.REJECTED,
         )
     if status.quorum.up - 1 <= status.quorum.voters // 2:
         raise CliError(
             f"killing the leader would lose the quorum: {status.quorum.up} of {status.quorum.voters} voters are up",
-            "bring up three nodes: raftctl cluster start, or raftctl node add",
+            f"bring up three nodes: {prog()} cluster start, or {prog()} node add",
             ExitCode.REJECTED,
         )
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.futures import Future
@@ -310,7 +311,7 @@ async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
     leader = (await bench.client.status(recent_count=0)).leader
     process = launcher.directory.process(leader) if leader else None
     if leader is None or process is None:
-        raise CliError("the leader has no process on this machine", "raftctl status", ExitCode.UNAVAILABLE)
+        raise CliError("the leader has no process on this machine", f"{prog()} status", ExitCode.UNAVAILABLE)
     start_s = time.monotonic()
     send_signal(process.identity, signal.SIGKILL)
     await bench.submit_delayed()

@@ -10,11 +10,11 @@ from typing import Annotated
 
 import typer
 
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, notify, suggest
+from raftctl.cli.output import emit, notify
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.ports import metrics_address
@@ -37,8 +37,6 @@ app = CommandGroup("Manage local clusters and prepare multi-host clusters.")
 WORKER_TIMEOUT_S = 2.0
 MIN_RESTORE_BYTES_PER_S = 5e6
 """The worst-case restore throughput for the whole cluster, used to scale the startup timeout."""
-FIRST_COMMANDS = ("raftctl submit sleep 2 --array 0-99", "raftctl status --watch", "raftctl dashboard --open")
-RESTORED_COMMANDS = ("raftctl task list --state pending,scheduled", "raftctl node uncordon --all")
 
 NodeCount = Annotated[
     int | None,
@@ -150,9 +148,16 @@ async def up(
         await _report_start(options, launcher, launcher.up(overrides, wait=wait))
     if not options.for_scripts:
         allows_shell = "shell" in launcher.directory.require().options.allow
-        first = "raftctl run echo hello" if allows_shell else "raftctl submit noop --wait"
-        examples = (first, *FIRST_COMMANDS) if from_ is None else RESTORED_COMMANDS
-        suggest(options, "try: " + "\n     ".join(examples))
+        first = f"{prog()} run echo hello" if allows_shell else f"{prog()} submit noop --wait"
+        examples = [
+            first,
+            f"{prog()} submit sleep 2 --array 0-99",
+            f"{prog()} status --watch",
+            f"{prog()} dashboard --open",
+        ]
+        if from_ is not None:
+            examples = [f"{prog()} task list --state pending,scheduled", f"{prog()} node uncordon --all"]
+        notify(options, "try: " + "\n     ".join(examples))
 
 
 def _parse_host_options(members: str | None, workers: str | None) -> tuple[NodeRecord, ...]:
@@ -261,7 +266,7 @@ async def restart(
       raftctl cluster restart --allow shell --slots 2
     """
     if drain and not rolling:
-        raise UsageError("--drain requires --rolling", "raftctl cluster restart --rolling --drain")
+        raise UsageError("--drain requires --rolling", f"{prog()} cluster restart --rolling --drain")
     check_kinds(allow or ())
     overrides = UpOptions(
         slots=slots,
@@ -296,7 +301,9 @@ async def use(
         options.set_option("cluster", None)  # keep `-c FILE` out of hints
         target = os.path.abspath(os.path.expanduser(cluster_name))  # noqa:ASYNC240  # nothing else runs
         if join_file.read(Path(target)).role == join_file.WORKER:
-            raise UsageError(f"{cluster_name} is for workers", "raftctl cluster invite NAME --role submitter")
+            raise UsageError(
+                f"{cluster_name} is for workers", f"{prog()} cluster invite NAME --role submitter"
+            )
     elif not ClusterDirectory(target := resolve_cluster(cluster_name)).has_files():
         names = ", ".join(cluster_names()) or "none yet"
         raise CliError(f"local cluster {target!r} not found", f"one of: {names}", ExitCode.NOT_FOUND)
@@ -331,7 +338,7 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
     else:
         text = "started nothing" if result.failures else f"already running, {size}"
     for warning in _iter_warnings(record, result):
-        suggest(options, f"warning: {warning}")
+        notify(options, f"warning: {warning}")
     payload = {
         "cluster": directory.name,
         "cluster_id": record.cluster_id,
@@ -339,8 +346,7 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
         "already_running": not result.created and not result.started,
         "started": result.started,
         "failed": [
-            {"id": error.node, "reason": error.message, "try": qualify(error.hint)}
-            for error in result.failures
+            {"id": error.node, "reason": error.message, "try": error.hint} for error in result.failures
         ],
         "leader": result.leader,
         "elapsed_ms": round(elapsed_s * 1000),
@@ -361,16 +367,16 @@ def _iter_warnings(record: ClusterRecord, result: StartResult) -> Iterator[str]:
     for node in record.nodes:
         if node.name in result.removed:
             if all(other.replaces != node.name for other in record.nodes):
-                yield f"{node.name} was removed from the cluster; to finish: raftctl node remove {node.name}"
+                yield f"{node.name} was removed from the cluster; to finish: {prog()} node remove {node.name}"
         elif not node.joined:
-            command = f"raftctl node add {'--worker ' if node.worker else ''}{node.name}"
+            command = f"{prog()} node add {'--worker ' if node.worker else ''}{node.name}"
             if node.replaces in record.names:
-                command = f"raftctl node replace {node.replaces} {node.name}"
+                command = f"{prog()} node replace {node.replaces} {node.name}"
             if node.replaces in result.removed:  # too late to undo
                 yield f"{node.name} has replaced {node.replaces}; to finish: {command}"
                 continue
             yield (
-                f"{node.name} has not joined yet; to continue: {command}; to undo: raftctl node remove {node.name}"
+                f"{node.name} has not joined yet; to continue: {command}; to undo: {prog()} node remove {node.name}"
             )
     for name, reason in result.partitioned.items():
-        yield f"{name} {reason}: partitioned by fault injection; to undo: raftctl heal"
+        yield f"{name} {reason}: partitioned by fault injection; to undo: {prog()} heal"

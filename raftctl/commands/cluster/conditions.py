@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, progress
 from raftctl.client.async_client import AsyncClient
@@ -47,7 +48,7 @@ async def wait(
         with progress(options) as show:
             await Poller(timeout_s, lambda reason: show(f"waiting: {reason}")).until(poll)
     except WaitTimedOut as error:
-        raise WaitTimedOut(error.message, "raftctl status, or a longer --timeout") from None
+        raise WaitTimedOut(error.message, f"{prog()} status, or a longer --timeout") from None
     status = latest[0].status
     cluster = options.cluster_name() if options.target.is_local else status.cluster_id
     payload = {

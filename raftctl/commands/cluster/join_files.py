@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, notify, suggest
+from raftctl.cli.output import emit, notify
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError, Unauthenticated
 from raftctl.client.models import TaskState
@@ -137,9 +137,7 @@ async def invite(
     join_files.write(file, content, overwrite=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
     validity = (
-        f"for {format_duration(duration_ms)}"
-        if duration_ms
-        else qualify(f"until raftctl cluster uninvite {name}")
+        f"for {format_duration(duration_ms)}" if duration_ms else f"until {prog()} cluster uninvite {name}"
     )
     emit(
         options,
@@ -192,8 +190,8 @@ async def uninvite(
         text += f"; these workers {effect}: {', '.join(labels)}"
     emit(options, {"name": name, "workers": list(workers)}, [name], lambda: text)
     if any(workers.values()):
-        hint = f"to lock them out immediately: raftctl cluster uninvite {name} --now"
-        suggest(options, "note: their tasks restart elsewhere when their leases expire" if now else hint)
+        hint = f"to lock them out immediately: {prog()} cluster uninvite {name} --now"
+        notify(options, "note: their tasks restart elsewhere when their leases expire" if now else hint)
     if now and workers:
         await report_node_schedules(options, client, workers)
     with suppress(Unauthenticated):  # the caller may have revoked its own invitation
@@ -202,9 +200,9 @@ async def uninvite(
             notify(options, f"note: the schedules of {name} are cancelled: {' '.join(cancelled)}")
         unfinished = client.tasks(states=(TaskState.PENDING, TaskState.RUNNING), owner=name, limit=1)
         if not workers and [task async for task in unfinished]:
-            listing = f"raftctl -q task list --owner {name} --state pending --state running"
+            listing = f"{prog()} -q task list --owner {name} --state pending --state running"
             notify(options, f"note: the tasks of {name} are not cancelled")
-            suggest(options, f"to cancel them: raftctl cancel $({listing})")
+            notify(options, f"to cancel them: {prog()} cancel $({listing})")
 
 
 async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nodes: Collection[str]) -> None:
@@ -216,7 +214,7 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
         tasks = [task async for task in client.tasks(states=[TaskState.SCHEDULED])]
     except RaftdError as error:  # the lockout itself succeeded, so only warn
         notify(options, f"warning: cannot list schedules submitted by tasks on {', '.join(nodes)}: {error}")
-        suggest(options, "to look for submitted_on later: raftctl task list --state scheduled -o json")
+        notify(options, f"to look for submitted_on later: {prog()} task list --state scheduled -o json")
         return
     ids = []
     for task in tasks:
@@ -228,7 +226,7 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
                 f"note: {source} submitted schedule {task.task_id}, which is still active: {task.title}",
             )
     if ids:
-        suggest(options, f"to cancel these schedules: raftctl cancel {' '.join(ids)}")
+        notify(options, f"to cancel these schedules: {prog()} cancel {' '.join(ids)}")
 
 
 async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
@@ -242,7 +240,7 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
 
     def render() -> Any:
         if not entries:
-            return qualify("no invitations; to create one: raftctl cluster invite NAME --role ROLE")
+            return f"no invitations; to create one: {prog()} cluster invite NAME --role ROLE"
         table = views.style.make_table("Invitations", "NAME", "ROLE", "EXPIRES IN", "WORKERS")
         for entry in entries:
             expiry = "never" if entry.left_ms is None else format_duration(entry.left_ms)

@@ -6,10 +6,10 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog, with_target_note
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, notify, progress, suggest
+from raftctl.cli.output import emit, notify, progress
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files
@@ -50,10 +50,10 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
         if not step.missing and certificates != step.certificates:
             raise CliError(
                 f"{find_join_file(options)} is a copy of a member's file; the next step invalidates it",
-                "rerun on a member with its own file, or use: raftctl cluster invite NAME --role operator",
+                f"rerun on a member with its own file, or use: {prog()} cluster invite NAME --role operator",
             )
         waiting = "".join(f"; waiting for {name}: {reason}" for name, reason in step.missing.items())
-        return f"the old key is still accepted{qualify(waiting)}"
+        return f"the old key is still accepted{with_target_note(waiting)}"
 
     with progress(options) as show:
         await Poller(options.timeout_s(TIMEOUT_S), show).until(poll, interval_s=POLL_INTERVAL_S)
@@ -70,7 +70,7 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
     if not options.for_scripts:
         notify(options, "copies of members' join files are now invalid: copy them again")
         notify(options, "user and worker join files have only the old key; connected workers stay connected")
-        suggest(options, "try: raftctl cluster update-file FILE...")
+        notify(options, f"try: {prog()} cluster update-file FILE...")
 
 
 def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates: str) -> str:

@@ -1,15 +1,15 @@
 """Shared arguments and helpers for commands that manage a local cluster."""
 
 import asyncio
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated
 
 import typer
 
-from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import print_error, progress, suggest
+from raftctl.cli.output import print_error, progress
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -47,7 +47,7 @@ def open_launcher(
     """
 
     def notify(text: str) -> None:
-        suggest(options, f"note: {text}")
+        notify(options, f"note: {text}")
 
     directory = local_directory(options)
     try:
@@ -58,5 +58,5 @@ def open_launcher(
             print_error("\n  ".join((f"last log lines of {error.node}:", *error.log_lines)))
         raise
     except (asyncio.CancelledError, KeyboardInterrupt):
-        suggest(options, f"interrupted; to continue: {resume_hint or format_command(options.argv)}")
+        notify(options, f"interrupted; to continue: {resume_hint or shlex.join(('raftctl', *options.argv))}")
         raise

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from raftctl.base.durations import format_iso
+from raftctl.base.hints import with_target_note
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify
@@ -104,4 +105,4 @@ def _parse_error(code: int, stdout: str, stderr: str) -> CliError:
         error = decode(stdout.encode(), LastError)
     except ValueError:  # raftd was killed or crashed
         return CliError(f"raftd failed with exit code {code}: {stderr}")
-    return CliError(error.message, error.hint)
+    return CliError(error.message, with_target_note(error.hint))

@@ -76,7 +76,7 @@ async def dashboard(
     actions = _build_actions(options, can_partition=record.options.fault_injection) if record else {}
     is_slow = record is not None and record.options.slow
     name = client.heading or client.title
-    server = Dashboard(client, name, actions, is_slow=is_slow, command_prefix=options.target.command_prefix)
+    server = Dashboard(client, name, actions, is_slow=is_slow)
     make_app = partial(server.create_app, url=url)
     await serve_app(options, port, make_app, token_prefix="/#", open_browser=open_, url=url)
 

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -76,7 +77,7 @@ async def cut(
     source = await resolve_local_node(options, client, directory.require(), sender)
     target = await resolve_local_node(options, client, directory.require(), receiver)
     if source == target:
-        raise UsageError(f"{source} cannot be partitioned from itself", "raftctl chaos cut n1 n2")
+        raise UsageError(f"{source} cannot be partitioned from itself", f"{prog()} chaos cut n1 n2")
     await _add_cuts(options, client, directory, [(source, target)])
 
 
@@ -119,19 +120,20 @@ async def _add_cuts(
     record = directory.require()
     if record.uses_ssh:
         raise CliError(
-            "fault injection is not supported on ssh hosts", "raftctl node freeze NODE, or raftctl kill NODE"
+            "fault injection is not supported on ssh hosts",
+            f"{prog()} node freeze NODE, or {prog()} kill NODE",
         )
     if not record.options.fault_injection:
         problem = f"cluster {record.name!r} was started without fault injection"
-        raise CliError(problem, "raftctl cluster restart --fault-injection")
+        raise CliError(problem, f"{prog()} cluster restart --fault-injection")
     partitions.update_cuts(directory, add=added, clear=clear)
     members = {node.name for node in record.members}
     groups = partitions.find_exact_groups(directory.read_partitions(), record.names)
     if groups and all(len(members.intersection(group)) <= len(members) // 2 for group in groups):
-        output.suggest(
+        output.notify(
             options,
             f"note: no group has a majority of the {len(members)} members, so the cluster is unavailable; to "
-            "undo: raftctl heal",
+            f"undo: {prog()} heal",
         )
     await _report_cuts(options, client, directory)
 

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from raftctl.base.durations import parse_duration_ms
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
@@ -60,7 +61,7 @@ async def uncordon(
       raftctl node uncordon --all
     """
     if all_ == bool(nodes):
-        raise UsageError("specify either nodes or --all", "raftctl node uncordon --all")
+        raise UsageError("specify either nodes or --all", f"{prog()} node uncordon --all")
     if all_:  # clear the setting first, or a node joining in between would stay cordoned
         await client.admin.set_settings({"cordon_new_nodes": 0})
     rows = (await client.status(recent_count=0)).nodes
@@ -107,7 +108,7 @@ async def drain(
         except errors.WaitTimedOut:
             raise errors.WaitTimedOut(
                 f"timed out after {timeout_s:g} s; still draining {', '.join(names)}",
-                f"raftctl node drain {' '.join(names)}",
+                f"{prog()} node drain {' '.join(names)}",
             ) from None
         running = dict.fromkeys(names, 0)
     _report_eligibility(options, "draining", running)
@@ -164,7 +165,7 @@ async def label(
         else:
             raise UsageError(
                 f"invalid label {arg!r}: expected K=V, or K- to remove",
-                f"raftctl node label {node} gpu=yes zone-",
+                f"{prog()} node label {node} gpu=yes zone-",
             )
     name = await resolve_node(client, node)
     updated = await client.admin.set_labels(name, set_=set_, remove=remove)

@@ -17,6 +17,7 @@ from typing import Annotated
 import msgspec
 import typer
 
+from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.hint_validation import format_command
@@ -85,7 +86,7 @@ async def add(
       raftctl node add --worker
     """
     if worker and (learner or replaced is not None):
-        raise UsageError("--worker cannot be used with --learner or --replace", "raftctl node add --worker")
+        raise UsageError("--worker cannot be used with --learner or --replace", f"{prog()} node add --worker")
     if learner and replaced is not None:
         raise UsageError("--learner cannot be used with --replace", "only one of them")
     if force and replaced is None:
@@ -187,7 +188,7 @@ async def remove(
                     await launcher.stop([name])
                     is_dead = True
             elif not force and (info := await membership.probe_node(client, name)):
-                hint = f"stop raftd there, then raftctl {command}; or lock it out with --force"
+                hint = f"stop raftd there, then {prog()} {command}; or lock it out with --force"
                 raise CliError(f"the worker {name} is running at {info.address}", hint, ExitCode.REJECTED)
             if force:
                 await _lock_out(options, client, poller, name)
@@ -222,10 +223,10 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
     invitation = next((entry.name for entry in invitations if name in entry.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that never registered
         await client.admin.forget_node(name, force=True, timeout=poller.remaining_s)
-    output.suggest(
+    output.notify(
         options,
         f"note: {name} is locked out; its tasks restart elsewhere when their leases expire. Its join file "
-        f"may still admit new workers; to revoke it: raftctl cluster uninvite {invitation}",
+        f"may still admit new workers; to revoke it: {prog()} cluster uninvite {invitation}",
     )
 
 
@@ -346,7 +347,7 @@ async def _release_name(
     members, local_nodes = await client.admin.members(), _read_local_nodes(options)
     old, local = members.member(name), local_nodes.get(name)
     if keep_data:
-        raise UsageError("--keep-data requires a new node name", f"raftctl node replace {name} NEW")
+        raise UsageError("--keep-data requires a new node name", f"{prog()} node replace {name} NEW")
     if local_nodes and (local is None or local.worker):
         await membership.check_member(client, members, name)
     info = old and await membership.probe_node(client, old.address, membership.SLOW_PROBE_TIMEOUT_S)
@@ -354,7 +355,7 @@ async def _release_name(
     if (local and not local.joined) or (old and old.promote and is_up):
         return members  # already done by an interrupted command
     if is_up:
-        hint = f"if its data is corrupt, stop it first; to move it: raftctl node replace {name} NEW"
+        hint = f"if its data is corrupt, stop it first; to move it: {prog()} node replace {name} NEW"
         raise CliError(f"{name} is up, and has its data", hint, ExitCode.REJECTED)
     if not local_nodes:  # fail early if this command's join file cannot add members
         _write_join_file(options, name, address, members, reuses_name=True)
@@ -368,7 +369,7 @@ async def _release_name(
         if deficit and (count := deficit.blob_count):
             raise CliError(
                 f"removed {name} but kept its files: {count} of its blobs are under-replicated",
-                f"raftctl doctor, then repeat the command; to delete the files: raftctl {command} --force",
+                f"{prog()} doctor, then repeat the command; to delete the files: {prog()} {command} --force",
                 ExitCode.REJECTED,
             )
         if launcher:
@@ -397,8 +398,8 @@ async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) ->
     started_s, local_nodes = time.monotonic(), _read_local_nodes(options)
     membership.check_name_is_free(await client.admin.members(), name)
     if not local_nodes and not await membership.probe_node(client, name):
-        invite = "raftctl cluster invite workers --role worker"
-        output.suggest(
+        invite = f"{prog()} cluster invite workers --role worker"
+        output.notify(
             options,
             f"copy workers.join to the machine of {name} (to create it: {invite}), and run there:\n"
             f"  raftd run --join-file workers.join --name {shlex.quote(name)}",
@@ -482,7 +483,7 @@ def _begin_change(
             repeating ``node remove leader`` would remove a second node.
         timeout_s: the default for ``--timeout``.
     """
-    resume_hint = f"raftctl {command}"
+    resume_hint = f"{prog()} {command}"
     make_poller = partial(Poller, options.timeout_s(timeout_s), is_default=options.explicit_timeout_s is None)
     try:
         if options.target.is_local:
@@ -496,7 +497,7 @@ def _begin_change(
         raise
     except asyncio.CancelledError:
         if not options.target.is_local:  # `open_launcher` prints this for a local cluster
-            output.suggest(options, f"interrupted; to continue: {resume_hint}")
+            output.notify(options, f"interrupted; to continue: {resume_hint}")
         raise
 
 
@@ -516,8 +517,8 @@ def _format_voters(members: Membership) -> str:
 
 def _warn_stale_secrets(options: GlobalOptions, removed: str) -> None:
     if removed and not options.for_scripts:
-        renew = "raftctl cluster renew-key"
-        output.suggest(options, f"note: {removed} still knows the cluster secrets; to rotate them: {renew}")
+        renew = f"{prog()} cluster renew-key"
+        output.notify(options, f"note: {removed} still knows the cluster secrets; to rotate them: {renew}")
 
 
 def _warn_even_voters(options: GlobalOptions, members: Membership) -> None:
@@ -538,9 +539,9 @@ def _warn_missing_output(options: GlobalOptions, name: str, count: int | None) -
 
 def _warn_kept_files(options: GlobalOptions, name: str, kept_dir: Path | None, blob_count: int) -> None:
     if blob_count:
-        output.suggest(
+        output.notify(
             options,
-            f"note: {blob_count} blobs of {name} are under-replicated; keep its files until `raftctl doctor` "
+            f"note: {blob_count} blobs of {name} are under-replicated; keep its files until `{prog()} doctor` "
             "reports none",
         )
     if kept_dir is not None:

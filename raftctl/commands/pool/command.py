@@ -8,6 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from raftctl.base.durations import parse_duration_ms
+from raftctl.base.hints import prog
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
@@ -80,7 +81,7 @@ async def pool(
     if is_slurm == bool(image):
         raise UsageError("--image is required for kubernetes and invalid for slurm", "raftctl pool --help")
     if inherit_env and not is_slurm:
-        raise UsageError("--inherit-env requires slurm", "raftctl run --inherit-env NAME, for each task")
+        raise UsageError("--inherit-env requires slurm", f"{prog()} run --inherit-env NAME, for each task")
     limits_ms = (
         time_limit and _parse_ms("--time-limit", time_limit),
         is_slurm and parse_slurm_time_ms(engine_options or ()),
@@ -106,7 +107,7 @@ async def pool(
 def _build_engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
     if system not in engines.ENGINES:
         raise UsageError(
-            f"invalid engine {system!r}: expected slurm or kubernetes", "raftctl pool slurm NAME --max 10"
+            f"invalid engine {system!r}: expected slurm or kubernetes", f"{prog()} pool slurm NAME --max 10"
         )
     engine = engines.ENGINES[system]
     if submit:
@@ -135,6 +136,6 @@ def _resolve_join_file(text: str) -> str:
     path = Path(text).absolute()
     if exists(path) and (role := join_file.read(path).role) != join_file.WORKER:
         raise UsageError(
-            f"{text} is not for workers: its role is {role}", "raftctl cluster invite workers --role worker"
+            f"{text} is not for workers: its role is {role}", f"{prog()} cluster invite workers --role worker"
         )
     return str(path)

@@ -14,6 +14,7 @@ import typer
 
 from raftctl import views
 from raftctl.base.durations import format_duration
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_selector
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
@@ -108,7 +109,7 @@ async def render(
     file = options.output_file or DEFAULT_FILE
     parameters = dict(parse_pair("--define", text) for text in define or ())
     if parameters and scene is None:
-        raise UsageError("--define requires SCENE", "raftctl render SCENE.xml -D NAME=VALUE")
+        raise UsageError("--define requires SCENE", f"{prog()} render SCENE.xml -D NAME=VALUE")
     bundle = None if scene is None else _pack_scene(scene, parameters)
     image.check_output(file)
     size, failure_hint = (width, height, samples), ""
@@ -144,7 +145,7 @@ async def render(
         )
         job = await _submit(options, client, submission, detach=detach)
         if detach:
-            output.suggest(options, f"to write the image: {_suggest_result(job, file)}")
+            output.notify(options, f"to write the image: {_suggest_result(job, file)}")
             return
         summary = await _finish_render(options, client, job, frame, file, start_s)
     except (InvalidRequest, TaskFailed) as error:
@@ -168,7 +169,7 @@ def _inspect_scene(
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
         notes.append(f"using raftctl's defaults instead of Mitsuba's for: {', '.join(unset)}")
     for note in notes and [*notes, hint]:
-        output.suggest(options, f"note: {note}")
+        output.notify(options, f"note: {note}")
     return size, hint
 
 
@@ -188,14 +189,14 @@ def _resolve_size(settings: Mapping[str, int], size: Size) -> Size:
 
 def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:
     if scene == Path():  # an unset shell variable gives Path(""), which equals Path(".")
-        raise UsageError("SCENE is empty or a directory", "raftctl render SCENE.xml")
+        raise UsageError("SCENE is empty or a directory", f"{prog()} render SCENE.xml")
     try:
         return make_bundle(scene, parameters)
     except (BundleError, UsageError) as error:
         if scene.suffix.lower() == ".xml":
             raise UsageError(str(error), suggest_mitsuba(scene, parameters)) from None
         message = f"{scene} is not a Mitsuba scene (XML)"
-        hint = f"run its renderer as a program, for example: raftctl run blender -b {shlex.quote(str(scene))} -f 1"
+        hint = f"run its renderer as a program, for example: {prog()} run blender -b {shlex.quote(str(scene))} -f 1"
         raise UsageError(str(error) if isinstance(error, UsageError) else message, hint) from None
 
 
@@ -216,7 +217,7 @@ async def _submit(
 
 
 def _suggest_result(job: Accepted, file: Path) -> str:
-    return f"raftctl wait {job.job_id} && raftctl result {job.job_id} -o {shlex.quote(str(file))}"
+    return f"{prog()} wait {job.job_id} && {prog()} result {job.job_id} -o {shlex.quote(str(file))}"
 
 
 async def _finish_render(
@@ -236,7 +237,7 @@ async def _finish_render(
         await asyncio.to_thread(image.write_image, image.assemble(tiles), file)
     except asyncio.CancelledError:
         messages.report_detached(options, (job.job_id,))
-        output.suggest(options, f"to write the image: {hint}")
+        output.notify(options, f"to write the image: {hint}")
         raise
     except OSError as error:
         raise CliError(messages.post_submit_error(error, job.job_id).message, hint) from error
@@ -291,7 +292,7 @@ async def _collect_tiles(
             reason = f": {task.reason}" if task.reason else ""
             raise TaskFailed(
                 f"tile {task.array_index} ({task.task_id}) {task.state}{reason}",
-                f"raftctl logs {task.task_id}",
+                f"{prog()} logs {task.task_id}",
             )
         fetches.create_task(fetch(task))
 
@@ -319,7 +320,7 @@ async def _cancel_remaining(client: AsyncClient, job_id: str) -> None:
     except Unavailable as error:
         raise CliError(
             f"a tile failed; cannot cancel the others: {error.message}",
-            f"raftctl cancel {job_id}",
+            f"{prog()} cancel {job_id}",
             ExitCode.TASK_FAILED,
         ) from error
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from xml.etree.ElementTree import Element
 
+from raftctl.base.hints import prog
 from raftctl.commands.render.scenes import UNWRAPPED
 
 _POLARIZING_TYPES = frozenset({"circular", "measured_polarized", "polarizer", "pplastic", "retarder"})
@@ -76,7 +77,7 @@ def suggest_mitsuba(scene: Path, parameters: Mapping[str, str], elements: Sequen
         program, args = "python", ["-c", script, str(scene), str(scene.with_suffix(".exr")), *defines]
     if not shutil.which("mitsuba"):  # pipx and uv put only our own commands on the PATH
         program = str(Path(sys.executable).with_name(program))
-    return f"run Mitsuba directly to render the scene unchanged{caveat}: raftctl run {shlex.join([program, *args])}"
+    return f"run Mitsuba directly to render the scene unchanged{caveat}: {prog()} run {shlex.join([program, *args])}"
 
 
 def _find_types(elements: Sequence[Element], types: frozenset[str]) -> list[str]:

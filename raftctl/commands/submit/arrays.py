@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Collection, Iterable, Sequence
 
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
@@ -41,7 +42,7 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
     if task_options.each_line is not None:
         values[""] = _read_lines(options, task_options)
     elif task_options.null:
-        raise UsageError("--null requires --each-line", "find . -print0 | raftctl run -0 --each-line - ...")
+        raise UsageError("--null requires --each-line", f"find . -print0 | {prog()} run -0 --each-line - ...")
     for text in task_options.each or ():
         name, each_values = parse_each(text)
         if name in values:

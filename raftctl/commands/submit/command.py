@@ -7,11 +7,12 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
+from raftctl.base.hints import prog
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.other_tools import find_equivalent
-from raftctl.cli.output import is_interactive, notify, suggest
+from raftctl.cli.output import is_interactive, notify
 from raftctl.cli.suggestions import insert_separator, list_options, suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
@@ -130,7 +131,7 @@ async def submit(
         await _submit_file(options, client, file, task_options.request_id or new_request_id(), wait=wait)
         return
     if not kind:
-        raise UsageError("missing argument KIND", "raftctl submit sleep 2")
+        raise UsageError("missing argument KIND", f"{prog()} submit sleep 2")
     submission = await build_submission(options, client, task_options, kind, args or ())
     if wait or follow:
         await submit_and_wait(options, client, submission, follow=follow)
@@ -141,9 +142,9 @@ async def submit(
             notify(options, f"note: {args[-1]} is passed to the program; to wait, put it before `shell`")
         warn_detached(options, submission, ident)
     if is_interactive() and not options.for_scripts and not submission.cron:
-        logs, result = f"raftctl logs -f {ident}", f"raftctl wait {ident} && raftctl result {ident}"
-        suggest(options, "try: raftctl status --watch")
-        suggest(options, f"     {logs if kind == 'shell' else result}")
+        logs, result = f"{prog()} logs -f {ident}", f"{prog()} wait {ident} && {prog()} result {ident}"
+        notify(options, f"try: {prog()} status --watch")
+        notify(options, f"     {logs if kind == 'shell' else result}")
 
 
 async def _submit_file(

@@ -8,9 +8,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TextIO
 
+from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.other_tools import find_equivalent
-from raftctl.cli.output import notify, suggest
+from raftctl.cli.output import notify
 from raftctl.cli.programs import is_assignment, is_command_line, is_script
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.models import Submission
@@ -54,7 +55,7 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
         if "/fd/" in arg and (match := re.search(_FD_PATH_PATTERN, arg)) and os.path.exists(match[1]):
             raise UsageError(
                 f"a task cannot open {match[1]}, a process substitution in your shell",
-                "quote the whole command line: raftctl run 'diff <(sort a) <(sort b)'",
+                f"quote the whole command line: {prog()} run 'diff <(sort a) <(sort b)'",
             )
 
 
@@ -84,7 +85,7 @@ def warn_batch_directives(options: GlobalOptions, submission: Submission) -> Non
 def warn_detached(options: GlobalOptions, submission: Submission, ident: str) -> None:
     """Warn about likely surprises when a program runs in the background."""
     if not options.for_scripts and _is_file(sys.stdout):
-        suggest(options, f"note: only the id is printed; for the task's output: raftctl logs -f {ident}")
+        notify(options, f"note: only the id is printed; for the task's output: {prog()} logs -f {ident}")
     if submission.array is None:
         warn_literal_placeholder(options, submission.args)
 

@@ -8,10 +8,11 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
+from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, notify, suggest
+from raftctl.cli.output import emit, notify
 from raftctl.cli.programs import guess_argv, looks_unsplit
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
@@ -108,11 +109,11 @@ async def run(
     if detach and wait:
         raise UsageError("-d cannot be used with --wait or --follow", "omit -d to wait for the program")
     if not program:
-        raise UsageError("missing argument PROGRAM", "raftctl run python train.py")
+        raise UsageError("missing argument PROGRAM", f"{prog()} run python train.py")
     if into and (detach or not task_options.outputs):
         raise UsageError(
             "--into requires --out and cannot be used with -d",
-            "later: raftctl result last --into DIR" if detach else "--out FILE",
+            f"later: {prog()} result last --into DIR" if detach else "--out FILE",
         )
     if task_options.outputs and not detach:
         into = into or os.curdir
@@ -125,7 +126,7 @@ async def run(
     if (keep_order or tag) and (detach or submission.array is None):
         raise UsageError(
             f"{'--tag' if tag else '--keep-order'} requires a job array and cannot be used with -d",
-            "raftctl run -k --tag --array 1-5 echo {}",
+            f"{prog()} run -k --tag --array 1-5 echo {{}}",
         )
     downloader = None if detach else Downloader(options, client, into, submission)
     printer = ArrayPrinter(options, client, downloader, keep_order=keep_order, tag=tag)
@@ -150,7 +151,7 @@ async def _run(
             # Without this warning, a `while read` loop would silently stop after its first task.
             notify(options, f"note: {ident} consumed all of standard input; if it needs none: </dev/null")
         if submission.outputs:
-            suggest(options, f"to download its files when it finishes: raftctl result {ident} --into DIR")
+            notify(options, f"to download its files when it finishes: {prog()} result {ident} --into DIR")
     elif submission.array is not None:
         await submit_and_wait(options, client, submission, follow=True, cancel=True, printer=printer)
     else:

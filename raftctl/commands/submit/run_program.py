@@ -10,6 +10,7 @@ import typer
 
 from raftctl import views
 from raftctl.base.durations import format_duration
+from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes, task_group
@@ -57,7 +58,7 @@ class AttachedProgram:
             await downloader.finish()
             if status and submission.outputs:
                 task_id = self._finished_task.task_id
-                output.suggest(self._options, f"to retry it: raftctl retry {task_id}")
+                output.notify(self._options, f"to retry it: {prog()} retry {task_id}")
                 downloader.suggest_download(task_id)
         return status
 
@@ -158,10 +159,10 @@ class AttachedProgram:
     def _detach(self, task_id: str, signum: int) -> int:
         """Tell the user how to check on the program after raftctl exits, and return the exit status."""
         if signum == signal.SIGINT:
-            text = f"{task_id} may still be running; to check: raftctl task info {task_id}"
+            text = f"{task_id} may still be running; to check: {prog()} task info {task_id}"
         else:
-            text = f"{task_id} continues in the cluster; to see its output: raftctl logs -f {task_id}"
-        output.suggest(self._options, text)
+            text = f"{task_id} continues in the cluster; to see its output: {prog()} logs -f {task_id}"
+        output.notify(self._options, text)
         return 128 + signum
 
 

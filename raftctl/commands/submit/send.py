@@ -5,6 +5,7 @@ import asyncio
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
@@ -95,7 +96,7 @@ def _reject_schedules(*submissions: Submission) -> None:
     if any(submission.cron for submission in submissions):
         raise UsageError(
             "cannot wait for a --cron schedule, which never finishes",
-            "raftctl run -d --cron '30 2 * * *' PROGRAM; with submit, omit --wait and --follow",
+            f"{prog()} run -d --cron '30 2 * * *' PROGRAM; with submit, omit --wait and --follow",
         )
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import pluralize
 from raftctl.cli import output
@@ -19,7 +20,7 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     """Cancel the caller's unfinished tasks and jobs, or everyone's with `all_owners`."""
     caller = await client.whoami()
     if all_owners and caller.role != "operator":
-        raise Refused(f"--all-owners requires the operator role, not {caller.role}", "raftctl cancel all")
+        raise Refused(f"--all-owners requires the operator role, not {caller.role}", f"{prog()} cancel all")
     owner = "" if all_owners else caller.owner
     sort_keys = {
         job.job_id: (job.running > 0, -job.first_task_id)
@@ -39,7 +40,7 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     else:
         output.notify(options, "nothing to cancel" + (f" for owner {owner}" if owner else ""))
     if schedules := [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=owner)]:
-        output.suggest(options, f"note: to cancel schedules too: raftctl cancel {' '.join(schedules)}")
+        output.notify(options, f"note: to cancel schedules too: {prog()} cancel {' '.join(schedules)}")
 
 
 def show_cancelled(options: GlobalOptions, replies: Sequence[Affected]) -> None:
@@ -106,8 +107,8 @@ def show_requeued(options: GlobalOptions, replies: Sequence[Requeued]) -> None:
             f"note: {pluralize(count, 'dependent')} not requeued, because of another dependency or owner",
         )
     if count := sum(reply.paused_count for reply in replies):
-        output.suggest(
-            options, f"note: {pluralize(count, 'task')} paused; to continue: raftctl resume {' '.join(ids)}"
+        output.notify(
+            options, f"note: {pluralize(count, 'task')} paused; to continue: {prog()} resume {' '.join(ids)}"
         )
     if errors := [reply.error for reply in replies if reply.error is not None]:
         for error in errors[1:]:

@@ -8,6 +8,7 @@ import typer
 
 from raftctl import views
 from raftctl.base.durations import parse_duration_ms
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import ALL, LAST, is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
@@ -160,7 +161,7 @@ async def result(
         reject_schedule(task)
         if not task.state.terminal and not into:
             raise CliError(
-                f"{task.task_id} has no result yet: it is {task.state}", f"raftctl wait {task.task_id}"
+                f"{task.task_id} has no result yet: it is {task.state}", f"{prog()} wait {task.task_id}"
             )
     try:
         if into:
@@ -246,9 +247,9 @@ async def purge(
       raftctl task purge --older-than 1h --state succeeded
     """
     if bool(ids) == (older_than is not None):
-        raise UsageError("specify either ids or --older-than", "raftctl task purge --older-than 1h")
+        raise UsageError("specify either ids or --older-than", f"{prog()} task purge --older-than 1h")
     if ids and state:
-        hint = "select the ids with: raftctl task list ID --state STATE -q"
+        hint = f"select the ids with: {prog()} task list ID --state STATE -q"
         raise UsageError("--state requires --older-than and cannot be used with ids", hint)
     states = _parse_states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
@@ -284,7 +285,7 @@ async def logs(
       raftctl logs j3 --failed --tail 10
     """
     if failed and (follow or attempt):
-        raise UsageError("--failed cannot be used with --follow or --attempt", "raftctl logs last --failed")
+        raise UsageError("--failed cannot be used with --follow or --attempt", f"{prog()} logs last --failed")
     async with stop_when_stdout_closes():
         targets = await resolve_ids(client, ids or [LAST], runs=True)
         targets = await resolve_last_runs(client, targets)
@@ -323,7 +324,7 @@ async def stack(options: GlobalOptions, client: AsyncClient, ids: OptionalIds = 
             item = "" if task.array_index is None else f", index {task.array_index} of {job}"
             sections.append(f"{task.task_id} ({task.name or task.kind}{item})\n{stacks[task.task_id]}")
     if not stacks:
-        raise CliError("no running call has a Python stack to show", "raftctl task list")
+        raise CliError("no running call has a Python stack to show", f"{prog()} task list")
     output.emit(options, stacks, list(stacks), lambda: "\n".join(sections).rstrip())
 
 
@@ -344,7 +345,7 @@ async def cancel(
     """
     is_all = ids == [ALL]
     if mine + all_owners + bool(ids and not (is_all and all_owners)) != 1:
-        raise UsageError("specify exactly one of ID, --mine and --all-owners", "raftctl cancel last")
+        raise UsageError("specify exactly one of ID, --mine and --all-owners", f"{prog()} cancel last")
     if mine or all_owners or is_all:
         await cancel_all(options, client, all_owners=all_owners)
     else:

@@ -11,6 +11,7 @@ from itertools import groupby
 from pathlib import Path
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions
@@ -43,7 +44,7 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
         TaskFailed: a task did not succeed. The other results are printed first.
     """
     if (file := options.output_file) is not None and len(tasks) > 1:
-        hint = f"raftctl result {tasks[0].task_id} -o {shlex.quote(str(file))}"
+        hint = f"{prog()} result {tasks[0].task_id} -o {shlex.quote(str(file))}"
         raise UsageError(f"-o {file} requires a single task, got {len(tasks)}", hint)
     # For a single failed task, let `client.result` raise with the failure reason.
     readable = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
@@ -83,8 +84,8 @@ async def save_image(
         reasons = ", ".join(f"{count} {state}" for state, count in counts.items())
         message = f"{file} was not written: missing {counts.total()} of {total} tiles ({reasons})"
         if failed := next((task for task in missing if task.state.terminal), None):
-            raise TaskFailed(message, f"raftctl retry {failed.job_id or failed.task_id}")
-        hint = f"raftctl wait {missing[0].job_id or missing[0].task_id}" if missing else "render it again"
+            raise TaskFailed(message, f"{prog()} retry {failed.job_id or failed.task_id}")
+        hint = f"{prog()} wait {missing[0].job_id or missing[0].task_id}" if missing else "render it again"
         raise CliError(message, hint)
     frame = image.assemble([tile async for _, tile in read_each(tasks, partial(image.fetch_tile, client))])
     image.write_image(frame, file)
@@ -148,11 +149,11 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
             task.task_id for task in tasks if task.state in (TaskState.FAILED, TaskState.CANCELLED)
         ]:
             message += f"; {format_subject(failed)} failed or been cancelled"
-        hint = f"raftctl wait {unfinished[0].job_id or unfinished[0].task_id}, then repeat this command"
+        hint = f"{prog()} wait {unfinished[0].job_id or unfinished[0].task_id}, then repeat this command"
         raise CliError(f"output files are missing: {message}", hint)
     _raise_if_failed(tasks, "no output files, because only successful tasks return files")
 
 
 def _raise_if_failed(tasks: Sequence[Task], problem: str) -> None:
     if failed := [task.task_id for task in tasks if task.state is not TaskState.SUCCEEDED]:
-        raise TaskFailed(f"{format_subject(failed)} {problem}", f"raftctl task info {failed[0]}")
+        raise TaskFailed(f"{format_subject(failed)} {problem}", f"{prog()} task info {failed[0]}")

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import MAX_CONCURRENT_READS, AsyncClient
@@ -28,7 +29,7 @@ async def read_tasks(client: AsyncClient, task_ids: Sequence[str], *, stale: boo
 def raise_if_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> None:
     """Raise TaskNotFound if `read_tasks` skipped any ids. Call this after printing the other tasks."""
     if message := describe_missing(task_ids, tasks):
-        raise TaskNotFound(message, "raftctl settings")
+        raise TaskNotFound(message, f"{prog()} settings")
 
 
 def describe_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> str:

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
@@ -56,7 +57,7 @@ class Downloader:
             per_task_dir = shlex.quote(os.path.join(self._into, "{}"))
             raise CliError(
                 f"{writer} and {task.task_id} both returned {sanitize(name)}",
-                f"raftctl result {task.job_id or f'{writer},{task.task_id}'} --into {per_task_dir}",
+                f"{prog()} result {task.job_id or f'{writer},{task.task_id}'} --into {per_task_dir}",
             )
 
     def validate(self, task: Task) -> None:
@@ -90,7 +91,7 @@ class Downloader:
         try:
             await self.save(task)
         except asyncio.CancelledError:
-            output.suggest(self._options, f"not all files were written; to get them: {hint}")
+            output.notify(self._options, f"not all files were written; to get them: {hint}")
             raise
         except OSError as error:
             self._failures.append(CliError(format_os_error(error), hint))
@@ -102,13 +103,13 @@ class Downloader:
             output.notify(self._options, f"note: {self._failures[0].message}; the other tasks continue")
 
     def _format_command(self, ident: str) -> str:
-        return f"raftctl result {ident} --into {shlex.quote(os.path.join(self._into, ''))}"
+        return f"{prog()} result {ident} --into {shlex.quote(os.path.join(self._into, ''))}"
 
     def suggest_download(self, ident: str) -> None:
         """Explain how to get a task's or job's files after a retry, which runs in the background."""
         if self._into:
-            hint = f"raftctl wait {ident} && {self._format_command(ident)}"
-            output.suggest(self._options, f"to download the files after a retry: {hint}")
+            hint = f"{prog()} wait {ident} && {self._format_command(ident)}"
+            output.notify(self._options, f"to download the files after a retry: {hint}")
 
     async def sync(self) -> None:
         """Make all downloaded files durable. Raises CliError if that fails."""
@@ -119,7 +120,7 @@ class Downloader:
         except OSError as error:
             raise CliError(
                 f"the downloaded files may be incomplete: cannot sync {format_os_error(error)}",
-                "check the disk, then download them again: raftctl result ID --into DIR",
+                f"check the disk, then download them again: {prog()} result ID --into DIR",
             ) from error
 
     async def finish(self) -> None:

@@ -6,11 +6,13 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import aclosing, asynccontextmanager, closing
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
+from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import notify, suggest
+from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
@@ -52,7 +54,9 @@ class Printer:
 
     async def write(self, chunk: LogChunk) -> None:
         """Print a chunk and wait until it is written."""
-        await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, self._write, chunk)
+        await asyncio.get_running_loop().run_in_executor(
+            OUTPUT_THREAD, copy_context().run, self._write, chunk
+        )
 
     def _write(self, chunk: LogChunk) -> None:
         unseen = chunk if self.transcript is None else self.transcript.feed(chunk)
@@ -202,13 +206,15 @@ async def follow_task(
         previous = watch.attempt(last_printed)
         input_unreadable = previous is not None and previous.input_unreadable
         if input_unreadable and not reported_unreadable:
-            suggest(options, f"{task.task_id} is waiting for an unreadable input; try: raftctl doctor")
+            notify(options, f"{task.task_id} is waiting for an unreadable input; try: {prog()} doctor")
         reported_unreadable = input_unreadable
         if notice := _describe_rerun(previous, attempt):
             notify(options, f"{task.task_id}: {notice}")
         if transcript is not None:
             # The output thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
-            await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, transcript.begin_attempt)
+            await asyncio.get_running_loop().run_in_executor(
+                OUTPUT_THREAD, copy_context().run, transcript.begin_attempt
+            )
         last_printed = attempt.number
         try:
             printing = _print_attempt(options, client, watch, last_printed, tail, Printer(transcript))

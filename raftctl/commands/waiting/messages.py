@@ -6,7 +6,7 @@ from contextlib import suppress
 from itertools import islice
 
 from raftctl import views
-from raftctl.base.hints import qualify
+from raftctl.base.hints import prog, with_target_note
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
 from raftctl.cli import output
@@ -36,7 +36,7 @@ def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
 
     The message includes the task or job id, so that the user waits for it instead of resubmitting.
     """
-    hint = f"raftctl wait {ident}"
+    hint = f"{prog()} wait {ident}"
     prefix = f"{ident} was submitted, but waiting for it failed"
     if not isinstance(error, RaftdError):
         return CliError(f"{prefix}: {format_os_error(error)}", hint)
@@ -53,7 +53,7 @@ def timeout_error(
         follow: whether the command was streaming output.
     """
     subject = f"{ident} and {other_count} more are" if other_count else f"{ident} is"
-    hint = f"raftctl logs -f {ident}" if follow else f"raftctl wait {ident}"
+    hint = f"{prog()} logs -f {ident}" if follow else f"{prog()} wait {ident}"
     return WaitTimedOut(f"timed out after {timeout_s:g} s; {subject} still in the cluster", hint)
 
 
@@ -63,14 +63,14 @@ def report_detached(options: GlobalOptions, ids: Sequence[str]) -> None:
         return
     preview = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
     verb = "continues" if len(ids) == 1 else "continue"
-    output.suggest(options, f"{preview} {verb} in the cluster; to cancel: raftctl cancel {preview}")
+    output.notify(options, f"{preview} {verb} in the cluster; to cancel: {prog()} cancel {preview}")
 
 
 def warn_accepted(accepted: Iterable[Accepted]) -> None:
     """Print the cluster's submission warnings. They concern lost results, so ``-q`` does not suppress them."""
     for reply in accepted:
         if reply.note:
-            output.print_error(qualify(f"warning: {reply.note}"))
+            output.print_error(f"warning: {with_target_note(reply.note)}")
 
 
 def warn_evicted(job: Job) -> None:
@@ -150,9 +150,9 @@ async def report_pending(
 ) -> None:
     """Explain why a task is pending, e.g. ``no node can run t3 now (label gpu=yes is missing), so it waits``."""
     task_id = report.task.task_id
-    hint = f"raftctl task explain {task_id}"
+    hint = f"{prog()} task explain {task_id}"
     if report.needs_repair or not report.nodes or any(row.fits for row in report.nodes):
-        output.suggest(options, f"{prefix}{views.tasks.format_summary(report)}; for details: {hint}")
+        output.notify(options, f"{prefix}{views.tasks.format_summary(report)}; for details: {hint}")
         return
     nodes: list[NodeRow] = []
     with suppress(RaftdError, TimeoutError):  # node details are optional
@@ -163,6 +163,6 @@ async def report_pending(
         reason for reason in report.nodes[0].reasons if all(reason in row.reasons for row in report.nodes)
     ]
     reason = f" ({sanitize(too_large or ', '.join(common))})" if too_large or common else ""
-    output.suggest(options, f"{prefix}no node can run {task_id} now{reason}; for details: {hint}")
+    output.notify(options, f"{prefix}no node can run {task_id} now{reason}; for details: {hint}")
     if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
         output.notify(options, f"note: {_SPLIT_HINT}")

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import pluralize
 from raftctl.cli import output
@@ -64,7 +65,7 @@ async def _watch_for_pause(
         await asyncio.sleep(delay_s := min(2 * delay_s, MAX_POLL_INTERVAL_S))
         with suppress(RaftdError):  # the main wait handles the same error
             if ident := await _find_paused(client, [item for item in ids if item not in finished]):
-                output.suggest(options, f"note: {ident} is paused; to continue: raftctl resume {ident}")
+                output.notify(options, f"note: {ident} is paused; to continue: {prog()} resume {ident}")
                 return
 
 

@@ -14,6 +14,7 @@ from itertools import chain
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.cli import output
@@ -166,7 +167,7 @@ async def print_outputs(
             await print_task(options, task, last_lines(chunks, tail), error, stdout)
         if omitted := reasons.total() - len(reasons):
             text = f"{pluralize(omitted, 'more task')} finished the same way without running"
-            output.suggest(options, f"{text}; to see all: raftctl task list --job {ident}")
+            output.notify(options, f"{text}; to see all: {prog()} task list --job {ident}")
     if is_empty and failed_only:
         output.notify(options, "no failed tasks")
 

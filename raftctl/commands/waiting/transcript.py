@@ -20,6 +20,7 @@ from typing import IO
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.cli.input_files import MIN_FREE_BYTES
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.errors import CliError
@@ -192,7 +193,7 @@ class Transcript:
             with suppress(OSError):
                 os.link(self._spool.name, saved_path := f"{self._spool.name}.stdout")
                 message += f"; the full output is in {saved_path}"
-        raise OutputMismatch(message, f"raftctl logs {self._task_id}, which prints up to 1 MiB")
+        raise OutputMismatch(message, f"{prog()} logs {self._task_id}, which prints up to 1 MiB")
 
     def close(self) -> None:
         """Delete the spool file."""

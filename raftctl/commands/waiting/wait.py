@@ -8,6 +8,7 @@ from functools import partial
 import typer
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
@@ -68,7 +69,7 @@ async def _suggest_download(options: GlobalOptions, client: AsyncClient, items: 
         if [task async for task in tasks if task.output_files]:
             ids.append(job.job_id)
     if ids:
-        output.suggest(options, f"to download the output files: raftctl result {' '.join(ids)} --into DIR")
+        output.notify(options, f"to download the output files: {prog()} result {' '.join(ids)} --into DIR")
 
 
 async def _warn_older_failure(
@@ -230,8 +231,8 @@ async def _summarize(
         notify(options, f"cannot read the failure reasons: {error.message}")
     if job.failed:
         failed = [task for failure in failures for task in failure.tasks]
-        output.suggest(
-            options, f"to retry the failures: raftctl retry {job.job_id}{suggest_mem_flag(failed)}"
+        output.notify(
+            options, f"to retry the failures: {prog()} retry {job.job_id}{suggest_mem_flag(failed)}"
         )
 
 
@@ -243,8 +244,8 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
         report_detached(options, ids)
         raise
     for reply in replies:
-        hint = f"to retry them: raftctl retry {reply.id}"
-        output.suggest(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {hint}")
+        hint = f"to retry them: {prog()} retry {reply.id}"
+        output.notify(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {hint}")
 
 
 async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
@@ -283,7 +284,7 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequ
         exit_if_failed(finished)
         jobs = " ".join(incomplete)
         raise TaskNotFound(
-            f"the task list of {jobs} is incomplete", f"for counts only: raftctl job wait {jobs}"
+            f"the task list of {jobs} is incomplete", f"for counts only: {prog()} job wait {jobs}"
         )
 
 

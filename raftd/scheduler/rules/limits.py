@@ -204,7 +204,7 @@ def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
         return Rejection(
             "invalid_request",
             f"the map has {array.size} tasks, but only {settings.tasks_kept} results are kept (tasks_kept)",
-            "batch the calls: RaftExecutor(name=...).map(..., chunksize=N)",
+            "batch the calls with a larger chunksize",
         )
     if array.size > settings.max_queue:
         return Rejection(

@@ -22,7 +22,7 @@ def test_error_uses_the_spelling_of_its_caller(
     shell: Shell, cluster: ThreadedCluster, fields: dict[str, Any], args: str, parameter: str, option: str
 ) -> None:
     with Client(cluster.endpoints) as client:
-        client.submit(Submission("noop", limits={"db": 2}, delay="1h"))
+        client.submit(Submission("noop", limits={"db": 2}, delay=3600))
         with pytest.raises(RaftdError) as raised:
             client.submit(Submission("noop", **fields))
     assert parameter in str(raised.value)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import itertools
+import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -23,6 +25,30 @@ BUILT = {
 }
 """Modules that interpolate the command name at run time."""
 
+COMMAND_START = r"(?<![\w./-])raftctl (?=\S)"
+ARGUMENT = r"""\s*((?:'[^']*'|"[^"]*"|[^\s'"`])+)"""
+TERMINATORS = ",;:)."
+"""Trailing punctuation that terminates a command embedded in prose."""
+OPERATORS = frozenset({"|", "||", "&&", "&", ">", ">>", "<", "..."})
+
+
+def extract_commands(text: str) -> Iterator[list[str]]:
+    """Yield the arguments of each ``raftctl`` command in a message.
+
+    A command extends to the next terminator, backtick or shell operator.
+    """
+    pattern = re.compile(ARGUMENT)
+    for start in re.finditer(COMMAND_START, text):
+        argv: list[str] = []
+        position = start.end()
+        while (match := pattern.match(text, position)) is not None and match[1] not in OPERATORS:
+            position = match.end()
+            # In `--project .,` the dot is an argument.
+            argv.append(match[1].rstrip(TERMINATORS) or match[1][:-1])
+            if match[1][-1] in TERMINATORS:
+                break
+        yield shlex.split(" ".join(argv))
+
 
 def texts(node: ast.expr) -> list[str]:
     """Return an expression's possible values, substituting 1 for parts known only at runtime."""
@@ -36,7 +62,7 @@ def texts(node: ast.expr) -> list[str]:
         return texts(node.body) + texts(node.orelse)
     if isinstance(node, ast.Attribute) and node.attr == "__version__":
         return ["VERSION"]
-    return ["1"]
+    return ["raftctl" if ast.unparse(node) == "prog()" else "1"]
 
 
 def strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
@@ -61,13 +87,12 @@ def suggestions() -> Iterator[tuple[str, list[str]]]:
     for path in repository_files("raftctl/**/*.py", "raftd/**/*.py"):
         name = path.relative_to(ROOT).as_posix()
         if name.startswith("raftd/pb/") or name in (
-            "raftctl/cli/hint_target.py",
-            "raftctl/cli/hint_validation.py",
+            "raftctl/base/hints.py",
             "raftctl/cli/suggestions.py",
         ):
             continue
         for line, text in strings(ast.parse(path.read_text(encoding="utf-8"))):
-            for words in hint_validation.extract_commands(text):
+            for words in extract_commands(text):
                 is_built = words[0] == "1" and name in BUILT
                 if words[0] not in NOT_SUGGESTED and not is_built:
                     yield f"{name}:{line}", words
@@ -94,7 +119,7 @@ def test_every_command_in_a_message_is_valid() -> None:
 )
 def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | None) -> None:
     expected = commands or [["submit", "shell", "--", "sh", "-c", "a; b, c"], ["status"]]
-    assert list(hint_validation.extract_commands(text)) == (expected if commands is None else commands)
+    assert list(extract_commands(text)) == (expected if commands is None else commands)
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import strip_target
 
 CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 """Control sequences that move the cursor or set styles."""
@@ -49,7 +50,7 @@ class CommandProcess:
             stderr=err[1],
             env={**os.environ, "NO_COLOR": "1", "TERM": "xterm"},
         )
-        self._hint_prefix = f"raftctl --address {addresses} "  # the ports vary; see test_hints.py
+        self._addresses = addresses
         self.out: list[str] = []
         self.err: list[str] = []
         self._unread: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -66,7 +67,7 @@ class CommandProcess:
         # Reading from a pseudo-terminal raises once the program has exited.
         with open(descriptor) as stream, suppress(OSError):
             for line in islice(stream, limit):
-                lines.append(CONTROL.sub("", line).replace(self._hint_prefix, "raftctl "))
+                lines.append(strip_target(CONTROL.sub("", line), self._addresses))
                 if lines is self.out:
                     self._unread.put(lines[-1])
 

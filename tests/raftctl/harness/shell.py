@@ -32,6 +32,12 @@ class CommandResult:
         return json.loads(self.out)
 
 
+def strip_target(text: str, addresses: str) -> str:
+    """Remove the harness's ``--address`` from hints, because the ports vary. test_hints.py covers the flags."""
+    prefix = f"raftctl --address {addresses} "
+    return text.replace(f" (for this cluster, use: {prefix}...)", "").replace(prefix, "raftctl ")
+
+
 class Shell:
     """Runs commands with the cluster's ``--address`` option prepended."""
 
@@ -44,8 +50,7 @@ class Shell:
         addresses = ",".join(node.address for node in self._cluster.nodes.values() if not node.is_worker)
         code = run(["--address", addresses, *args])
         captured = self._capture.readouterr()
-        # Hints repeat the flag that this shell added. test_hints.py covers that.
-        out, err = (text.replace(f"raftctl --address {addresses} ", "raftctl ") for text in captured)
+        out, err = (strip_target(text, addresses) for text in captured)
         return CommandResult(code, out, err)
 
 
