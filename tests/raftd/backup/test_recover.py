@@ -78,6 +78,11 @@ def test_a_normal_start_is_enough_if_a_majority_is_intact(cluster: KilledCluster
     assert cluster.recover(1, 3).unusable.keys() == {"n1"}
 
 
+def test_copies_of_stopped_members_need_recovery(cluster: KilledCluster) -> None:
+    copies = [cluster.move(number) for number in (1, 2, 3)]
+    assert recover(copies, None).unusable.keys() == {"n1", "n2", "n3"}
+
+
 def test_force_overrules_an_intact_majority(cluster: KilledCluster) -> None:
     with pytest.raises(StorageError) as refused:
         recover(cluster.stores, None)
