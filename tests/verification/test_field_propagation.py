@@ -89,8 +89,8 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     Job: {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "changed_index owner paused forgotten": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "min_queue_deadline_ms uncreated returned size_bytes": STORAGE_STEPS,
+        "changed_index owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
+        "min_queue_deadline_ms forgotten uncreated returned size_bytes": STORAGE_STEPS,
         "uncreated_cancelled retried priority": STORAGE_STEPS,
     },
     model.LargeArray: {
@@ -305,6 +305,8 @@ def state_with(record: Any) -> State:
             state.put_blob(record)
         case model.BlobName():
             state.put_blob_name(record)
+        case model.PendingRetry():
+            state.retries[record.request_id] = record
         case model.LargeArray():
             state.put_job(replace(JOB, id=record.job_id))
             state.add_large_array(record)
@@ -445,6 +447,7 @@ PLAIN: dict[type, Any] = {
     model.BlobName: model.BlobName("scene", "cd" * 32),
     model.LargeArray: model.LargeArray(1, "r", TASK.spec, model.ArraySpec(0, 9), (), 0),
     model.Invitation: model.Invitation("anna", "operator", b"digest"),
+    model.PendingRetry: model.PendingRetry("r", None, "anna", 0, (1,)),
     model.Keys: model.Keys(),
     members.MemberRecord: members.MemberRecord("n1", 1, "a:1", members.Standing.VOTER),
     members.Genesis: GENESIS,

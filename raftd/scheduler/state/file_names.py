@@ -21,10 +21,7 @@ MAP_INPUT = "blob:map-"
 """Input file prefix for the tasks of a named SDK ``map``."""
 
 SURROUNDINGS = "blob:surroundings"
-"""The encrypted blob that holds the submitter's runtime environment (``raftd.tasks.surroundings``).
-
-It lives as long as the task record, so that a failed task can be retried in the same environment.
-"""
+"""The encrypted blob that holds the submitter's runtime environment (``raftd.tasks.surroundings``)."""
 
 SURROUNDINGS_VARIABLE = "RAFTD_SURROUNDINGS"
 """Holds the key that decrypts ``SURROUNDINGS``, followed by ``:POSITION`` if several tasks share the blob."""

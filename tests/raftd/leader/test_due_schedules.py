@@ -102,10 +102,6 @@ def test_a_schedule_does_not_start_or_expire_and_its_run_is_a_copy_with_the_date
     assert queries.build_assignment(world.task(2)).env == {"RAFTD_SCHEDULED_AT": "2027-01-04T12:30:00Z"}
 
 
-def test_an_array_cannot_reuse_a_schedule() -> None:
-    world = CronWorld(new_schedule("* * * * *"))
-
-
 def test_a_paused_schedule_skips_its_times() -> None:
     world = CronWorld(new_schedule("* * * * *"))
     world.do(SetPaused(True, 1))

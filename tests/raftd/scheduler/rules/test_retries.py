@@ -168,7 +168,7 @@ def test_requeued_tasks_follow_their_jobs_priority_pause_and_limit(any_size: Pip
     any_size.fail(1, 2)
     any_size.apply(SetPriority(priority=7, job_id=1), SetPaused(True, job_id=1))
     assert any_size.retry_job(1).paused_count == 2
-    assert not any_size.queue()
+    assert not any_size.plan()
     any_size.do(SetPaused(False, job_id=1))
     any_size.place()
     assert list(any_size.executing().values()) == [1]
