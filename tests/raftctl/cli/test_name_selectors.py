@@ -80,6 +80,15 @@ async def test_cancel_sends_dependents_first_and_running_work_last(cluster: Thre
     assert cluster.rpc_count("ResolveName") == 1
 
 
+@pytest.mark.parametrize(("options", "older"), [("", "t1"), ("--array 1-2", "j1")])
+def test_retry_makes_an_older_submission_unfinished_again(shell: Shell, options: str, older: str) -> None:
+    submit(shell, options, "")
+    shell("cancel", "x")
+    shell("retry", older)
+    assert shell("wait", "x").code == ExitCode.REJECTED
+    assert shell("cancel", "x", "-q").out.split() == [older]
+
+
 def test_schedule_and_its_run_count_as_one(shell: Shell) -> None:
     submit(shell, "--cron @yearly")
     shell("retry", "x")
