@@ -55,6 +55,7 @@ def test_cluster_that_was_moved_to_another_disk_can_be_recovered(
     shutil.copytree(data.rename(data.with_name("original")), data)
     assert "raftctl cluster recover test --into FILE" in original.run("cluster", "start", code=4).stderr
     original.run("cluster", "recover", "test", "--into", backup)
+    original.run("cluster", "down")
     restored = cluster(1, "--from", backup)
     assert [task["state"] for task in restored.tasks()] == ["succeeded"]
 
