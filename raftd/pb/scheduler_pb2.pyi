@@ -242,7 +242,6 @@ class Array(_message.Message):
     FURTHER_INDEXES_FIELD_NUMBER: _builtins.int
     MAX_RUNNING_FIELD_NUMBER: _builtins.int
     PARAMETERS_FIELD_NUMBER: _builtins.int
-    PARTIAL_FIELD_NUMBER: _builtins.int
     first_index: _builtins.int
     last_index: _builtins.int
     """inclusive"""
@@ -250,8 +249,6 @@ class Array(_message.Message):
     """cancel the rest of the job after this many failed tasks; 0 = no limit"""
     max_running: _builtins.int
     """maximum number of concurrently running tasks; 0 = no limit"""
-    partial: _builtins.bool
-    """the indexes select a subset of the combinations"""
     @_builtins.property
     def further_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """in ascending order, greater than last_index"""
@@ -269,11 +266,10 @@ class Array(_message.Message):
         further_indexes: _abc.Iterable[_builtins.int] | None = ...,
         max_running: _builtins.int = ...,
         parameters: _abc.Iterable[Global___Parameter] | None = ...,
-        partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_index", b"first_index", "further_indexes", b"further_indexes", "last_index", b"last_index", "max_failures", b"max_failures", "max_running", b"max_running", "parameters", b"parameters", "partial", b"partial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_index", b"first_index", "further_indexes", b"further_indexes", "last_index", b"last_index", "max_failures", b"max_failures", "max_running", b"max_running", "parameters", b"parameters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

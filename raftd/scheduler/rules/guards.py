@@ -120,8 +120,7 @@ def _guard_parameters(array: ArraySpec) -> Rejection | None:
         )
     count = array.combination_count
     is_complete = (array.first_index, array.size) == (0, count)
-    in_range = array.index_at(array.size - 1) < count if array.partial else is_complete
-    if len(set(array.names)) < len(array.parameters) or not in_range:
+    if len(set(array.names)) < len(array.parameters) or not is_complete:
         return Rejection(
             "invalid_request",
             f"the job array has {array.size} indexes for {count} combinations, or a duplicate name",

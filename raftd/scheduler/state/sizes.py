@@ -107,9 +107,7 @@ def values_bytes(array: ArraySpec, count: int) -> int:
     total_bytes = 0
     for parameter in array.parameters:
         sizes = list(map(len, map(str.encode, parameter.values)))
-        max_bytes = max(sizes) * count
-        if not array.partial:
-            max_bytes = min(max_bytes, sum(sizes) * array.size // len(sizes))
+        max_bytes = min(max(sizes) * count, sum(sizes) * array.size // len(sizes))
         total_bytes += max_bytes + count * encoded_bytes(Value(parameter.name, ""))
     return total_bytes
 

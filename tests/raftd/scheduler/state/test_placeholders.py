@@ -117,23 +117,22 @@ def test_a_program_is_shown_without_its_kind() -> None:
     assert task_title(world.task(1)) == "convert a.png"
 
 
-def test_zipped_values_are_rows_and_a_part_of_an_array_keeps_them() -> None:
+def test_zipped_values_are_rows() -> None:
     array = ArraySpec.each({"a": list("12"), "k": list("xy"), "b": list("34")}, zipped=("a", "b"))
     spec = TaskSpec("noop", ("{a}{b}{k}",))
-    whole, part = world_with_array(array, spec), world_with_array(array.only([1, 2]), spec)
+    whole = world_with_array(array, spec)
     assert [task_args(whole.task(number)) for number in (1, 2, 3, 4)] == [
         ("13x",),
         ("13y",),
         ("24x",),
         ("24y",),
     ]
-    assert [task_args(part.task(number)) for number in (1, 2)] == [("13y",), ("24x",)]
     with pytest.raises(ValueError, match="same number"):
         ArraySpec.each({"a": list("12"), "b": list("3")}, zipped=("a", "b"))
     first, second, third = array.parameters
     for wrong in (
-        array.only([4]),
+        replace(array, last_index=4),
         replace(array, parameters=(second, first, third)),
-        replace(array.only([0]), parameters=(first, replace(second, values=()), third)),
+        replace(array, parameters=(first, replace(second, values=()), third)),
     ):
         assert whole.expect_rejection(submission("wrong", spec, wrong)) == "invalid_request"
