@@ -27,7 +27,7 @@ from raftctl.client.calls import requests
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
-from raftctl.client.calls.requests import MAX_BATCH_SIZE, new_request_id, set_request_age
+from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.connection import Connection
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, ClusterView, view_cluster
@@ -36,6 +36,7 @@ from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.pagination import paginate
 from raftctl.client.reads.task_output import join_stdout, read_output
 from raftctl.client.reads.watch import Watcher, WatchFilter, wait_timeout
+from raftctl.client.requeue import requeue
 from raftctl.client.routing.channels import UnaryRpc
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
@@ -240,19 +241,7 @@ class AsyncClient(Caller, FileTransfers):
 
     async def _retry(self, request_ids: Mapping[str, str], mem: str) -> list[m.Requeued]:
         """Retry the tasks and jobs that are the keys of `request_ids`, and point ``last`` at the requeued work."""
-
-        def set_ages(request: pb.RetryRequest) -> None:
-            for item in request.items:
-                set_request_age(item)
-
-        items = [wire.encode_retry(ident, request_id, mem) for ident, request_id in request_ids.items()]
-        messages: list[pb.RetryReply] = []
-        for start in range(0, len(items), MAX_BATCH_SIZE):
-            request = pb.RetryRequest(items=items[start : start + MAX_BATCH_SIZE])
-            messages += (
-                await self._sender.call(lambda s: s.scheduler.Retry, request, before_send=set_ages)
-            ).replies
-        replies = [wire.decode_requeued(*pair) for pair in zip(request_ids, messages, strict=True)]
+        replies = await requeue(self._sender, request_ids, mem)
         if ids := dict.fromkeys(ident for reply in replies for ident in reply.ids):
             first, *others = ids
             find = partial(self.tasks, newest_first=True, limit=1, missing_ok=True)

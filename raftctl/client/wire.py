@@ -14,11 +14,10 @@ from msgspec.structs import fields, replace
 
 from raftctl.base.arguments import coerce_argument, to_ms
 from raftctl.base.hints import prog
-from raftctl.base.identifiers import MAX_RANGE, is_job, is_selector
-from raftctl.base.text import pluralize
+from raftctl.base.identifiers import MAX_RANGE, is_selector
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.errors import EVICTED, InvalidRequest, RaftdError, Refused, Rejected, from_node
+from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_node
 from raftctl.client.placeholders import fill, reject_path_traversal, validate_separators, validate_templates
 from raftd.base import cron
 from raftd.pb import admin_pb2
@@ -57,7 +56,6 @@ _ARRAY = ProtoMapper(m.ArrayRange, pb.Array)
 _GRAPH = ProtoMapper(m.Graph, pb.Graph, only_message=["request_age_ms"])
 _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"])
 _AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["refusal"])
-_REQUEUED = ProtoMapper(m.Requeued, pb.RetryResult, only_record=["id", "error"], only_message=["skip_error"])
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
 _STATUS = ProtoMapper(m.Status, pb.StatusResponse)
 WATCH_BATCH = ProtoMapper(m.WatchBatch, pb.WatchResponse, only_record=["interruption"])
@@ -259,34 +257,6 @@ def decode_affected(reply: pb.Affected) -> m.Affected:
     """Decode the effect of a request such as `Cancel` on one task or job."""
     error = decode_refusal(reply.refusal) if reply.HasField("refusal") else None
     return _AFFECTED.from_message(reply, error=error)
-
-
-def encode_retry(ident: str, request_id: str, mem: str) -> pb.RetryItem:
-    """Encode the retry of a task or job."""
-    item = pb.RetryItem(job_id=ident) if is_job(ident) else pb.RetryItem(task_id=ident)
-    item.request_id, item.memory_mib = request_id, new_needs(mem, 0, {}).memory_mib
-    return item
-
-
-def decode_requeued(ident: str, reply: pb.RetryReply) -> m.Requeued:
-    """Decode the result of retrying a task or job."""
-    error = (
-        decode_refusal(reply.refusal)
-        if reply.HasField("refusal")
-        else _incomplete_retry_error(ident, reply.result)
-    )
-    return _REQUEUED.from_message(reply.result, id=ident, error=error)
-
-
-def _incomplete_retry_error(ident: str, result: pb.RetryResult) -> Rejected | None:
-    problems, hint = [], "resubmit the missing tasks"
-    if result.evicted_count:
-        problems.append(f"{pluralize(result.evicted_count, 'task')} {EVICTED}")
-    if result.skipped_count:
-        cause = decode_refusal(result.skip_error)
-        problems.append(f"{pluralize(result.skipped_count, 'task')} skipped ({cause.message})")
-        hint = cause.hint or hint
-    return Rejected(f"the retry of {ident} is incomplete: {'; '.join(problems)}", hint) if problems else None
 
 
 def decode_purged(message: pb.PurgeResponse) -> m.Purged:

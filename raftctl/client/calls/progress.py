@@ -80,7 +80,7 @@ class TaskProgress:
         """Update the counts. `finished` includes failed and cancelled tasks."""
         now_s = self._now_s()
         self._paused = paused
-        if self._baseline is None or paused:  # exclude pauses from the rate
+        if self._baseline is None or paused or finished < self._finished:  # a pause or retry resets the rate
             self._baseline = now_s, finished
         if finished != self._finished:
             self._last_finish_s = now_s

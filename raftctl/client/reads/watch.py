@@ -161,6 +161,11 @@ class Watcher:
                 if on_ended is not None:
                     on_ended(task)
 
+        def observe_updates() -> None:
+            for task in updates:
+                observe(task)
+            updates.clear()
+
         async def read() -> int:
             nonlocal job_finished
             tasks, index = await read_tasks(sorted(unfinished_ids))
@@ -174,13 +179,16 @@ class Watcher:
             async for batch in batches:
                 if batch.interruption is not None and on_interruption is not None:
                     on_interruption(batch.interruption)
-                for change in batch.changes:
-                    if change.task is not None:
-                        updates.append(change.task)
-                    job_finished = job_finished or (bool(job_id) and change.change == "job_finished")
-                for task in updates:
-                    observe(task)
-                updates.clear()
+                updates.extend(change.task for change in batch.changes if change.task is not None)
+                observe_updates()
+                if (
+                    job_id
+                    and unfinished_ids
+                    and any(change.change == "job_finished" for change in batch.changes)
+                ):
+                    # The remaining tasks either have no record, or were requeued after this event.
+                    await _retry_read(read)
+                    observe_updates()
                 if not unfinished_ids or job_finished:
                     break
         return finished

@@ -65,7 +65,7 @@ class Printer:
 
 
 class TaskWatch:
-    """A task's latest record, kept up to date by `watch_task`."""
+    """A task's latest record, kept up to date by `watch_task` until the task finishes."""
 
     def __init__(self, task: Task) -> None:
         self.task = task
@@ -73,6 +73,8 @@ class TaskWatch:
 
     def update(self, task: Task) -> None:
         """Replace the record and wake all waiters."""
+        if self.task.state.terminal:
+            return  # ignore a retry, so that all waiters see the same outcome
         self.task = task
         self._changed.set()
         self._changed = asyncio.Event()
@@ -128,7 +130,7 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
 
     async def receive() -> None:
         if watch.task.state.terminal:
-            return  # the record is final
+            return
         changes = client.watch(from_index=watch.task.changed_index + 1, task_id=task_id)
         async with aclosing(changes) as batches:
             async for batch in batches:

@@ -17,10 +17,11 @@ from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task, task_group
 from raftctl.cli.selectors import IdKind, resolve_ids, warn_ambiguous
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import TaskFailed
 from raftctl.client.models import Job, Submission, Task, TaskState
 from raftctl.client.reads import selectors
 from raftctl.commands.waiting.array_printer import ArrayPrinter
-from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing
+from raftctl.commands.waiting.bulk_read import describe_missing, format_subject, raise_if_missing
 from raftctl.commands.waiting.follow import follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import (
     post_submit_error,
@@ -209,6 +210,11 @@ async def _follow(
         printer.downloader.suggest_download(ident)
     printer.check_complete()
     if job.succeeded == job.total:
+        if unsuccessful:
+            raise TaskFailed(
+                f"the output is incomplete: {format_subject(unsuccessful)} been retried by another command",
+                f"raftctl result {ident}",
+            )
         raise_if_missing(task_ids, printed)
     elif describe_missing(task_ids, printed):  # the task failure determines the exit code
         warn_evicted(job)

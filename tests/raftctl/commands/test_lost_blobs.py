@@ -127,7 +127,7 @@ def test_lost_result_is_reported_until_purged(shell: Shell, cluster: ThreadedClu
     lose_blob(cluster)
     refused = shell("run", "-d", "--in", "t1:out", "true") if is_file else shell("result", "t1")
     assert "is lost" in refused.err
-    assert "raftctl blob put" in refused.err
+    assert "resubmit" in refused.err
     shell("task", "purge", "t1")
     shell("blob", "remove", DIGEST)
     assert shell("doctor").code == 0

@@ -110,7 +110,7 @@ def test_the_advice_after_too_much_memory_raises_the_limit(
     assert cluster.tasks["t1"].needs == pb.Needs(memory_mib=1024, limits={"db": 3})
     assert "and a unit" in shell("retry", "t1", "--mem", "8").err
     shell("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
-    assert "--replace" in shell("retry", "yearly", "--mem", "1G").err
+    assert "replace" in shell("retry", "yearly", "--mem", "1G").err
 
 
 def test_a_dropped_variable_for_gpus_gets_a_note(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

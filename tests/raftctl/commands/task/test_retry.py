@@ -67,7 +67,8 @@ def test_rejected_target_does_not_stop_the_others(shell: Shell, cluster: Threade
 
 
 def test_reports_blocked_and_paused_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.submit(count=2)
+    shell("submit", "noop")
+    shell("submit", "noop")
     shell("submit", "noop", "--after", "t1,t2")
     shell("submit", "noop", "--after", "t1")
     shell("pause", "t4")
