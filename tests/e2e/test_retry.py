@@ -4,6 +4,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from raftctl import Client
 from raftd.errors import ExitCode
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, ClusterFactory
@@ -33,6 +35,7 @@ def test_pipeline_retry_survives_a_killed_leader(cluster: ClusterFactory, tmp_pa
         assert [attempt["outcome"] for attempt in task["attempts"]].count("succeeded") == 1
 
 
+@pytest.mark.timeout(600)
 def test_interrupted_run_keeps_its_input_files(cluster: ClusterFactory, tmp_path: Path) -> None:
     single, go = cluster(1), tmp_path / "go"
     (single.home / "input").write_text("data")
@@ -54,11 +57,10 @@ def test_interrupted_run_keeps_its_input_files(cluster: ClusterFactory, tmp_path
         (single.home / "input").write_text("unused")
         single.run("run", "--in", "input", "true")
         unused = client.task("t4").files["input"]
-        single.run("settings", "blob_retention_ms=1000")
+        single.run("settings", "blob_retention_ms=60000")  # the minimum
         wait_until(
-            lambda: unused not in {stat.blob.digest for stat in client.blobs()}, 120, "blob collection"
+            lambda: unused not in {stat.blob.digest for stat in client.blobs()}, 300, "blob collection"
         )
-    single.run("settings", "blob_retention_ms=600000")
     go.touch()
     single.run("retry", "j1")
     single.run("wait", "j1")

@@ -29,7 +29,7 @@ from raftd.scheduler.state.replies import Affected, Named, Recorded, Rejection, 
 MAX_BLOB_BYTES = 1 << 50
 MAX_NAMES = 1_000_000
 
-LOST_BLOB_HINT = "rerun the task that produced it, or upload it again: raftctl blob put FILE"
+LOST_BLOB_HINT = "resubmit the task that produced it, or upload it again: raftctl blob put FILE"
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
