@@ -36,6 +36,7 @@ from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.pagination import paginate
 from raftctl.client.reads.task_output import join_stdout, read_output
 from raftctl.client.reads.watch import Watcher, WatchFilter, wait_timeout
+from raftctl.client.reasons import failure_error
 from raftctl.client.requeue import requeue
 from raftctl.client.routing.channels import UnaryRpc
 from raftctl.discovery.endpoints import Endpoints
@@ -773,9 +774,7 @@ class AsyncClient(Caller, FileTransfers):
             [record] = await self.wait([record.task_id], timeout=timeout)
         if record.state is not m.TaskState.SUCCEEDED:
             suffix = f": {record.reason}" if record.reason else ""
-            raise errors.TaskFailed(
-                f"{record.task_id} {record.state}{suffix}", f"{prog()} logs {record.task_id}"
-            )
+            raise failure_error(f"{record.task_id} {record.state}{suffix}", record.task_id, record)
         if record.stdout_tail:
             return await join_stdout(record, self.logs(record.task_id))
         if record.result is None:

@@ -33,8 +33,8 @@ from raftctl.client.program.main_program import ExecutorSetup
 from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
+from raftd.base.reasons import ReasonCode
 from raftd.tasks.chunks import EachRow
-from raftd.tasks.surroundings import SETUP_FAILED
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
@@ -48,6 +48,9 @@ log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 KEEPALIVE_RETRY_S = 1.0
 INTERRUPT_TIMEOUT_S = 0.8  # how long Ctrl-C waits for the cluster to confirm cancellations
+
+_SETUP_FAILURES = (ReasonCode.SETUP_FAILED, ReasonCode.MISSING_MODULE)
+"""With any other code, a ``BrokenExecutor`` comes from the call itself, for example from a nested executor."""
 
 
 class ExecutorOptions(TypedDict, total=False):
@@ -523,7 +526,7 @@ class _Pool:
         assert isinstance(future, Future)
         error = future.error
         with self._condition:
-            if isinstance(error, concurrent.futures.BrokenExecutor) and str(error).startswith(SETUP_FAILED):
+            if isinstance(error, concurrent.futures.BrokenExecutor) and future.reason_code in _SETUP_FAILURES:
                 self._error = error
             self._pending.discard(future)
             if not self._pending:

@@ -26,6 +26,7 @@ from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, find_elections
 from raftctl.dashboard.logs import LogTail, read_logs
 from raftctl.dashboard.state import dump_state
+from raftctl.views.failure_groups import shorten_reason
 from raftd.base.cancellation import cancel_and_wait
 
 POLL_INTERVAL_S = 0.7
@@ -236,7 +237,7 @@ class Feed:
         if task.values:
             _put_lru(self._labels, task_id, format_values(task.values), MAX_TITLES)
         if task.state is TaskState.FAILED:
-            _put_lru(self._reasons, task_id, task.reason, MAX_REASONS)
+            _put_lru(self._reasons, task_id, shorten_reason(task), MAX_REASONS)
         elif task_id in self._reasons:  # it was retried; the empty string clears the subscribers' copies
             self._reasons[task_id] = ""
 

@@ -86,7 +86,7 @@ class TaskQueries:
             "title": task.title,
             "label": format_values(task.values),
             "state": task.state,
-            "reason": shorten_reason(task.reason or (attempt.reason if attempt else "")),
+            "reason": shorten_reason(task if task.reason else attempt or task),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),
             "paused": task.paused and task.state in (TaskState.PENDING, TaskState.SCHEDULED),
             "owner": task.owner,

@@ -154,6 +154,7 @@ def dump_failures(group: FailureGroup) -> Data:
     """Serialize a failure group."""
     return {
         "reason": group.reason or None,
+        "reason_code": group.tasks[0].reason_code,
         "count": len(group.tasks),
         "task_ids": [task.task_id for task in group.tasks],
         "titles": [task.title for task in group.tasks],

@@ -1,7 +1,7 @@
 """Groups failed tasks by similar reasons: ``5 x ValueError: negative price (97, 194, ...)``.
 
 Reasons match if they differ only in numbers, ids, paths and file names, that is, in tokens with a digit, a slash or a
-file extension. Exit statuses must be equal, because they often identify distinct errors.
+file extension. Codes and exit statuses must be equal, because they identify distinct errors.
 """
 
 from __future__ import annotations
@@ -10,12 +10,13 @@ import re
 from collections.abc import Iterable
 
 from raftctl.base.record import Record
-from raftctl.client.models import Task
-from raftd.scheduler.state.resources import parse_memory_mib
+from raftctl.client.models import Attempt, Task
+from raftctl.client.reasons import suggest_memory
+from raftd.base.reasons import ReasonCode
 
 _DELIMITERS = r"\s'\"`()\[\]{}<>,:;="
 _VARIABLE_TOKEN = (
-    rf"(?<!exit status )(?<![^{_DELIMITERS}])"
+    rf"(?<![^{_DELIMITERS}])"
     rf"([^{_DELIMITERS}]*(?:[0-9/]|\.(?!error)[a-z]+(?![^{_DELIMITERS}]))[^{_DELIMITERS}]*)"  # zlib.error is a class
 )
 
@@ -34,20 +35,26 @@ class FailureGroup(Record):
     @property
     def example(self) -> str:
         """The first task's shortened reason, prefixed with ``e.g.`` if the reasons vary."""
-        first = shorten_reason(self.tasks[0].reason)
+        first = shorten_reason(self.tasks[0])
         return first if first == self.reason else f"e.g. {first}"
 
 
-def shorten_reason(reason: str) -> str:
-    """Return a reason's first line, which names the exception, without the uninformative ``exit status 1`` prefix."""
-    return reason.strip().partition("\n")[0].removeprefix("exit status 1: ")
+def shorten_reason(task: Task | Attempt) -> str:
+    """Return a reason's first line. Exit status 1 is uninformative, so the last line of stderr stands for it."""
+    fields = task.reason_fields
+    if (
+        task.reason_code == ReasonCode.EXIT_STATUS
+        and fields.keys() == {"status", "stderr"}
+        and fields["status"] == "1"
+    ):
+        return fields["stderr"]
+    return task.reason.strip().partition("\n")[0]
 
 
 def suggest_mem_flag(tasks: Iterable[Task]) -> str:
-    """Return the largest `` --mem SIZE`` suggested in the tasks' failure reasons, or an empty string."""
-    pattern = r"(?a)may need more; try --mem (\d{1,4}(?:\.\d\d?)?[MGT])"
-    sizes = [size for task in tasks for size in re.findall(pattern, task.reason)]
-    return f" --mem {max(sizes, key=parse_memory_mib)}" if sizes else ""
+    """Return `` --mem SIZE`` if any of the tasks exceeded its memory request, or an empty string."""
+    size = suggest_memory(tasks)
+    return f" --mem {size}" if size else ""
 
 
 def group_failures(tasks: Iterable[Task]) -> list[FailureGroup]:
@@ -55,8 +62,8 @@ def group_failures(tasks: Iterable[Task]) -> list[FailureGroup]:
     templates: dict[tuple[str, ...], list[str]] = {}
     members: dict[tuple[str, ...], list[Task]] = {}
     for task in tasks:
-        parts = re.split(_VARIABLE_TOKEN, shorten_reason(task.reason))  # variable tokens are at odd indexes
-        key = tuple(parts[::2])
+        parts = re.split(_VARIABLE_TOKEN, shorten_reason(task))  # variable tokens are at odd indexes
+        key = (task.reason_code or "", task.reason_fields.get("status", ""), *parts[::2])
         members.setdefault(key, []).append(task)
         template = templates.setdefault(key, parts)
         for position in range(1, len(parts), 2):

@@ -29,7 +29,7 @@ def render_rows(tasks: Sequence[Task], width: int, owner_width: int = 0) -> Iter
         line = Text(f"{task.task_id:<{id_width}}  {set_cell_size(_format_node(task), node_width)}  ")
         line.append(set_cell_size(sanitize(task.owner), owner_width))
         line.append(set_cell_size(truncate_title(task, title_width), title_width) + "  ")
-        line.append(sanitize(shorten_reason(task.reason)) or "-", style="red")
+        line.append(sanitize(shorten_reason(task)) or "-", style="red")
         line.truncate(width, overflow="ellipsis")
         yield line
 

@@ -117,7 +117,7 @@ class History:
             if attempt.started_at_ms and attempt.ended_at_ms:
                 run_ms = min(max(attempt.ended_at_ms - attempt.started_at_ms, 1), 1000)
                 bucket.slot_time_s[node] += run_ms / 1000 * task.slots
-            text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {shorten_reason(attempt.reason)}"
+            text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {shorten_reason(attempt)}"
             rank = FAILURE if failed else ROUTINE
             style = "red" if failed else STATE_STYLES.get(attempt.outcome, "")
             self._log(now, rank, index, "Vacate", style, text.removesuffix(": "), task)

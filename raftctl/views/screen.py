@@ -195,7 +195,7 @@ def _render_jobs(view: ClusterView, details: Details, history: History, width: i
         body.append(Text.assemble((f"Scheduled{suffix}: ", "dim"), f"{task.task_id}, {due}: {task.title}"))
     for task in status.list_recent_failures(view, now)[:1]:
         title = f"{task.task_id} {truncate_title(task, width // 5)}  "
-        body.append(Text.assemble(("Latest failure: ", "dim"), title, (shorten_reason(task.reason), "red")))
+        body.append(Text.assemble(("Latest failure: ", "dim"), title, (shorten_reason(task), "red")))
     return body
 
 

@@ -321,7 +321,7 @@ def render_failed(view: ClusterView, now: int) -> Section:
             "-" if task.last_attempt is None else task.last_attempt.node,
             format_time(task.finished_at_ms),
             truncate_title(task, TITLE_WIDTH),
-            Text(sanitize(shorten_reason(task.reason)), style="red"),
+            Text(sanitize(shorten_reason(task)), style="red"),
         )
         for task in list_recent_failures(view, now)
     ]
@@ -468,9 +468,17 @@ def render_change(change: Change) -> Text:
             details.append(f"on {attempt.node}, attempt {attempt.number}, token {attempt.fencing_token}")
     if message:
         details.append(message)
-    if change.by and change.by not in message:  # a cancellation reason already names the user
+    if change.by and not _reason_names_user(change):
         details.append(f"by {change.by}")
     return line.append("  " + sanitize("; ".join(details)) if details else "")
+
+
+def _reason_names_user(change: Change) -> bool:
+    """Return whether the event's message is a cancellation reason that already names the user."""
+    if change.task is None or change.change not in ("cancelled", "stopping"):
+        return False
+    record = change.task if change.task.state.terminal else change.task.last_attempt
+    return record is not None and record.reason_fields.get("by") == change.by
 
 
 def render_notice(text: str, now: int) -> Text:

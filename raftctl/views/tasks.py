@@ -34,6 +34,7 @@ from raftctl.views import data, failures, resources, style
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.base.cron import format_timestamp
 from raftd.base.explanation_codes import ExplanationCode
+from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
 from raftd.scheduler.state.resources import MIB, format_memory
 
@@ -125,8 +126,9 @@ def format_outcome(task: Task) -> str:
     if task.output_files:
         text += f" and returned {summarize_files([task])}"
     reason = sanitize(task.reason)
-    if option := suggest_mem_flag([task]):
-        reason = reason.replace(option, f": {prog()} retry {task.task_id}{option}")
+    option = suggest_mem_flag([task])
+    if option or task.reason_code == ReasonCode.OUT_OF_MEMORY_LIMIT:
+        reason += f"; try: {prog()} retry {task.task_id}{option}"
     return f"{text}: {reason}" if reason else text
 
 
@@ -384,7 +386,7 @@ def render_explanation(explanation: Explanation) -> RenderableType:
 
 def render_reasons(explanations: Sequence[Explanation]) -> Group:
     """Group explanations by reason: ``9 x is waiting for a slot to become free (2, 3, 4, ...)``."""
-    tasks = [replace(item.task, reason=_generalize_reason(item)) for item in explanations]
+    tasks = [replace(item.task, reason=_generalize_reason(item), reason_code=None) for item in explanations]
     lines: list[Text] = []
     for state in TaskState:
         groups = group_failures(task for task in tasks if task.state is state)

@@ -153,7 +153,7 @@ class WorkerServer:
                 await self._replicate_output()
                 if self.executor.slots.is_empty and attach.ended_count == activity[0]:  # still idle
                     # Do this before yielding to the event loop, so that no new task can start.
-                    self.executor.slots.shut_down("", 0)
+                    self.executor.slots.shut_down(0)
                     return f"idle for {format_duration(timeout_ms)}"
             await asyncio.sleep(until_next_multiple_s(POLL_S))
 

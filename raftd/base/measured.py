@@ -41,10 +41,3 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
 
 
 NOT_MEASURED = Measured()
-
-ALL_CALLS_FAILED = "every call in the chunk raised an exception"
-"""The reason on such a ``map`` chunk's attempt, which still succeeds. The leader matches this text."""
-SOME_CALLS_FAILED = "a call in the chunk raised an exception"
-
-DISK_ERROR = "had a disk error"
-"""Follows a healthy node's name in the reason if its disk failed the attempt. The leader matches this text."""

@@ -34,7 +34,7 @@ _CLAUSES: Mapping[str, list[str]] = {
     ],
     ReasonCode.INVALID_SCHEDULE: ["the leader cannot read this schedule"],
     ReasonCode.INVALID_RESULT: ["its result or an output file is invalid"],
-    ReasonCode.RESULT_TOO_LARGE: ["its inline result has {size_bytes} bytes (limit: {limit_bytes})"],
+    ReasonCode.RESULT_TOO_LARGE: ["its result has {size_bytes} bytes (limit: {limit_bytes})"],
     ReasonCode.TOO_MANY_OUTPUTS: ["it returned {count} files (limit: {limit})"],
     ReasonCode.DEPENDENCY_SUCCEEDED: ["it runs only if {dependency} fails, but {dependency} succeeded"],
     ReasonCode.DEPENDENCY_FAILED: ["it depends on {dependency}, which failed"],
@@ -73,6 +73,14 @@ _CLAUSES: Mapping[str, list[str]] = {
             "combine the files in one task, and depend on that"
         )
     ],
+    ReasonCode.INSTALL_FAILED: ["cannot install the project's packages"],
+    ReasonCode.OUT_OF_MEMORY: ["out of memory"],
+    ReasonCode.NODE_UNHEALTHY: ["{node} is unhealthy ({fault})"],
+    ReasonCode.DISK_ERROR: ["{node} had a disk error"],
+    ReasonCode.NODE_SHUTTING_DOWN: ["node {node} is shutting down"],
+    ReasonCode.LEASE_EXPIRED: ["the lease expired"],
+    ReasonCode.SOME_CALLS_FAILED: ["a call in the chunk raised an exception"],
+    ReasonCode.ALL_CALLS_FAILED: ["every call in the chunk raised an exception"],
 }
 """Each code's message. A clause is omitted if one of its fields is missing. Other codes show only the node's text."""
 

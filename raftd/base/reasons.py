@@ -14,7 +14,7 @@ from msgspec import Struct
 
 MAX_REASON_CHARS = 1_000
 """The limit on a reason's field values and text together."""
-_MAX_FIELDS = 8
+_MAX_FIELDS = 12
 _MAX_NAME_CHARS = 32
 _MAX_VALUE_CHARS = 300
 
@@ -79,7 +79,6 @@ class ReasonCode(StrEnum):
     MEMORY_REQUEST_EXCEEDED = auto()
     MEMORY_LIMIT_EXCEEDED = auto()
     OUT_OF_MEMORY = auto()
-    STALLED = auto()
     STOPPED = auto()
     NOT_STARTED = auto()
     LEASE_EXPIRED = auto()
@@ -117,6 +116,10 @@ class Reason(Struct, frozen=True, gc=False, array_like=True):
     def with_note(self, note: str, separator: str = "; ") -> Reason:
         """Return a copy with a note appended to the text."""
         return Reason(self.code, self.fields, f"{self.text}{separator}{note}" if self.text else note)
+
+    def wrapped(self, code: ReasonCode, /, **fields: str | int) -> Reason:
+        """Return a reason with another code that keeps the fields and text. The old code becomes its ``cause``."""
+        return Reason(code.value, self.fields, self.text).with_fields(cause=self.code, **fields)
 
     def truncated(self) -> Reason:
         """Return a copy within the size limits. Fields take precedence over the text."""

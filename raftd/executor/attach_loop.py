@@ -187,7 +187,7 @@ class AttachLoop:
         Every leader sees the ``leaving`` flag before the resulting reports. Otherwise it would reassign the stopped
         tasks to this node.
         """
-        self._attempts.shut_down(f"node {self._config.name} is shutting down", limit_ms)
+        self._attempts.shut_down(limit_ms)
         self._wakeup.set()
 
     async def stop_gracefully(self) -> None:

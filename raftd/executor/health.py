@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from raftd.base.backoff import until_next_multiple_s
 from raftd.base.durability import sync_directory
 from raftd.base.fd_limits import is_exhausted
-from raftd.base.measured import ALL_CALLS_FAILED, DISK_ERROR, SOME_CALLS_FAILED
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import StorageError
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.slot_states import AttemptState
@@ -35,6 +35,7 @@ _MIN_PROBE_GAP_S = 0.002
 MAX_FREE_ATTEMPTS = 8
 """Later setup failures count as crashes, so that a task whose input fits on no disk eventually fails."""
 
+_CALL_FAILURES = (ReasonCode.ALL_CALLS_FAILED, ReasonCode.SOME_CALLS_FAILED)
 _FAILURES = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
 
 Probe = Callable[[bool], Awaitable[str]]
@@ -127,13 +128,15 @@ class HealthMonitor:
             return ended
         is_free = in_setup and ended.attempt - attempt.assignment.input_waits <= MAX_FREE_ATTEMPTS
         outcome = AttemptOutcome.NOT_STARTED if is_free else AttemptOutcome.CRASHED
-        cause = f"is unhealthy ({self._fault})" if self._fault else DISK_ERROR
-        return replace(ended, outcome=outcome, reason=f"{self._name} {cause}: {ended.reason}", result=None)
+        code = ReasonCode.NODE_UNHEALTHY if self._fault else ReasonCode.DISK_ERROR
+        cause = ended.reason or Reason.of(ReasonCode.TASK_ERROR)
+        reason = cause.wrapped(code, node=self._name, fault=self._fault)
+        return replace(ended, outcome=outcome, reason=reason, result=None)
 
 
 def _has_failed(ended: AttemptEnded) -> bool:
     """A ``map`` chunk succeeds even if its calls raise, so check the reason too."""
-    return ended.outcome in _FAILURES or ended.reason in (ALL_CALLS_FAILED, SOME_CALLS_FAILED)
+    return ended.outcome in _FAILURES or (ended.reason is not None and ended.reason.code in _CALL_FAILURES)
 
 
 def probe_directories(directories: Iterable[Path], sync: bool) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftd.base import capacity
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.config import Clock
 
 OOM_WINDOW_MS = 10_000
@@ -35,7 +36,7 @@ class OomMonitor:
             self._kill_count, self._last_kill_ms = kill_count, now_ms
         return self._last_kill_ms is not None and now_ms - self._last_kill_ms < OOM_WINDOW_MS
 
-    def explain(self, reason: str, *, sigkill: bool) -> str:
+    def explain(self, reason: Reason, *, sigkill: bool) -> Reason:
         """Annotate a failure reason if the OOM killer ran recently.
 
         Args:
@@ -44,5 +45,7 @@ class OomMonitor:
         if not self.killed_recently():
             return reason
         if sigkill:
-            return f"out of memory: {reason}"
-        return f"{reason} (the OOM killer just ran on this machine)"
+            return reason.wrapped(ReasonCode.OUT_OF_MEMORY)
+        return reason.with_note("(the OOM killer just ran on this machine)", " ").with_fields(
+            oom_killer="true"
+        )

@@ -52,6 +52,7 @@ from contextlib import contextmanager
 from hmac import compare_digest
 from typing import Protocol
 
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.slot_states import (
     REPORT_OUTCOMES,
@@ -305,7 +306,7 @@ class SlotCore:
                 else:
                     self._finish(attempt, AttemptOutcome.LOST)
 
-    def shut_down(self, reason: str, limit_ms: int | None = None) -> None:
+    def shut_down(self, limit_ms: int | None = None) -> None:
         """Stop all attempts and reject new ones.
 
         Args:
@@ -313,6 +314,7 @@ class SlotCore:
                 attempt its own grace period.
         """
         self.is_closed = True
+        reason = Reason.of(ReasonCode.NODE_SHUTTING_DOWN, node=self._name)
         attempts = list(self._attempts.values())
         with self._drained_queues(attempts):
             for attempt in attempts:
@@ -368,7 +370,7 @@ class SlotCore:
             self._send(slot)
         return True
 
-    def on_crash(self, index: int, outcome: AttemptOutcome, reason: str) -> None:
+    def on_crash(self, index: int, outcome: AttemptOutcome, reason: Reason) -> None:
         """Handle the death of the child process that was consuming a slot's queue. The slot process itself survives.
 
         The running attempt, if any, finishes with ``outcome``. Its output must already be drained.
@@ -376,7 +378,7 @@ class SlotCore:
         self._handle_crash(self._slots[index], outcome, reason)
         self._port.continue_slot(index)
 
-    def on_slot_exited(self, index: int, outcome: AttemptOutcome, reason: str) -> None:
+    def on_slot_exited(self, index: int, outcome: AttemptOutcome, reason: Reason) -> None:
         """Handle the exit of a slot's whole process tree. The supervisor will respawn the slot.
 
         The running attempt, if any, finishes with ``outcome``. All reports and output must already be drained.
@@ -403,7 +405,11 @@ class SlotCore:
         report = attempt.report
         assert report is not None
         if isinstance(result, str):
-            self._finish(attempt, AttemptOutcome.FAILED, report.reason or result)
+            self._finish(
+                attempt,
+                AttemptOutcome.FAILED,
+                report.reason or Reason.of(ReasonCode.RESULT_NOT_STORED, result),
+            )
         else:
             self._finish(attempt, REPORT_OUTCOMES[report.outcome], report.reason, result)
 
@@ -450,16 +456,18 @@ class SlotCore:
 
     # --- sending and draining ---------------------------------------------------------------------------------------
 
-    def _validate_assignment(self, assignment: Assignment) -> str:
+    def _validate_assignment(self, assignment: Assignment) -> Reason | None:
         if self.is_closed:
-            return f"node {self._name} is shutting down"
+            return Reason.of(ReasonCode.NODE_SHUTTING_DOWN, node=self._name)
         if self.fault:
-            return f"{self._name} is unhealthy: {self.fault}"
+            return Reason.of(ReasonCode.NODE_UNHEALTHY, node=self._name, fault=self.fault)
         if not 0 <= assignment.slot < self._base_count + MAX_WAITING:
-            return f"node {self._name} has no slot {assignment.slot}"
+            return Reason.of(ReasonCode.NOT_STARTED, f"node {self._name} has no slot {assignment.slot}")
         if assignment.kind not in self._kinds:
-            return f"node {self._name} does not offer tasks of kind {assignment.kind!r}"
-        return ""
+            return Reason.of(
+                ReasonCode.NOT_STARTED, f"node {self._name} does not offer tasks of kind {assignment.kind!r}"
+            )
+        return None
 
     def _ensure_slot(self, index: int) -> SlotState:
         """Return the slot at ``index``, creating an added slot and starting its process if necessary."""
@@ -550,10 +558,10 @@ class SlotCore:
         if reason is StopReason.WITHDRAWN and attempt.phase is not Phase.UNSENT:
             return
         attempt.stopping = reason
-        message = ""
+        timeout = None
         if reason is StopReason.TIMED_OUT:
-            message = f"exceeded its run timeout of {attempt.assignment.run_timeout_ms / 1000:g} s"
-        self._begin_stop(attempt, STOP_OUTCOMES[reason], message, self._grace_period_ms(attempt))
+            timeout = Reason.of(ReasonCode.RUN_TIMEOUT, timeout_ms=attempt.assignment.run_timeout_ms)
+        self._begin_stop(attempt, STOP_OUTCOMES[reason], timeout, self._grace_period_ms(attempt))
 
     def _grace_period_ms(self, attempt: AttemptState) -> int:
         return attempt.assignment.grace_ms or self._grace_ms
@@ -564,7 +572,9 @@ class SlotCore:
             if attempt.phase is Phase.SENT:
                 self._stop(attempt, StopReason.TIMED_OUT)
 
-    def _begin_stop(self, attempt: AttemptState, outcome: AttemptOutcome, reason: str, grace_ms: int) -> None:
+    def _begin_stop(
+        self, attempt: AttemptState, outcome: AttemptOutcome, reason: Reason | None, grace_ms: int
+    ) -> None:
         """Signal a running attempt, or finish any other immediately. No-op if it is already stopping."""
         if attempt.stop_outcome is not None:
             return
@@ -588,9 +598,9 @@ class SlotCore:
         with self._drained_queues([attempt]):
             if self._is_latest(attempt):
                 # Set the reason first: the slot may report its program's death before it is killed itself.
-                message = f"killed because it had not exited {detail}"
+                reason = attempt.stop_reason or Reason.of(ReasonCode.STOPPED)
                 attempt.killed_after_grace = True
-                attempt.stop_reason = f"{attempt.stop_reason}; {message}" if attempt.stop_reason else message
+                attempt.stop_reason = reason.with_note(f"killed because it had not exited {detail}")
             self._kill(attempt)
 
     def _expect_acknowledgement(self, slot: SlotState) -> None:
@@ -616,7 +626,7 @@ class SlotCore:
             slot.process = SlotProcessState.DYING
             self._port.kill(slot.index)
 
-    def _handle_crash(self, slot: SlotState, outcome: AttemptOutcome, reason: str) -> None:
+    def _handle_crash(self, slot: SlotState, outcome: AttemptOutcome, reason: Reason) -> None:
         """Finish the attempts that a dead process had started. Queued attempts are unaffected."""
         with self._drained_queues(slot.sent):
             for attempt in list(slot.sent):
@@ -652,7 +662,7 @@ class SlotCore:
         self,
         attempt: AttemptState,
         outcome: AttemptOutcome,
-        reason: str = "",
+        reason: Reason | None = None,
         result: bytes | BlobRef | None = None,
     ) -> None:
         """Remove an attempt and report it unless it was discarded. It must no longer be running."""

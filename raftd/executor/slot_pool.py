@@ -13,6 +13,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from raftd.base.background import BackgroundTasks
+from raftd.base.reasons import Reason, ReasonCode, format_location
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import Clock, ExecutorConfig
 from raftd.executor.health import HealthMonitor
@@ -45,7 +46,7 @@ from raftd.slot.frames import (
     StoreBlob,
     interpreter_owner,
 )
-from raftd.slot.resource_limits import describe_status, is_sigkill
+from raftd.slot.resource_limits import is_sigkill, status_reason
 from raftd.slot.shared_memory import remove_leaked
 from raftd.slot.syscalls import ProcessId, is_running, stop_interpreters
 from raftd.slot.work_dirs import remove_slot_files
@@ -53,7 +54,7 @@ from raftd.tasks import call_output
 
 log = logging.getLogger(__name__)
 
-DAEMONIZED_REASON = "the task called os._exit(0) or daemonized"
+DAEMONIZED_REASON = Reason.of(ReasonCode.TASK_ERROR, "the task called os._exit(0) or daemonized")
 """The failure reason when a process exits with status 0 without sending a report."""
 
 START_TIMEOUT_MS = 30_000
@@ -160,7 +161,7 @@ class SlotPool(SlotPort):
         if cause is ExitCause.EXPIRED:
             if (attempt := self.core.current(slot)) is not None:
                 log.warning("killed t%d: the lease expired", attempt.assignment.task_id)
-            self._disconnect(link, AttemptOutcome.LOST, "the lease expired")
+            self._disconnect(link, AttemptOutcome.LOST, Reason.of(ReasonCode.LEASE_EXPIRED))
         else:
             self._disconnect(link, *self._classify_exit(link, "slot process", status))
 
@@ -168,12 +169,12 @@ class SlotPool(SlotPort):
         """Close all links. The supervisor must have exited."""
         self._disconnect_all("the executor stopped")
 
-    def _disconnect_all(self, reason: str) -> None:
+    def _disconnect_all(self, text: str) -> None:
         for link in list(self._links.values()):
             link.drain()
-            self._disconnect(link, AttemptOutcome.CRASHED, reason)
+            self._disconnect(link, AttemptOutcome.CRASHED, Reason.of(ReasonCode.PROCESS_DIED, text))
 
-    def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
+    def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: Reason) -> None:
         """Finish a dead slot's attempt and clean up. The whole process tree must have exited."""
         attempt = self.core.current(link.slot)
         self.core.on_slot_exited(link.slot, outcome, reason)
@@ -189,12 +190,15 @@ class SlotPool(SlotPort):
             token = "" if attempt is None else attempt.token_str
             asyncio.get_running_loop().run_in_executor(None, remove_slot_files, link.run_dir, token)
 
-    def _classify_exit(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
+    def _classify_exit(
+        self, link: SlotLink, process: str, status: int | None
+    ) -> tuple[AttemptOutcome, Reason]:
         """Map a wait status (None if unknown) to an attempt outcome and reason."""
-        description = "unknown status" if status is None else describe_status(status)
-        if not description:
+        cause = status_reason(status)
+        if cause is None:
             return AttemptOutcome.FAILED, DAEMONIZED_REASON
-        reason = self._append_stderr_line(link, f"{process} died: {description}")
+        died = replace(cause, text=f"{process} died: {cause.text}").wrapped(ReasonCode.PROCESS_DIED)
+        reason = self._append_stderr_line(link, died)
         return AttemptOutcome.CRASHED, self._oom.explain(reason, sigkill=is_sigkill(status))
 
     # --- slot_link.LinkHandler --------------------------------------------------------------------------------------
@@ -272,9 +276,9 @@ class SlotPool(SlotPort):
                 stderr = output.tail(STDERR)
                 task_stderr = stderr[: max(len(stderr) - report.traceback_bytes, 0)]
                 report.data += last_lines(output.tail(STDOUT), task_stderr, free_bytes)
-        if report.only_status:
+        if report.reason and report.only_status:
             report.reason = self._append_stderr_line(link, report.reason)
-        if report.outcome == "failed":
+        if report.reason and report.outcome == "failed":
             report.reason = self._oom.explain(report.reason, sigkill=report.sigkill)
         # Must come last, so that the reason quotes the program's final line rather than this one.
         if report.killed and (output := self.current_output(link)) is not None:
@@ -290,11 +294,11 @@ class SlotPool(SlotPort):
         if len(report.data) > self._config.reported_result_bytes:
             report.result = "file"
 
-    def _append_stderr_line(self, link: SlotLink, reason: str) -> str:
+    def _append_stderr_line(self, link: SlotLink, reason: Reason) -> Reason:
         """Append the last line of stderr, which usually explains a failure, to the reason."""
         output = self.current_output(link)
         line = "" if output is None else last_line(output.tail(STDERR))
-        return f"{reason}: {line}" if line else reason
+        return reason.with_note(line, ": ").with_fields(stderr=line) if line else reason
 
     # --- stack dumps ------------------------------------------------------------------------------------------------
 
@@ -310,12 +314,14 @@ class SlotPool(SlotPort):
     def _add_post_mortem(self, attempt: AttemptState, ended: AttemptEnded) -> AttemptEnded:
         """Append an interrupted attempt's stacks to its stderr, and its location to the reason."""
         dump_file = self._dump_file(attempt.assignment)
-        stacks, location = dump_file.post_mortem() if dump_file else ("", "")
+        stacks, location = dump_file.post_mortem() if dump_file else ("", {})
         if stacks or location:
             self._outputs[attempt].write(
-                STDERR, f"raftd: the attempt ended here{location}\n{stacks}".encode()
+                STDERR, f"raftd: the attempt ended here{format_location(location)}\n{stacks}".encode()
             )
-        return replace(ended, reason=ended.reason + location)
+        if not location:
+            return ended
+        return replace(ended, reason=(ended.reason or Reason.of(ReasonCode.STOPPED)).with_fields(**location))
 
     # --- slot_core.SlotPort -----------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from raftd.base.measured import NOT_MEASURED, Measured
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
 
@@ -52,7 +53,7 @@ class Report(Protocol):
 
     token: str
     outcome: Literal["succeeded", "failed", "stopped", "not_started"]
-    reason: str
+    reason: Reason | None
     result: Literal["none", "inline", "file", "stdout"]
     data: bytes
     path: bytes
@@ -93,7 +94,7 @@ class AttemptState(Struct, eq=False):
     started_at_ms: int = 0
     stopping: StopReason | None = None
     stop_outcome: AttemptOutcome | None = None
-    stop_reason: str = ""
+    stop_reason: Reason | None = None
     kill_at_ms: int = 0
     killed_after_grace: bool = False
     discarded: bool = False
@@ -110,7 +111,7 @@ class AttemptState(Struct, eq=False):
         return 1 + len(self.assignment.extra_slots)
 
     def end(
-        self, outcome: AttemptOutcome, reason: str, result: bytes | BlobRef | None, now_ms: int
+        self, outcome: AttemptOutcome, reason: Reason | None, result: bytes | BlobRef | None, now_ms: int
     ) -> AttemptEnded:
         """Build the attempt's final report for the leader."""
         report = self.report
@@ -129,7 +130,7 @@ class AttemptState(Struct, eq=False):
                 # that a timed-out attempt never appears shorter than its timeout.
                 started_ms = min(started_ms, self.started_at_ms)
             if report.killed:
-                reason = f"{reason}; {report.killed}" if reason else report.killed
+                reason = (reason or Reason.of(ReasonCode.LEFTOVERS_KILLED)).with_note(report.killed)
             if report.output_files:
                 output_files = tuple(
                     [(name, BlobRef(*fields)) for name, fields in sorted(report.output_files.items())]

@@ -11,7 +11,7 @@ from raftd.scheduler.state.attach import Assignment
 from raftd.slot import syscalls
 from raftd.slot.debugging import DUMP_SIGNAL, DUMP_WAIT_S, HEADER
 from raftd.slot.frames import shorten
-from raftd.tasks.locations import TAG_BYTES, decode_item, format_location
+from raftd.tasks.locations import TAG_BYTES, decode_item
 
 _MAX_DUMP_BYTES = 1024 * 1024
 _MAX_POLLS = 20
@@ -67,8 +67,8 @@ class DumpFile:
                     return stacks if item is None else f"Running item {item} of the map\n{stacks}"
             return ""
 
-    def post_mortem(self) -> tuple[str, str]:
-        """Return the stacks and the location of an attempt that was stopped or crashed. Either may be empty."""
+    def post_mortem(self) -> tuple[str, dict[str, str]]:
+        """Return the stacks and ``LOCATION_FIELDS`` of a stopped or crashed attempt. Either may be empty."""
         header = self._header()
         if self._stopped_header.startswith(header[:-TAG_BYTES]):
             header = self._stopped_header
@@ -77,7 +77,10 @@ class DumpFile:
         line = _user_line(threads[0]) if threads else ""
         if not threads and dump.startswith(b"Fatal"):  # our own code crashed, as in a render
             threads = [dump.decode(errors="replace")]
-        return "\n".join(threads), format_location(decode_item(header[-TAG_BYTES:]), line)
+        location = {"line": line} if line else {}
+        if (item := decode_item(header[-TAG_BYTES:])) is not None:
+            location["item"] = str(item)
+        return "\n".join(threads), location
 
     def _request_dump(self) -> None:
         if self.is_alive:

@@ -796,7 +796,6 @@ class TaskEnd(_message.Message):
     INLINE_FIELD_NUMBER: _builtins.int
     BLOB_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
-    ATTEMPT_REASON_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     task_id: _builtins.str
     state: Global___TaskState.ValueType
@@ -806,8 +805,6 @@ class TaskEnd(_message.Message):
     inline: _builtins.bytes
     node: _builtins.str
     """where the last attempt ran, if any"""
-    attempt_reason: _builtins.str
-    """why that attempt ended"""
     @_builtins.property
     def reason_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -824,11 +821,10 @@ class TaskEnd(_message.Message):
         inline: _builtins.bytes = ...,
         blob: Global___BlobRef | None = ...,
         node: _builtins.str = ...,
-        attempt_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "inline", b"inline", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_reason", b"attempt_reason", "blob", b"blob", "inline", b"inline", "node", b"node", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "request_id", b"request_id", "result", b"result", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "inline", b"inline", "node", b"node", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "request_id", b"request_id", "result", b"result", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["inline", "blob"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
@@ -4157,12 +4153,13 @@ class AttemptEnded(_message.Message):
     task_id: _builtins.str
     attempt: _builtins.int
     outcome: Global___AttemptOutcome.ValueType
-    reason: _builtins.str
     started_at_ms: _builtins.int
     """On the executor's monotonic clock (AttachUp.clock_ms); 0 if the attempt was not started."""
     ended_at_ms: _builtins.int
     @_builtins.property
     def token(self) -> Global___FencingToken: ...
+    @_builtins.property
+    def reason(self) -> Global___Reason: ...
     @_builtins.property
     def result(self) -> Global___TaskResult: ...
     @_builtins.property
@@ -4180,7 +4177,7 @@ class AttemptEnded(_message.Message):
         attempt: _builtins.int = ...,
         token: Global___FencingToken | None = ...,
         outcome: Global___AttemptOutcome.ValueType = ...,
-        reason: _builtins.str = ...,
+        reason: Global___Reason | None = ...,
         result: Global___TaskResult | None = ...,
         blob_holders: _abc.Iterable[_builtins.str] | None = ...,
         started_at_ms: _builtins.int = ...,
@@ -4188,13 +4185,63 @@ class AttemptEnded(_message.Message):
         output_files: _abc.Mapping[_builtins.str, Global___BlobRef] | None = ...,
         measured: Global___Measured | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["measured", b"measured", "result", b"result", "token", b"token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["measured", b"measured", "reason", b"reason", "result", b"result", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "blob_holders", b"blob_holders", "ended_at_ms", b"ended_at_ms", "measured", b"measured", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AttemptEnded: _TypeAlias = AttemptEnded  # noqa: Y015
+
+@_typing.final
+class Reason(_message.Message):
+    """Why an attempt failed or was stopped (raftd/base/reasons.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CODE_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    code: _builtins.str
+    """the leader stores unknown codes too"""
+    text: _builtins.str
+    """displayed, but never parsed"""
+    @_builtins.property
+    def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        code: _builtins.str = ...,
+        fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "fields", b"fields", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
 class Measured(_message.Message):

@@ -20,6 +20,7 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, TypeVar
 import msgspec
 
 from raftd.base.measured import NOT_MEASURED, Measured
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
 from raftd.slot.stdio import ReservedFd
@@ -270,8 +271,6 @@ class OutputPipes(Frame, tag=23):
     interpreter: ProcessId
 
 
-LEASE_EXPIRED = "the lease had expired before the attempt reached its slot"
-
 Outcome: TypeAlias = Literal["succeeded", "failed", "stopped", "not_started"]
 """An attempt's outcome as the slot sees it. ``stopped`` means that a stop request arrived while it was running."""
 
@@ -280,7 +279,7 @@ class EndReport(Frame, tag=21):
     """An attempt has finished. Even a failed attempt can have a result.
 
     Attributes:
-        reason: a one-line failure reason.
+        reason: why it did not succeed. The text is one line.
         result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (``data``, then the file at
             ``path``, if any, which raftd deletes) or ``stdout`` (the tail of the output that raftd captured).
         started_at_ms, ended_at_ms: in ``syscalls.boottime_ms``; both 0 if the attempt never started.
@@ -302,7 +301,7 @@ class EndReport(Frame, tag=21):
 
     token: str
     outcome: Outcome
-    reason: str = ""
+    reason: Reason | None = None
     result: Literal["none", "inline", "file", "stdout"] = "none"
     data: bytes = b""
     path: bytes = b""
@@ -502,16 +501,24 @@ def add_result(report: EndReport, result: Any, mode: str, request: RunRequest, r
     if not isinstance(result, bytes | bytearray | memoryview):
         expected = "bytes" if mode == "blob" else "bytes, str or None"
         report.outcome = "failed"
-        report.reason = f"TypeError: the task returned {type(result).__name__}, not {expected}"
+        report.reason = Reason.of(
+            ReasonCode.TASK_ERROR, f"TypeError: the task returned {type(result).__name__}, not {expected}"
+        )
         return
     data = bytes(result)
     if len(data) > request.result_limit_bytes:
         report.outcome = "failed"
-        report.reason = f"the result has {len(data)} bytes (fixed limit: {request.result_limit_bytes})"
-        report.reason += "; write it to a file in outputs"
+        report.reason = Reason.of(
+            ReasonCode.RESULT_TOO_LARGE,
+            "write it to a file in outputs",
+            size_bytes=len(data),
+            limit_bytes=request.result_limit_bytes,
+        )
     elif len(data) > request.inline_bytes and mode == "inline":
         report.outcome = "failed"
-        report.reason = f"the result has {len(data)} bytes, the limit for this kind is {request.inline_bytes}"
+        report.reason = Reason.of(
+            ReasonCode.RESULT_TOO_LARGE, size_bytes=len(data), limit_bytes=request.inline_bytes
+        )
     else:
         _add_data(report, data, mode == "blob", request, run_dir)
 
@@ -554,7 +561,7 @@ def read_report(run_dir: Path) -> EndReport | None:
     return report
 
 
-MAX_REASON_CHARS = 500
+_MAX_LINE_CHARS = 500
 
 
 def describe_error(error: BaseException) -> str:
@@ -567,9 +574,9 @@ def describe_error(error: BaseException) -> str:
 
 
 def shorten(text: str) -> str:
-    """Collapse ``text`` to one line and truncate it to fit in ``MAX_REASON_CHARS``."""
+    """Collapse ``text`` to one line and truncate it to fit in ``_MAX_LINE_CHARS``."""
     text = " ".join(text.split()).removesuffix(":")
-    text = text if len(text) <= MAX_REASON_CHARS else text[: MAX_REASON_CHARS - 3] + "..."
+    text = text if len(text) <= _MAX_LINE_CHARS else text[: _MAX_LINE_CHARS - 3] + "..."
     return text.encode("utf-8", "replace").decode()
 
 

@@ -28,11 +28,11 @@ import traceback
 from pathlib import Path
 from typing import Any, NoReturn
 
-from raftd.base.measured import ALL_CALLS_FAILED, SOME_CALLS_FAILED, Measured
+from raftd.base.measured import Measured
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import debugging, interpreter_shutdown, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
-    LEASE_EXPIRED,
     Channel,
     CommandLine,
     Continue,
@@ -222,15 +222,17 @@ class Interpreter:
                 self._kind = registry.find(request.kind)
             kind = self._kind
         except Exception as error:  # importing a third-party kind can raise anything
-            return EndReport(request.token, "not_started", reason=describe_error(error)), True
+            reason = Reason.of(ReasonCode.NOT_STARTED, describe_error(error))
+            return EndReport(request.token, "not_started", reason), True
         if syscalls.boottime_ms() >= request.deadline_ms:
-            return EndReport(request.token, "not_started", reason=LEASE_EXPIRED), True
+            return EndReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED)), True
         if kind.program is not None:
             try:
                 kind.check_env(request.env)
                 return CommandLine(tuple(kind.program(request.args)))
             except Exception as error:  # third-party code can raise anything
-                return EndReport(request.token, "failed", reason=describe_error(error)), True
+                reason = Reason.of(ReasonCode.LAUNCH_FAILED, describe_error(error))
+                return EndReport(request.token, "failed", reason), True
         return self._invoke(kind, request, context)
 
     def _invoke(self, kind: TaskKind, request: RunRequest, context: TaskContext) -> tuple[EndReport, bool]:
@@ -261,11 +263,15 @@ class Interpreter:
                 set_current_context(None)
                 restore_stdio()  # the task may have replaced stderr, which we need below
         except TaskCancelled as error:
-            report.reason = describe_error(error)
+            report.reason = Reason.of(ReasonCode.STOPPED, describe_error(error))
         except NotStarted as error:
-            report.outcome, report.reason = "not_started", shorten(str(error))
+            report.outcome, report.reason = (
+                "not_started",
+                Reason.of(ReasonCode.NOT_STARTED, shorten(str(error))),
+            )
         except BaseException as error:  # including SystemExit, which must not exit the interpreter
-            report.reason, result = self._describe_failure(error)
+            text, result = self._describe_failure(error)
+            report.reason = Reason.of(self._failure_code(), text)
             self._link.diagnose(report, error if self._link.in_setup else None)
             report.traceback_bytes = getattr(error, "traceback_bytes", None)
             if isinstance(error, TaskFailed) and error.missing_module:
@@ -273,7 +279,11 @@ class Interpreter:
         else:
             report.outcome = "succeeded"
             if not all(context._call_outcomes):
-                report.reason = SOME_CALLS_FAILED if any(context._call_outcomes) else ALL_CALLS_FAILED
+                report.reason = Reason.of(
+                    ReasonCode.SOME_CALLS_FAILED
+                    if any(context._call_outcomes)
+                    else ReasonCode.ALL_CALLS_FAILED
+                )
         report.forwarded = call_output.active.pop() if call_output.active else None
         is_clean = self._finalize_report(report, kind.result, request, result)
         # A stop request can interrupt the task anywhere and leave its modules inconsistent. And if the task
@@ -353,8 +363,14 @@ class Interpreter:
             print(f"raftd: cannot read package versions: {describe_error(error)}", file=sys.stderr)
             return None
 
+    def _failure_code(self) -> ReasonCode:
+        """Classify an exception by when it was raised. Its type and message are up to the task."""
+        if self._link.in_setup:
+            return ReasonCode.LAUNCH_FAILED
+        return ReasonCode.TASK_ERROR if surroundings.SETUP.error is None else ReasonCode.SETUP_FAILED
+
     def _describe_failure(self, error: BaseException) -> tuple[str, bytes]:
-        """Return the failure reason and result for an exception. Print the traceback unless it is ``TaskFailed``."""
+        """Return the message and result for an exception. Print the traceback unless it is ``TaskFailed``."""
         if isinstance(error, TaskFailed):
             return shorten(str(error)), error.result
         trace = error.__traceback__  # the first frame is `_invoke`, so skip it
@@ -375,7 +391,7 @@ class Interpreter:
                 add_failure_result(report, result, request, self._run_dir)
         except Exception as error:  # e.g. a full disk: fail the attempt, not the slot
             report.outcome = "stopped" if self._link.stopped else "failed"
-            report.reason = report.reason or describe_error(error)
+            report.reason = report.reason or Reason.of(ReasonCode.RESULT_NOT_STORED, describe_error(error))
             self._link.diagnose(report, error)
         return is_clean
 

@@ -24,11 +24,11 @@ from msgspec.structs import replace
 
 from raftd.base.measured import Usage
 from raftd.base.paths import is_dir
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import debugging, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import (
-    LEASE_EXPIRED,
     Channel,
     CommandLine,
     Continue,
@@ -54,7 +54,7 @@ from raftd.slot.programs import (
     describe_spawn_error,
     usage_monitor,
 )
-from raftd.slot.resource_limits import USAGE_POLL_MS, describe_status, is_sigkill
+from raftd.slot.resource_limits import USAGE_POLL_MS, is_sigkill, status_reason
 from raftd.slot.stdio import ReservedFd, has_unread_output, open_placeholders, set_up_stdio
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import make_run_dir
@@ -165,23 +165,25 @@ class Slot:
             threads = self._thread_budget.threads_for(request.slots)
             return action(Launch(request, context, self._environment.original, threads))
         except BuildFailed as error:
-            error.report.reason = f"cannot install the project's packages: {error.report.reason}"
+            cause = error.report.reason
+            error.report.reason = cause and cause.wrapped(ReasonCode.INSTALL_FAILED)
             return error.report
         except NotStarted as error:
-            outcome, reason = "not_started", shorten(str(error))
+            outcome, reason = "not_started", Reason.of(ReasonCode.NOT_STARTED, shorten(str(error)))
         except TaskCancelled as error:
-            outcome, reason = "stopped", describe_error(error)
+            outcome, reason = "stopped", Reason.of(ReasonCode.STOPPED, describe_error(error))
         except TaskFailed as error:
-            reason = shorten(str(error))
+            reason = Reason.of(ReasonCode.LAUNCH_FAILED, shorten(str(error)))
         except Exception as error:
             # A missing program or a full disk, for example, must fail the attempt rather than crash the slot.
-            return self._link.diagnose(EndReport(request.token, outcome, describe_spawn_error(error)), error)
+            reason = Reason.of(ReasonCode.LAUNCH_FAILED, describe_spawn_error(error))
+            return self._link.diagnose(EndReport(request.token, outcome, reason), error)
         return EndReport(request.token, outcome, reason=reason)
 
     def _run_program(self, argv: Sequence[str], request: RunRequest) -> EndReport:
         started_at_ms = syscalls.boottime_ms()
         if started_at_ms >= request.deadline_ms:
-            return EndReport(request.token, "not_started", reason=LEASE_EXPIRED)
+            return EndReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED))
         report = self._try_launch(request, lambda launch: self._programs.run(argv, launch))
         # Some programs, such as Node.js, leave the pipes non-blocking. The next program would then lose output.
         for fd in (1, 2):
@@ -277,8 +279,8 @@ class Slot:
         report = read_report(process.tmp_dir)
         self._interpreters.remove(process)
         if report is None and process.is_isolated:
-            reason = describe_status(status) or "exited without a result"
-            only_status = reason == describe_status(status)
+            reason = status_reason(status) or Reason.of(ReasonCode.TASK_ERROR, "exited without a result")
+            only_status = status != 0
             report = EndReport(
                 request.token, "failed", reason=reason, only_status=only_status, sigkill=is_sigkill(status)
             )

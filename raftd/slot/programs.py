@@ -18,6 +18,7 @@ from typing import IO
 from msgspec.structs import replace
 
 from raftd.base.measured import Measured, Usage
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, from_utf8
 from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
@@ -28,9 +29,9 @@ from raftd.slot.log_files import COPY_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.resource_limits import (
     USAGE_POLL_MS,
     UsageMonitor,
-    describe_status,
     is_sigkill,
     shell_status,
+    status_reason,
 )
 from raftd.slot.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
 from raftd.slot.work_dirs import visible_files
@@ -96,7 +97,7 @@ class ProgramRunner:
                 return EndReport(
                     request.token,
                     "failed",
-                    shorten(str(error)),
+                    Reason.of(ReasonCode.TASK_ERROR, shorten(str(error))),
                     killed=report.killed,
                     measured=Measured(usage=report.measured.usage),
                 )
@@ -169,9 +170,14 @@ class ProgramRunner:
             except OSError as error:
                 if error.filename is None or error.errno == errno.E2BIG:
                     raise  # not a problem with the executable
-                reason = describe_exec_error(error, argv, str(directory), path)
+                text = describe_exec_error(error, argv, str(directory), path)
                 measured = Measured(exit_status=exec_error_status(error))
-                return EndReport(request.token, "failed", reason=shorten(reason), measured=measured)
+                return EndReport(
+                    request.token,
+                    "failed",
+                    Reason.of(ReasonCode.LAUNCH_FAILED, shorten(text)),
+                    measured=measured,
+                )
             self._link.in_setup = False
             syscalls.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps it, so Popen must not
@@ -188,7 +194,7 @@ class ProgramRunner:
                 violation = self._wait_for_leftovers(child.pid, usage, wait_ms) or violation
             finally:
                 killed = children.kill_task_processes()  # closing the pipe first would kill them unreported
-        reason = violation or describe_status(status)
+        reason = violation or status_reason(status)
         peak_bytes = max(children.peak_bytes, 0 if usage is None else usage.peak_bytes)
         report = EndReport(
             request.token,
@@ -202,7 +208,7 @@ class ProgramRunner:
         if reason:
             only_status = not violation
             if only_status and (problem := diagnose_script(argv, str(directory), path)):
-                reason, only_status = shorten(f"{reason}: {problem}"), False
+                reason, only_status = reason.with_note(shorten(problem), ": "), False
             report.outcome, report.result = "failed", "none"
             report.reason, report.only_status = reason, only_status
         return report
@@ -219,9 +225,9 @@ class ProgramRunner:
             self._submitter_limits = submitter_limits
         return partial(set_limits, self._limits) if self._limits else None
 
-    def _wait_for_exit(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> str:
-        """Wait for a program to exit, forwarding signals. Return the error message if it exceeded a limit."""
-        violation = ""
+    def _wait_for_exit(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> Reason | None:
+        """Wait for a program to exit, forwarding signals. Return the reason if it exceeded a limit."""
+        violation: Reason | None = None
         self._forward_signals(pid)  # a stop request may have arrived with the attempt
         while not self._children.has_exited(pid):
             if usage is not None and (violation := violation or usage.check_limits()):
@@ -234,11 +240,11 @@ class ProgramRunner:
             self._forward_signals(pid)
         return violation
 
-    def _wait_for_leftovers(self, pid: int, usage: UsageMonitor | None, wait_ms: int) -> str:
+    def _wait_for_leftovers(self, pid: int, usage: UsageMonitor | None, wait_ms: int) -> Reason | None:
         """Wait for processes that outlive the program, such as the gzip in ``tee >(gzip > all.gz)``.
 
         Returns:
-            An error message if a stop request, signal or limit cut the wait short. The attempt must not succeed in that
+            A failure reason if a stop request, signal or limit cut the wait short. The attempt must not succeed in that
                 case, because their output may be incomplete.
         """
         deadline_ms = syscalls.boottime_ms() + wait_ms
@@ -246,10 +252,10 @@ class ProgramRunner:
             self._receive(USAGE_POLL_MS)
             self._children.has_exited(pid)  # reap zombies
             if self._link.consume_stop() or self._link.consume_signals():
-                return "interrupted after the program exited"
+                return Reason.of(ReasonCode.STOPPED, "interrupted after the program exited")
             if usage is not None and (violation := usage.check_limits()):
                 return violation
-        return ""
+        return None
 
     def _receive(self, timeout_ms: int | None) -> None:
         """Block until raftd sends a frame, a child exits or the timeout expires."""

@@ -18,6 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot.syscalls import descendants, parse_stat, read_stats
 
 _TICK_MS = 1000 // os.sysconf("SC_CLK_TCK")
@@ -33,29 +34,30 @@ Counting a process's pages costs about 30 ms per GiB.
 """
 
 
-def memory_request_error(used_bytes: int, requested_bytes: int) -> str:
-    """Return the error message for an attempt that exceeded its memory request."""
-    from raftd.scheduler.state.resources import MIB, format_memory, rounded_up  # slow to import
+def memory_request_reason(used_bytes: int, requested_bytes: int) -> Reason:
+    """Return the failure reason for an attempt that exceeded its memory request."""
+    from raftd.scheduler.state.resources import MIB, format_memory  # slow to import
 
     used, requested = format_memory(used_bytes / MIB), format_memory(requested_bytes / MIB)
-    suggested = format_memory(rounded_up(math.ceil(1.25 * used_bytes / MIB)))
     used = f"more than {used}" if used == requested else used
-    return f"used {used}, requested {requested}, and may need more; try --mem {suggested}"
+    text = f"used {used}, requested {requested}, and may need more"
+    return Reason.of(ReasonCode.MEMORY_REQUEST_EXCEEDED, text, used_mib=math.ceil(used_bytes / MIB))
 
 
-def describe_status(status: int | None) -> str:
-    """Describe a wait status (None if unknown). Return "" for success."""
+def status_reason(status: int | None) -> Reason | None:
+    """Return the failure reason for a wait status (None if unknown), or None for success."""
     if status is None:
-        return "unknown exit status: the process was reaped elsewhere"
+        return Reason.of(ReasonCode.EXIT_STATUS, "unknown exit status")
     code = os.waitstatus_to_exitcode(status)
     if not code:
-        return ""
+        return None
     if code > 0:
-        return f"exit status {code}"
+        return Reason.of(ReasonCode.EXIT_STATUS, f"exit status {code}", status=code)
     try:
-        return f"killed by signal {-code} ({signal.Signals(-code).name})"
+        text = f"killed by signal {-code} ({signal.Signals(-code).name})"
     except ValueError:
-        return f"killed by signal {-code}"
+        text = f"killed by signal {-code}"
+    return Reason.of(ReasonCode.KILLED_BY_SIGNAL, text, signal=-code)
 
 
 def is_sigkill(status: int | None) -> bool:
@@ -126,11 +128,11 @@ class UsageMonitor:
         self._cpu_ms = self._reported_ms = 0
         self._next_check_s = self._next_sample_s = time.monotonic() + USAGE_POLL_MS / 1000
 
-    def check_limits(self) -> str:
-        """Return the error message for an exceeded limit, or "" if there is none or no check is due."""
+    def check_limits(self) -> Reason | None:
+        """Return the failure reason for an exceeded limit, or None if there is none or no check is due."""
         now_s = time.monotonic()
         if now_s < self._next_check_s:
-            return ""
+            return None
         self._next_check_s = now_s + USAGE_POLL_MS / 1000
         table = _read_processes()
         parents = {pid: proc.parent for pid, proc in table.items()}
@@ -138,10 +140,11 @@ class UsageMonitor:
         tree = {pid: table[pid] for pid in roots | descendants(roots, parents)}
         self._cpu_ms = sum(proc.cpu_ms for proc in tree.values())
         if (used := self._memory_bytes(tree)) <= self._max_bytes:
-            return ""
+            return None
         if self._max_bytes == self._requested_bytes:
-            return memory_request_error(used, self._requested_bytes)
-        return f"exceeded this node's limit of {self._max_bytes} bytes of memory (task_memory_bytes)"
+            return memory_request_reason(used, self._requested_bytes)
+        text = f"exceeded this node's limit of {self._max_bytes} bytes of memory (task_memory_bytes)"
+        return Reason.of(ReasonCode.MEMORY_LIMIT_EXCEEDED, text)
 
     def _memory_bytes(self, tree: Mapping[int, _Process]) -> int:
         """Return the tree's memory usage, or 0 if it is within the limit and no sample is due."""
@@ -161,7 +164,7 @@ class UsageMonitor:
         self.peak_bytes = max(self.peak_bytes, used_bytes)
         return used_bytes
 
-    def finish_call(self, pid: int) -> tuple[str, tuple[int, int]]:
+    def finish_call(self, pid: int) -> tuple[Reason | None, tuple[int, int]]:
         """Close the accounting period for an attempt in interpreter ``pid``, and start the next.
 
         Returns:
@@ -174,7 +177,7 @@ class UsageMonitor:
             if sizes[b"VmRSS"] - sizes[b"RssFile"] > self._max_bytes:
                 self._next_check_s = 0
             Path(f"/proc/{pid}/clear_refs").write_bytes(b"5")  # resets the peak, VmHWM (proc(5))
-        violation = self.check_limits() if not self._next_check_s else ""
+        violation = self.check_limits() if not self._next_check_s else None
         usage = self.peak_bytes, max(0, self._cpu_ms - self._reported_ms)
         self.peak_bytes, self._reported_ms = 0, self._cpu_ms
         return violation, usage

@@ -31,7 +31,7 @@ from typing import Any, BinaryIO
 
 from raftd.base.paths import is_file
 from raftd.tasks import cloudpickle
-from raftd.tasks.surroundings import SETUP, SETUP_FAILED, MainProgram, Setup, entered, note_main
+from raftd.tasks.surroundings import SETUP, MainProgram, Setup, entered, note_main
 
 MAIN = ModuleType("__main__")
 """The module that ``enter`` installs as ``__main__``."""
@@ -126,7 +126,8 @@ def set_up() -> None:
     if (error := SETUP.error) is not None:
         from concurrent.futures.process import BrokenProcessPool  # lazy: costs 20 ms
 
-        raise BrokenProcessPool(f"{SETUP_FAILED}: {type(error).__name__}: {error}") from error
+        message = "the executor is broken, because an interpreter cannot be set up"
+        raise BrokenProcessPool(f"{message}: {type(error).__name__}: {error}") from error
     if SETUP.env:
         os.environ.update(SETUP.env)
     for name in SETUP.unset:

@@ -315,9 +315,6 @@ class _Program:
 
 _program = _Program()
 
-SETUP_FAILED = "the executor is broken, because an interpreter cannot be set up"
-"""The client's executor matches this text to recognize a failed `Setup`."""
-
 
 class _SetupProgress(Struct):
     """The status and side effects of this process's `Setup`.

@@ -12,7 +12,7 @@ from raftctl.client import errors, pickling
 from raftd.executor import supervisor
 from raftd.security import attempt_tokens
 from raftd.slot import frames
-from raftd.tasks import call_output, call_warnings, locations, surroundings
+from raftd.tasks import call_output, call_warnings, surroundings
 from tests.compatibility.calls import run_call, run_submitter
 from tests.compatibility.generate.inventories import write_mixed_code
 from tests.compatibility.generate.samples import write_samples
@@ -100,10 +100,6 @@ def test_forwarded_output(release: Release) -> None:
     assert output.streams == [(b"out", 3), (b"err", 3)]
     assert output.echoes == [(b"err", 3, zlib.crc32(b"err"))]
     assert pickle.loads(result) == 7
-
-
-def test_location_in_a_failure_reason(release: Release) -> None:
-    assert locations.format_location(7, "job.py:12 in work") == release.load("messages")["location"]
 
 
 def test_attempt_token(release: Release) -> None:

@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from raftctl.client.async_client import AsyncClient
 from raftd.base.digests import digest_of
 from raftd.base.formats import FORMAT
+from raftd.base.reason_messages import describe_reason
 from raftd.errors import RaftdError
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -216,7 +217,7 @@ def test_a_result_or_a_file_that_is_not_stored_fails_the_attempt(attacker: Hosti
         attacker.call("Blobs/Record", blobs_pb2.RecordBlobRequest(blob=NOWHERE, task_id=number))
         assert attacker.attach(pb.AttachUp(ended=[pb.AttemptEnded(**end, **fields)])) == ""
         task = attacker.leader.state.tasks[number]
-        assert (task.state, reason in task.reason) == (TaskState.FAILED, True), task.reason
+        assert (task.state, reason in describe_reason(task.reason)) == (TaskState.FAILED, True), task.reason
     attacker.check_cluster()
 
 

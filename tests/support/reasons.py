@@ -6,3 +6,8 @@ from raftd.base.reasons import Reason, ReasonCode
 def task_error(text: str) -> Reason:
     """Return the reason of a task that raised an error."""
     return Reason.of(ReasonCode.TASK_ERROR, text)
+
+
+def exit_status_reason(status: int, stderr: str) -> Reason:
+    """Return the reason of a program that failed with this last line of stderr."""
+    return Reason.of(ReasonCode.EXIT_STATUS, f"exit status {status}: {stderr}", status=status, stderr=stderr)

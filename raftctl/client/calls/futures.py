@@ -23,10 +23,11 @@ from typing import Any, NoReturn, Protocol, TypeVar
 from raftctl.base.arguments import Duration, to_s
 from raftctl.client import errors, pickling
 from raftctl.client.calls import forwarding
+from raftctl.client.reasons import failure_error, int_field
+from raftd.base.reasons import ReasonCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.resources import MISSING_ON
 from raftd.tasks import call_output, call_warnings
-from raftd.tasks.locations import ITEM_ATTRIBUTE, LOCATION
+from raftd.tasks.locations import ITEM_ATTRIBUTE
 from raftd.tasks.surroundings import own_modules
 
 T = TypeVar("T")
@@ -60,9 +61,11 @@ class Future(concurrent.futures.Future[T]):
     Attributes:
         task_id: the call's task id, or None until the cluster accepts it.
         node: the node that ran the call. Empty until it finishes, or if unknown.
+        reason_code: `Task.reason_code`, once the cluster reports that the task failed or was cancelled.
     """
 
     node = ""
+    reason_code: str | None = None
 
     def __init__(self, owner: FutureOwner | None = None, items: Sequence[int] = ()) -> None:
         super().__init__()
@@ -365,6 +368,8 @@ def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
 
     This may run user code, through callbacks and unpickling.
     """
+    if task.reason_code:
+        future.reason_code = task.reason_code
     if task.state == pb.TASK_STATE_CANCELLED and future.cancel():
         return
     if data.startswith(call_output.MARK):
@@ -407,9 +412,12 @@ def fail_call(future: Future[Any], error: BaseException, task: pb.TaskEnd | None
 def _decode_error(task: pb.TaskEnd, data: bytes) -> BaseException:
     if data:
         error = pickling.load_error(task.task_id, data)
-        _, marker, nodes = task.reason.partition(MISSING_ON)
-        if marker and marker not in str(error):  # an error from a nested call already has it
-            error.args = (f"{error}{marker}{nodes}",)
+        if task.reason_code == ReasonCode.MISSING_MODULE:
+            nodes = task.reason_fields.get("nodes", task.node)
+            if other_nodes := task.reason_fields.get("other_nodes"):
+                nodes += f", and another one on {other_nodes}"
+            hint = "install it there, or send your packages with RaftExecutor(project='.')"
+            error.args = (f"{error}; the module is missing on {nodes}; try: {hint}",)
             if isinstance(error, ImportError):
                 error.msg = error.args[0]
         if isinstance(error, ModuleNotFoundError) and error.name in own_modules(sys.modules):
@@ -419,14 +427,10 @@ def _decode_error(task: pb.TaskEnd, data: bytes) -> BaseException:
             )
         return error
     suffix = f": {task.reason}" if task.reason else ""
-    location = LOCATION.search(task.attempt_reason)
-    if location and not suffix.endswith(location[0]):  # a cancelled task has the canceller's reason
-        suffix += location[0]
-    hint = f"raftctl logs {task.task_id}"
     if task.state == pb.TASK_STATE_CANCELLED:
-        error = errors.TaskCancelled(f"{task.task_id} cancelled{suffix}", hint)
+        error = errors.TaskCancelled(f"{task.task_id} cancelled{suffix}", f"raftctl logs {task.task_id}")
     else:
-        error = errors.TaskFailed(f"{task.task_id} failed{suffix}", hint)
-    if location and location["item"]:
-        vars(error)[ITEM_ATTRIBUTE] = int(location["item"])
+        error = failure_error(f"{task.task_id} failed{suffix}", task.task_id, task)
+    if (item := int_field(task, "item")) is not None:
+        vars(error)[ITEM_ATTRIBUTE] = item
     return error

@@ -307,9 +307,15 @@ class NamedMap:
             text = f"call {index} of map {self._name} has no result: {reason}"
             self._driver.fail(future, errors.TaskNotFound(text, "rerun the call under a new name"))
             return
-        end = pb.TaskEnd(task_id=task.task_id, state=wire.encode_state(task.state), reason=task.reason)
+        end = pb.TaskEnd(
+            task_id=task.task_id,
+            state=wire.encode_state(task.state),
+            reason=task.reason,
+            reason_code=task.reason_code or "",
+            reason_fields=task.reason_fields,
+        )
         if task.attempts:
-            end.node, end.attempt_reason = task.attempts[-1].node, task.attempts[-1].reason
+            end.node = task.attempts[-1].node
         if task.result is not None and task.result.blob is not None:
             self._fetching.add(future)
             self._group.create_task(self._fetch(future, end, task.result.blob))

@@ -139,7 +139,7 @@ export class Cluster {
       return { ...task, until: task.ended || fetchedAt }
     }
     const outcome = attempts.outcomes[attempts.outcome[row]]
-    const reason = this.reasons.get(task.number)?.trim().split('\n')[0].replace(/^exit status 1: /, '')
+    const reason = this.reasons.get(task.number)
     // Any other outcome requeues the task, unless it has failed permanently.
     const state = ['running', 'succeeded', 'cancelled'].includes(outcome) ? outcome : reason === undefined ? 'pending' : 'failed'
     return {

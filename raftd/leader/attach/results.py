@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.blobs.ref import SMALL_BLOB_BYTES
 from raftd.errors import InvalidArguments, RaftdError
@@ -172,16 +171,16 @@ def _verify_blobs(report: AttemptEnded, state: State) -> AttemptEnded:
         return replace(ref, size_bytes=record.ref.size_bytes)
 
     if reason := validate_outputs(report.output_files):
-        return _without_result(report, describe_reason(reason))
+        return _without_result(report, reason)
     try:
         files = tuple([(check_file_name(name), verify(ref)) for name, ref in report.output_files])
         result = verify(report.result) if isinstance(report.result, BlobRef) else report.result
     except InvalidArguments as error:
-        return _without_result(report, error.message)
+        return _without_result(report, Reason.of(ReasonCode.INVALID_RESULT, error.message))
     return replace(report, result=result, output_files=files)
 
 
-def _without_result(report: AttemptEnded, reason: str) -> AttemptEnded:
+def _without_result(report: AttemptEnded, reason: Reason) -> AttemptEnded:
     if report.outcome is AttemptOutcome.SUCCEEDED:
         report = replace(report, outcome=AttemptOutcome.FAILED, reason=reason)
     return replace(report, result=None, output_files=())
@@ -194,13 +193,13 @@ def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
     already in the log.
     """
     if reason := validate_result(report.result, settings):
-        report = _without_result(report, describe_reason(reason))
+        report = _without_result(report, reason)
     return Vacate(
         task_id=report.task_id,
         attempt=report.attempt,
         token=report.token,
         outcome=report.outcome,
-        reason=Reason.of(ReasonCode.TASK_ERROR, report.reason) if report.reason else None,
+        reason=report.reason and report.reason.truncated(),
         result=report.result,
         blob_holders=report.blob_holders,
         started_at_ms=report.started_at_ms,

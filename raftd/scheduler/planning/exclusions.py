@@ -19,12 +19,11 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from raftd.base.measured import ALL_CALLS_FAILED, DISK_ERROR
+from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import AttemptOutcome, Node, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.resources import MISSING_ON
 from raftd.scheduler.state.task_class import TaskClass, classify
 
 MAX_FAILURES = 3
@@ -44,8 +43,8 @@ MAX_MODULES = 16
 """Maximum number of modules tracked per program. Tasks can report arbitrary names, and each slows down planning."""
 
 _MAX_NAME_CHARS = 100
-_MAX_NODES_CHARS = 300  # so that the hint fits in the attempt's reason
-_HINT = "try: install it there, or send your packages with RaftExecutor(project='.')"
+_FAILURE_CODES = (ReasonCode.ALL_CALLS_FAILED, ReasonCode.DISK_ERROR)
+"""These count against a node whatever the outcome."""
 _FAILURES = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT, AttemptOutcome.CRASHED)
 
 
@@ -97,18 +96,14 @@ class _Workload:
         # A nearly full disk passes its probe, and would use up the task's crash limit within seconds.
         for attempt in task.attempts_since_retry if isinstance(task, Task) else ():
             is_recent = now_ms < attempt.ended_at_ms + MAX_BACKOFF_MS
-            if (
-                is_recent
-                and attempt.node == suspect
-                and DISK_ERROR in (attempt.reason.text if attempt.reason else "")
-            ):
+            if is_recent and attempt.node == suspect and code_of(attempt.reason) == ReasonCode.DISK_ERROR:
                 return True
         return streak.failures >= self.tolerance + MAX_FAILURES and now_ms < streak.until_ms
 
     def record_missing_module(
         self, state: State, task: Task, report: AttemptEnded, now_ms: int
     ) -> AttemptEnded:
-        """Rewrite a missing-module failure as NOT_STARTED if another node can try; otherwise add a hint to it."""
+        """Rewrite a missing-module failure as NOT_STARTED if another node can try; otherwise name the nodes."""
         module = report.measured.missing_module
         expiry_ms = self.missing[module] = self.missing.pop(module, {})
         expiry_ms[task.attempts[-1].node] = now_ms + MAX_BACKOFF_MS
@@ -132,10 +127,13 @@ class _Workload:
         missing_on |= {
             attempt.node for attempt in task.attempts_since_retry if attempt.measured.missing_module == module
         }
-        nodes = ", ".join(sorted(missing_on))
-        if other_nodes := sorted(tried - missing_on):
-            nodes += f", and another one on {', '.join(other_nodes)}"
-        return replace(report, reason=f"{report.reason}{MISSING_ON}{nodes[:_MAX_NODES_CHARS]}; {_HINT}")
+        reason = (report.reason or Reason.of(ReasonCode.TASK_ERROR)).wrapped(
+            ReasonCode.MISSING_MODULE,
+            module=module,
+            nodes=", ".join(sorted(missing_on)),
+            other_nodes=", ".join(sorted(tried - missing_on)),
+        )
+        return replace(report, reason=reason)
 
 
 class Exclusions:
@@ -150,8 +148,7 @@ class Exclusions:
             report = replace(
                 report, measured=replace(report.measured, missing_module=module[:_MAX_NAME_CHARS])
             )
-        reason = report.reason
-        has_failed = report.outcome in _FAILURES or reason == ALL_CALLS_FAILED or DISK_ERROR in reason
+        has_failed = report.outcome in _FAILURES or (report.reason and report.reason.code in _FAILURE_CODES)
         task = state.tasks.get(report.task_id) if has_failed or self._workloads else None
         if task is None or (attempt := task.current) is None or attempt.token != report.token:
             return report

@@ -198,7 +198,10 @@ def settle(
         if outcome is AttemptOutcome.OUT_OF_MEMORY and (oom_reason := _oom_failure_reason(task)):
             return Settlement(TaskState.FAILED, charge, 0, oom_reason)
         if crashes >= crash_limit:
-            return Settlement(TaskState.FAILED, charge, 0, _crash_limit_reason(crashes, reason))
+            last = reason or Reason.of(ReasonCode.PROCESS_DIED)
+            return Settlement(
+                TaskState.FAILED, charge, 0, last.wrapped(ReasonCode.CRASH_LIMIT, count=crashes)
+            )
         return Settlement(TaskState.PENDING, charge, 0)
     delay_ms = backoff_ms(
         task.returns + 1, RETURN_BACKOFF_FIRST_MS, RETURN_BACKOFF_MAX_MS, splitmix64(random_u64, task.id)
@@ -212,13 +215,6 @@ def _cancel_reason(attempt: Attempt, reported: Reason | None, measured: Measured
         return attempt.reason or reported
     reason = attempt.reason.with_note(reported.text) if measured.killed_after_grace else attempt.reason
     return reason.with_fields(**{name: value for name, value in reported.fields if name in LOCATION_FIELDS})
-
-
-def _crash_limit_reason(crashes: int, last: Reason | None) -> Reason:
-    """Return the reason for reaching the crash limit. It includes the last crash's code, fields and text."""
-    if last is None:
-        return Reason.of(ReasonCode.CRASH_LIMIT, count=crashes)
-    return replace(last, code=ReasonCode.CRASH_LIMIT.value).with_fields(count=crashes, cause=last.code)
 
 
 def _oom_failure_reason(task: Task) -> Reason | None:

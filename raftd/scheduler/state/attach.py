@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from raftd import __version__
 from raftd.base.formats import FORMAT
 from raftd.base.measured import NOT_MEASURED, Measured
+from raftd.base.reasons import Reason
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     BlobRef,
@@ -121,7 +122,7 @@ class AttemptEnded(Message):
     attempt: int
     token: FencingToken
     outcome: AttemptOutcome
-    reason: str
+    reason: Reason | None
     result: bytes | BlobRef | None
     blob_holders: tuple[str, ...]
     started_at_ms: int

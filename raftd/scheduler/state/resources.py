@@ -22,9 +22,6 @@ GPUS_LABEL = "gpus"
 PYTHON_LABEL = "python"
 """Advertises the Python version that runs calls on a node, such as ``3.12``."""
 
-MISSING_ON = "; the module is missing on "
-"""Appended by the leader to a ``Measured.missing_module`` failure reason, followed by the nodes and a hint."""
-
 MIB = 1 << 20
 MAX_MEMORY_MIB = 1 << 30
 MAX_GPUS = 64

@@ -85,7 +85,15 @@ class FakeSlotCore:
         queue = self._queues[assignment.slot]
         queue.remove(assignment)
         report = AttemptEnded(
-            assignment.task_id, assignment.attempt, assignment.token, outcome, "", None, (), start_ms, end_ms
+            assignment.task_id,
+            assignment.attempt,
+            assignment.token,
+            outcome,
+            None,
+            None,
+            (),
+            start_ms,
+            end_ms,
         )
         self.loop.on_ended(report, len(queue) > self._refill_at[assignment.slot])
 

@@ -38,7 +38,7 @@ ENUMS = r"""
     monitoring.raft_events:RaftEventKind rpc.permissions:AccessRole :ExplanationCode :ReasonCode
 """
 CONSTANTS = r"""
-    storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL|FD) :_?MAGIC :MARK :(ALL|SOME)_CALLS_FAILED :DISK_ERROR
+    storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL|FD) :_?MAGIC :MARK
     :PACKED_BLOB_BYTES :DUMP_SIGNAL debugging:HEADER locations:([A-Z_]+|encode_item)
     :SCENE_PIN :UNWRAPPED client.map_input:_SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS
@@ -48,14 +48,13 @@ CONSTANTS = r"""
     executor.supervisor:(FDS_COUNT|GUARD_NAME|_LAYOUT) monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR
     state.file_names:(MAP_INPUT|NOT_IN_BACKUP|PROJECT|STDIN|SURROUNDINGS|_INDEX_SEPARATOR)
-    state.resources:MISSING_ON
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
-    scheduler.status:REMOVED slot.frames:(LEASE_EXPIRED|_REPORT_FILE|_SIZE)
+    scheduler.status:REMOVED slot.frames:(_REPORT_FILE|_SIZE)
     slot.syscalls:(ADDED_SLOT_NAME|SLOT_MODULE|SLOT_NAME)
     storage.segment:(TEMP_NAME|_BASE|_ENTRY|_HARD_STATE|_HEADER|_HEADER_CHECKED|_SEGMENT_HEADER|_TAG)
     storage.snapshot_files:(SUFFIX|TEMP_SUFFIX|_BLOCK|_CRC|_HEADER|_TRAILER) storage.wal:_MARK
     tasks.call_warnings:_ONCE tasks.files:(PINNED_PREFIX|TASK_DIR) tasks.main_program:MEMBERS tasks.registry:GROUP
-    render.bundle:ROOT_NAME render.tile:HEADER tasks.surroundings:SETUP_FAILED
+    render.bundle:ROOT_NAME render.tile:HEADER
     transport.channels:(CLUSTER|FROM_NAME|FROM_STORE|TO_STORE)
 """
 KEYS = r"""
@@ -65,7 +64,7 @@ KEYS = r"""
 STRINGS = r"""
     ^label.* ^text.(RAFT(D|CTL)_[A-Z_]+|raftd[-_](?!stacks)[a-z_-]+) ^text.[^*\s]+\.(lock|wal|pack|index|tmp)
     ^path.(?!cpu|memory|proc|sys|formats|page|index|style|\.\{|\{\}\{).*
-    ^text.exit.status.* ^text.*try.--mem. ^text.\{\}/(bin|packs)
+    ^text.\{\}/(bin|packs)
 """
 PUBLIC_MODULES = r"raftd.errors raftd.raft.\w+ raftd.tasks.(context|kind|registry|testing) raftctl.joblib"
 UNEXPORTED_API = (

@@ -7,7 +7,7 @@ from pathlib import Path
 from raftd.executor.supervisor import ExitCause, Op, SupervisorMessage
 from raftd.security import attempt_tokens
 from raftd.slot import frames
-from raftd.tasks import call_output, locations, surroundings
+from raftd.tasks import call_output, surroundings
 from tests.compatibility.calls import run_call, run_submitter
 from tests.compatibility.releases import Release
 
@@ -31,6 +31,5 @@ def write_samples(release: Release) -> None:
         "environment": [{"RAFTD_SURROUNDINGS": key}, blob.decode()],
         "token": [seal.hex(), attempt_tokens.derive_token(b"secret", seal, 7, "1.2")],
         "output": (call_output.encode(output) + pickle.dumps(7)).hex(),
-        "location": locations.format_location(7, "job.py:12 in work"),
     }
     release.write("messages", messages)

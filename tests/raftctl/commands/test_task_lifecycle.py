@@ -29,6 +29,7 @@ from raftd.scheduler.state.model import ArraySpec
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.harness.shell import BackgroundCommand, CommandResult, Shell
+from tests.support.reasons import exit_status_reason
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
@@ -628,8 +629,8 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Thre
     waiting = BackgroundCommand(shell, "submit", "noop", "--array", "7-9", "--wait")
     wait_until(cluster.watch_stream_count, 20, "the watch is open")
     cluster.end("t1")
-    cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1: no light")
-    cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit status 1: no camera")
+    cluster.end("t2", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no light"))
+    cluster.end("t3", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no camera"))
     ran = waiting.result()
     why = "1 x no light (8)\n1 x no camera (9)\n"
     again = "to retry the failures: raftctl retry j1\n"

@@ -24,6 +24,7 @@ from raftd.app.bootstrap import create_bootstrap_dir, create_joining_dir, create
 from raftd.app.credentials import accept_invitation
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.measured import Measured, Usage
+from raftd.base.reasons import Reason
 from raftd.codec.api import encode_task
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.authentication.tokens import InvitationToken
@@ -41,6 +42,7 @@ from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignore_machine_load
 from tests.support.certificates import TOKEN, get_signer, member_file, write_join_file
 from tests.support.ports import free_port
+from tests.support.reasons import task_error
 from tests.support.waiting import eventually
 
 T = TypeVar("T")
@@ -449,7 +451,7 @@ class ThreadedCluster:
         state: pb.TaskState.ValueType = pb.TASK_STATE_SUCCEEDED,
         inline: bytes | None = b"",
         blob: bytes | None = None,
-        reason: str = "",
+        reason: Reason | str | None = None,
         *,
         exit_status: int | None = None,
         usage: tuple[int, int] | None = None,
@@ -465,6 +467,7 @@ class ThreadedCluster:
         """
         node, request = self.run(self._start(parse_id(task_id, "t")))
         measured = Measured(exit_status, None if usage is None else Usage(*usage))
+        reason = task_error(reason) if isinstance(reason, str) else reason
         report = EndReport(request.token, "succeeded", reason, measured=measured)
         if state == pb.TASK_STATE_SUCCEEDED:
             result, mode = (inline, "auto") if blob is None else (blob, "blob")

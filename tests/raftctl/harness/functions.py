@@ -22,6 +22,7 @@ from raftd.tasks.context import TaskContext, current_context, set_current_contex
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.node import Node
 from tests.raftd.tasks.fake_link import FakeLink
+from tests.support.reasons import task_error
 
 
 class _Link(FakeLink):
@@ -82,7 +83,7 @@ class FunctionRunner:
                 function, args, kwargs = pickle.loads(self._payload(request))
                 result = cloudpickle.dumps(function(*args, **kwargs))
             except BaseException as error:  # the called function may raise anything
-                report.outcome, report.reason = "failed", f"{type(error).__name__}: {error}"
+                report.outcome, report.reason = "failed", task_error(f"{type(error).__name__}: {error}")
                 failure = cloudpickle.dumps((error, traceback.format_exc()))
                 add_failure_result(report, failure, request, self._cluster.path)
             else:

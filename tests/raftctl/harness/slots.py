@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.executor import Executor
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import AttemptState
@@ -78,7 +79,9 @@ class FakeSlotPool(SlotPool):
         if enabled:
             self._soon(self.core.on_slot_ready, slot)
         else:
-            self._soon(self.core.on_slot_exited, slot, AttemptOutcome.CRASHED, "its slot's process ended")
+            self._soon(
+                self.core.on_slot_exited, slot, AttemptOutcome.CRASHED, Reason.of(ReasonCode.PROCESS_DIED)
+            )
 
 
 class StubSupervisor:

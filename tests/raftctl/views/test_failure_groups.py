@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from raftctl.client.models import TaskState
 from raftctl.views import failure_groups
 from tests.raftctl.views.samples import task
+from tests.support.reasons import exit_status_reason
 
 
 def summarize_groups(*texts: str) -> list[tuple[int, str]]:
@@ -42,7 +44,6 @@ def test_the_largest_group_is_first_and_has_its_tasks() -> None:
         ("cat: a.txt: No such file", "cat: b.parquet: No such file", "cat: …: No such file"),
         ("KeyError: 'user-17'", "KeyError: 'user-18'", "KeyError: '…'"),
         ("at 0x7f3a, node n3", "at 0x7f3b, node n4", "at …, node …"),
-        ("exit status 1: boom at 3", "exit status 1: boom at 4", "boom at …"),
     ],
 )
 def test_reasons_that_differ_only_in_data_are_one_group(first: str, second: str, shown: str) -> None:
@@ -52,7 +53,6 @@ def test_reasons_that_differ_only_in_data_are_one_group(first: str, second: str,
 @pytest.mark.parametrize(
     ("first", "second"),
     [
-        ("exit status 1", "exit status 3"),
         ("KeyError: 'name'", "KeyError: 'price'"),
         ("zlib.error: bad data", "struct.error: bad data"),
         ("requests.exceptions.Timeout: slow", "requests.exceptions.SSLError: slow"),
@@ -67,3 +67,18 @@ def test_only_the_first_line_of_a_reason_counts() -> None:
     assert summarize_groups("ValidationError: 1 error\nprice", "ValidationError: 1 error\nname") == [
         (2, "ValidationError: 1 error")
     ]
+
+
+def test_exit_statuses_are_separate_groups_and_status_one_is_omitted() -> None:
+    reasons = [exit_status_reason(status, f"boom at {row}") for row, status in enumerate((1, 1, 2, 3))]
+    failed = [
+        replace(
+            task(1, TaskState.FAILED),
+            reason=reason.text,
+            reason_code=reason.code,
+            reason_fields=dict(reason.fields),
+        )
+        for reason in reasons
+    ]
+    shown = [group.reason for group in failure_groups.group_failures(failed)]
+    assert shown == ["boom at …", "exit status 2: boom at 2", "exit status 3: boom at 3"]

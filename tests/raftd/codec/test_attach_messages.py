@@ -22,9 +22,10 @@ from raftd.scheduler.state.attach import (
     Welcome,
 )
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
+from tests.support.reasons import task_error
 
 TOKEN = FencingToken(3, 17)
-ENDED = AttemptEnded(17, 2, TOKEN, AttemptOutcome.FAILED, "boom", None, ("n1",), 5, 2**63)
+ENDED = AttemptEnded(17, 2, TOKEN, AttemptOutcome.FAILED, task_error("boom"), None, ("n1",), 5, 2**63)
 HELLO = Hello(9, "w9", 1, "worker", 2, {"gpu": "yes"}, ("noop",), "w9:1", (TOKEN,), 7, 2**64 - 1, "1.0", 9)
 PLAIN = Assignment(17, 1, TOKEN, 0, "noop", ())
 

@@ -11,12 +11,14 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import partial
 
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
 from raftd.slot.frames import EndReport, Frame, ProcessExited, RunRequest, StopAcknowledged
 from tests.raftd.executor.fakes import assignment, token
+from tests.support.reasons import task_error
 
 GRACE_MS = 1_000
 LEASE_MS = 6_000
@@ -51,7 +53,9 @@ class FakeProcess:
             if now_ms < request.deadline_ms:
                 self.running = request
                 return request
-            self.frames.append(EndReport(request.token, "not_started", reason="the lease has expired"))
+            self.frames.append(
+                EndReport(request.token, "not_started", reason=task_error("the lease has expired"))
+            )
         return None
 
     def end(self, report: EndReport) -> None:
@@ -229,7 +233,7 @@ class SlotWorld:
             elif isinstance(frame, StopAcknowledged):
                 self.core.on_stop_acknowledged(slot)
             else:
-                self.core.on_crash(slot, AttemptOutcome.CRASHED, "crashed")
+                self.core.on_crash(slot, AttemptOutcome.CRASHED, Reason.of(ReasonCode.PROCESS_DIED))
             self.check()
 
     def acknowledge_stop(self, slot: int = 0) -> None:
@@ -275,15 +279,15 @@ class SlotWorld:
         """Terminate a slot process and notify raftd."""
         self.processes[slot].die()
         self.read(slot)
-        self.core.on_slot_exited(slot, outcome, "the process has ended")
+        self.core.on_slot_exited(slot, outcome, Reason.of(ReasonCode.PROCESS_DIED))
         del self.processes[slot]
         self.check()
 
     # --- raftd ------------------------------------------------------------------------------------------------------
 
-    def shut_down(self, reason: str, limit_ms: int | None = None) -> None:
+    def shut_down(self, limit_ms: int | None = None) -> None:
         """Shut the node down."""
-        self.core.shut_down(reason, limit_ms)
+        self.core.shut_down(limit_ms)
         self.check()
 
     def signal(self, counter: int, number: int) -> None:

@@ -76,7 +76,7 @@ class AttachHarness:
         await eventually(lambda: self.loop.lease_valid, WAIT_S, "a lease")
 
     def end(self, counter: int) -> AttemptEnded:
-        return AttemptEnded(counter, 1, token(counter), AttemptOutcome.SUCCEEDED, "", None, (), 1, 2)
+        return AttemptEnded(counter, 1, token(counter), AttemptOutcome.SUCCEEDED, None, None, (), 1, 2)
 
 
 @asynccontextmanager

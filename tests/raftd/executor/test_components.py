@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.base.config import NodeConfig
+from raftd.base.reason_messages import describe_reason
 from raftd.executor.attach_loop import Lease, ReconcilePlan, reconcile
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.supervisor import MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
@@ -16,9 +17,10 @@ from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import StopReason
 from raftd.slot import syscalls
 from raftd.slot.frames import BlobResponse, Decoder, EndReport, RunRequest, encode
-from raftd.slot.resource_limits import describe_status
+from raftd.slot.resource_limits import status_reason
 from raftd.slot.syscalls import descendants_in_order
 from tests.raftd.executor.fakes import FakeClock, assignment, token
+from tests.support.reasons import task_error
 
 
 def never(_: Assignment) -> bool:
@@ -118,7 +120,7 @@ def test_frames_are_decoded_from_any_pieces(frames: list[BlobResponse], cuts: li
 
 def test_requests_and_reports_keep_their_fields() -> None:
     request = RunRequest(3, 2, "1.9", "noop", ("a",), b"p", {"K": "v"}, None, 5, 6, 7, 8)
-    report = EndReport("1.9", "failed", "why", "file", b"", b"/some/where\xff", 1, 2, True)
+    report = EndReport("1.9", "failed", task_error("why"), "file", b"", b"/some/where\xff", 1, 2, True)
     assert Decoder().feed(encode(request) + encode(report)) == [request, report]
 
 
@@ -151,8 +153,8 @@ def test_process_tables_of_ps_and_proc_agree() -> None:
         (11 | 128, "killed by signal 11 (SIGSEGV)"),
     ],
 )
-def test_describe_status(status: int, words: str) -> None:
-    assert describe_status(status) == words
+def test_status_reason(status: int, words: str) -> None:
+    assert describe_reason(status_reason(status)) == words
 
 
 def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

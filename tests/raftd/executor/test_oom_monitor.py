@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftd.base import capacity
+from raftd.base.reason_messages import describe_reason
 from raftd.executor.oom_monitor import OOM_WINDOW_MS, OomMonitor
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import FakeClock, Rig, assignment
@@ -38,16 +39,20 @@ async def test_reason_names_the_lack_of_memory(tmp_path: Path, oom: OomKiller) -
         killed = "kill -9 $$", "sh -c 'kill -9 $$'; exit 137"
         for counter, body in enumerate(killed, 1):
             end = await one.run(assignment(counter, "shell", "sh", "-c", body))
-            assert "memory" not in end.reason, "the kernel has killed nothing"
+            assert "memory" not in describe_reason(end.reason), "the kernel has killed nothing"
         oom.kills += 3
         for counter, body in enumerate(killed, 3):
             end = await one.run(assignment(counter, "shell", "sh", "-c", body))
             assert end.outcome is AttemptOutcome.FAILED
-            assert end.reason.startswith("out of memory: ")
+            assert describe_reason(end.reason).startswith("out of memory: ")
         end = await one.run(assignment(5, "shell", "sh", "-c", "echo a process of the pool died >&2; exit 1"))
-        assert end.reason.startswith("exit status 1: a process of the pool died (the OOM killer just ran")
+        assert describe_reason(end.reason).startswith(
+            "exit status 1: a process of the pool died (the OOM killer just ran"
+        )
         end = await one.run(assignment(6, "shell", "sh", "-c", "echo exit status 137 >&2; exit 1"))
-        assert end.reason.startswith("exit status 1: "), "the words of a program do not count"
+        assert describe_reason(end.reason).startswith("exit status 1: "), (
+            "the words of a program do not count"
+        )
 
 
 def test_only_recent_oom_kills_count(oom: OomKiller) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.reason_messages import describe_reason
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.slot_core import (
     ACKNOWLEDGE_MARGIN_MS,
@@ -84,7 +85,7 @@ def test_repeated_and_lower_tokens_are_ignored() -> None:
 def test_an_attempt_that_the_node_cannot_run_is_not_started(wrong: Assignment, reason: str) -> None:
     world = SlotWorld()
     world.start(wrong)
-    assert (world.ended[1].outcome, world.ended[1].reason) == (NOT_STARTED, reason)
+    assert (world.ended[1].outcome, describe_reason(world.ended[1].reason)) == (NOT_STARTED, reason)
 
 
 # --- the lease -------------------------------------------------------------------------------------------------------
@@ -191,8 +192,8 @@ def test_an_attempt_can_have_its_own_grace_period(reason: StopReason | None) -> 
     world.wait(TERM_MARGIN_MS)
     assert world.calls == ["stop 1", "kill slot 0"]
     world.exit()
-    assert world.ended[1].reason.endswith("within the grace period of 120 s")
-    assert ("timeout" in world.ended[1].reason) == (reason is None)
+    assert describe_reason(world.ended[1].reason).endswith("within the grace period of 120 s")
+    assert ("timeout" in describe_reason(world.ended[1].reason)) == (reason is None)
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
@@ -200,10 +201,10 @@ def test_a_node_that_shuts_down_gives_the_grace_until_it_gets_a_limit(is_stoppin
     world = with_long_grace()
     if is_stopping:
         world.stop(1)
-    world.shut_down("n1 is shutting down")
+    world.shut_down()
     world.wait(KILL_AFTER_MS)
     assert (world.calls, world.core.remaining_grace_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
-    world.shut_down("n1 is shutting down", GRACE_MS)
+    world.shut_down(GRACE_MS)
     world.wait(KILL_AFTER_MS)
     assert world.calls == ["stop 1", "kill slot 0"]
 
@@ -225,7 +226,10 @@ def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> Non
     world.wait(1)
     assert world.calls == ["stop 1", "kill slot 0"]
     world.exit()
-    assert world.ended[1].reason == "killed because it had not exited within the grace period of 1 s"
+    assert (
+        describe_reason(world.ended[1].reason)
+        == "killed because it had not exited within the grace period of 1 s"
+    )
     assert world.ended[1].measured.killed_after_grace
     world.start_process()
     world.run()
@@ -291,7 +295,7 @@ def test_an_attempt_is_stopped_at_its_run_timeout() -> None:
     world.end(outcome="stopped")
     world.read()
     end = world.ended[1]
-    assert (end.outcome, end.reason) == (TIMED_OUT, "exceeded its run timeout of 0.1 s")
+    assert (end.outcome, describe_reason(end.reason)) == (TIMED_OUT, "exceeded its run timeout of 0.1 s")
     assert end.ended_at_ms - end.started_at_ms == 100, "not 60: it would seem to have been stopped too early"
 
 
@@ -359,13 +363,19 @@ def test_a_node_that_shuts_down_returns_all_attempts_and_accepts_no_more() -> No
     world = SlotWorld()
     world.assign(1, 2)
     world.begin()
-    world.shut_down("bye")
+    world.shut_down()
     assert world.outcomes() == {2: CANCELLED}
     world.assign(3)
-    assert (world.ended[3].outcome, world.ended[3].reason) == (NOT_STARTED, "node n1 is shutting down")
+    assert (world.ended[3].outcome, describe_reason(world.ended[3].reason)) == (
+        NOT_STARTED,
+        "node n1 is shutting down",
+    )
     world.end(outcome="stopped")
     world.read()
-    assert (world.ended[1].outcome, world.ended[1].reason) == (CANCELLED, "bye")
+    assert (world.ended[1].outcome, describe_reason(world.ended[1].reason)) == (
+        CANCELLED,
+        "node n1 is shutting down",
+    )
     assert world.core.is_empty
 
 
@@ -504,7 +514,7 @@ def test_an_attempt_fails_if_its_result_cannot_be_stored() -> None:
     world.end(result="file")
     world.read()
     world.stored(1, "the disk is damaged")
-    assert (world.ended[1].outcome, world.ended[1].reason) == (FAILED, "the disk is damaged")
+    assert (world.ended[1].outcome, describe_reason(world.ended[1].reason)) == (FAILED, "the disk is damaged")
 
 
 def test_a_stop_ends_the_storing_of_a_result() -> None:
@@ -554,7 +564,7 @@ def test_a_program_that_others_have_ended_is_returned_if_the_node_shuts_down() -
         world.read()
         assert world.outcomes() == {}
         if shuts_down:
-            world.shut_down("bye")
+            world.shut_down()
         world.wait(SIGTERM_WAIT_MS)
         assert world.outcomes() == {1: CANCELLED if shuts_down else FAILED}
 

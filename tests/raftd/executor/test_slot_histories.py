@@ -222,7 +222,7 @@ def test_every_attempt_ends_once_as_it_really_has(seed: int, length: int, shuts_
     if shuts_down:
         for token in slots.core.tokens():
             slots._add_reason(token.counter, AttemptOutcome.CANCELLED)
-        slots.shut_down("bye")
+        slots.shut_down()
     rounds = 0
     while not slots.core.is_empty:
         slots.settle()

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.base.digests import digest_of
+from raftd.base.reason_messages import describe_reason
 from raftd.errors import BlobNotFound, LogsGone, QueueFull, StorageError, Unavailable
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.slot.frames import StopRequest
@@ -111,7 +112,7 @@ async def test_reason_says_how_a_program_failed(tmp_path: Path) -> None:
             ),
         ):
             end = await rig.run(assignment(counter, "shell", *argv))
-            assert (end.outcome, end.reason, end.measured.exit_status) == (
+            assert (end.outcome, describe_reason(end.reason), end.measured.exit_status) == (
                 AttemptOutcome.FAILED,
                 reason,
                 status,
@@ -130,7 +131,10 @@ async def test_environment_variables_cannot_inject_code(tmp_path: Path) -> None:
         # Nodes reject this variable at submit, but the slot does not rely on that.
         end = await rig.run(assignment(1, "render-tile", "0", env=env))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason == "InvalidArguments: render-tile accepts no environment variables, got PYTHONPATH"
+        assert (
+            describe_reason(end.reason)
+            == "InvalidArguments: render-tile accepts no environment variables, got PYTHONPATH"
+        )
         end = await rig.run(assignment(2, "test-isolated", "pid", env=env))
         assert end.outcome is AttemptOutcome.SUCCEEDED
     assert not (tmp_path / "ran").exists()
@@ -140,7 +144,7 @@ async def test_invalid_arguments_fail_with_a_traceback_in_the_log(tmp_path: Path
     async with Rig(tmp_path) as rig:
         end = await rig.run(assignment(1, "sleep", "soon"))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason.startswith("InvalidArguments: invalid sleep duration 'soon'")
+        assert describe_reason(end.reason).startswith("InvalidArguments: invalid sleep duration 'soon'")
         assert b"Traceback" in rig.output(1, "stderr")
 
 
@@ -150,14 +154,14 @@ async def test_processes_that_a_program_leaves_are_killed_and_named(tmp_path: Pa
         assert end.outcome is AttemptOutcome.SUCCEEDED
         _, *left = family.read()
         assert family.alive() == set()
-        assert all(f"(pid {pid})" in end.reason for pid in left)
-        assert f"sleep (pid {left[0]})" in end.reason
-        assert rig.output(1, "stderr").decode() == f"raftd: {end.reason}\n"
+        assert all(f"(pid {pid})" in describe_reason(end.reason) for pid in left)
+        assert f"sleep (pid {left[0]})" in describe_reason(end.reason)
+        assert rig.output(1, "stderr").decode() == f"raftd: {describe_reason(end.reason)}\n"
 
         end = await rig.run(assignment(2, "shell", "sh", "-c", "sleep 600 & echo no luck >&2; exit 3"))
-        assert end.reason.startswith("exit status 3: no luck; killed ")
+        assert describe_reason(end.reason).startswith("exit status 3: no luck; killed ")
         end = await rig.run(replace(assignment(3, "shell", "sh", "-c", "sleep 600 &"), outputs=("late",)))
-        assert (end.outcome, "(pid " in end.reason) == (AttemptOutcome.FAILED, True)
+        assert (end.outcome, "(pid " in describe_reason(end.reason)) == (AttemptOutcome.FAILED, True)
 
 
 async def test_cancel_sends_term_and_then_kill_to_all_processes(tmp_path: Path, family: Family) -> None:
@@ -194,7 +198,7 @@ async def test_program_that_ignores_term_is_killed_and_its_slot_replaced(
         rig.leader.stop(token(1))
         end = await rig.leader.wait_for_end(token(1))
         assert end.outcome is AttemptOutcome.CANCELLED
-        assert end.reason.endswith("within the grace period of 0.1 s")
+        assert describe_reason(end.reason).endswith("within the grace period of 0.1 s")
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
         assert slot_pid(rig) != before
 
@@ -226,7 +230,7 @@ async def test_run_timeout_stops_an_attempt(tmp_path: Path, what: tuple[str, ...
     async with Rig(tmp_path) as rig:
         kind, *args = what
         end = await rig.run(assignment(1, kind, *args, run_timeout_ms=100))
-        assert (end.outcome, end.reason) == (
+        assert (end.outcome, describe_reason(end.reason)) == (
             AttemptOutcome.TIMED_OUT,
             "exceeded its run timeout of 0.1 s",
         )
@@ -239,7 +243,7 @@ async def test_attempt_crashes_with_its_slot_and_the_slot_is_replaced(tmp_path: 
         os.kill(slot_pid(rig), signal.SIGSEGV)
         end = await rig.leader.wait_for_end(token(1))
         assert end.outcome is AttemptOutcome.CRASHED
-        assert "signal 11" in end.reason
+        assert "signal 11" in describe_reason(end.reason)
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
@@ -331,7 +335,7 @@ async def test_result_that_cannot_be_stored_counts_as_a_crash(tmp_path: Path) ->
         rig.store.pending_errors = [StorageError("disk is damaged")]
         end = await rig.run(assignment(1, "test-bytes", "100000"))
         assert end.outcome is AttemptOutcome.CRASHED
-        assert end.reason.endswith(": disk is damaged")
+        assert describe_reason(end.reason).endswith(": disk is damaged")
 
 
 async def test_result_over_the_limit_fails_the_attempt(tmp_path: Path) -> None:
@@ -339,9 +343,9 @@ async def test_result_over_the_limit_fails_the_attempt(tmp_path: Path) -> None:
         tmp_path, kinds=("test-bytes",), task_env=with_test_kinds(), result_limit_bytes=50_000
     ) as rig:
         end = await rig.run(assignment(1, "test-bytes", "100000"))
-        assert (end.outcome, end.reason) == (
+        assert (end.outcome, describe_reason(end.reason)) == (
             AttemptOutcome.FAILED,
-            "the result has 100000 bytes (fixed limit: 50000); write it to a file in outputs",
+            "its result has 100000 bytes (limit: 50000): write it to a file in outputs",
         )
 
 
@@ -351,7 +355,9 @@ async def test_task_can_fetch_blobs_and_report_progress(tmp_path: Path) -> None:
         end = await rig.run(assignment(1, "test-blob", ref.digest))
         assert end.result == b"seven"
         end = await rig.run(assignment(2, "test-blob", "0" * 64))
-        assert end.reason == f"OSError: blob {'0' * 64}: {BlobNotFound('no blob ' + '0' * 64)}"
+        assert (
+            describe_reason(end.reason) == f"OSError: blob {'0' * 64}: {BlobNotFound('no blob ' + '0' * 64)}"
+        )
 
 
 async def test_progress_reaches_the_leader(tmp_path: Path) -> None:
@@ -374,10 +380,10 @@ async def test_isolated_kind_runs_in_its_own_interpreter(tmp_path: Path) -> None
         assert int(pid) not in (slot_pid(rig), os.getpid())
         assert payload == b"given"
         end = await rig.run(assignment(2, "test-isolated", "raise"))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "ValueError: as asked")
+        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, "ValueError: as asked")
         end = await rig.run(assignment(3, "test-isolated", "die"))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason.startswith("exit status 7 [at raftd_test_kinds.py:")
+        assert describe_reason(end.reason).startswith("exit status 7 [at raftd_test_kinds.py:")
         rig.leader.start(assignment(4, "test-isolated", "wait"))
         await wait_until_started(rig, 4)
         await eventually(lambda: rig.output(4) == b"up\n", WAIT_S, "the task to be up")
@@ -391,19 +397,27 @@ async def test_failure_can_have_a_result(tmp_path: Path) -> None:
         tmp_path, kinds=("test-fails",), task_env=with_test_kinds(), result_limit_bytes=200_000
     ) as rig:
         end = await rig.run(assignment(1, "test-fails", "5"))
-        assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", b"eeeee")
+        assert (end.outcome, describe_reason(end.reason), end.result) == (
+            AttemptOutcome.FAILED,
+            "as asked",
+            b"eeeee",
+        )
         assert b"Traceback" not in rig.output(1, "stderr")
         end = await rig.run(assignment(2, "test-fails", "100000"))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "as asked")
+        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, "as asked")
         assert isinstance(end.result, BlobRef)
         assert rig.store.blobs[end.result.digest] == b"e" * 100_000
         for counter, amount in ((3, "0"), (4, "200001")):
             end = await rig.run(assignment(counter, "test-fails", amount))
-            assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", None)
+            assert (end.outcome, describe_reason(end.reason), end.result) == (
+                AttemptOutcome.FAILED,
+                "as asked",
+                None,
+            )
         rig.store.pending_errors = [StorageError("disk is damaged")]
         end = await rig.run(assignment(5, "test-fails", "100000"))
         assert (end.outcome, end.result) == (AttemptOutcome.CRASHED, None)
-        assert end.reason.endswith("as asked")
+        assert describe_reason(end.reason).endswith("as asked")
 
 
 @pytest.mark.parametrize("source", ["bytes", "file"])
@@ -425,10 +439,10 @@ async def test_error_of_a_blob_store_is_raised_in_the_task(tmp_path: Path) -> No
     async with Rig(tmp_path, kinds=("test-puts",), task_env=with_test_kinds()) as rig:
         rig.store.pending_errors = [StorageError("disk is damaged")]
         end = await rig.run(assignment(1, "test-puts", "file"))
-        assert "OSError: blob " in end.reason
-        assert end.reason.endswith("/made: disk is damaged")
+        assert "OSError: blob " in describe_reason(end.reason)
+        assert describe_reason(end.reason).endswith("/made: disk is damaged")
         end = await rig.run(assignment(2, "test-puts", "/no/such/file"))
-        assert end.reason.startswith("OSError: blob /no/such/file: [Errno 2]")
+        assert describe_reason(end.reason).startswith("OSError: blob /no/such/file: [Errno 2]")
 
 
 async def test_task_can_be_stopped_while_a_blob_is_stored(tmp_path: Path) -> None:

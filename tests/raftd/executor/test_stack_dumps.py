@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.calls.futures import Future, set_outcome
+from raftd.base.reason_messages import describe_reason
 from raftd.errors import InvalidRequest, NotRunning
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment
@@ -87,9 +88,18 @@ async def test_a_hung_call_is_located_while_running_and_after_a_cancel(tmp_path:
         assert rig.output(1, "stderr").count(b"in buggy\n") == 1
         with pytest.raises(NotRunning):
             await rig.executor.stack(1)
+    assert end.reason is not None
     future = Future[None](None, [3, 35, 67])
     future.set_running_or_notify_cancel()
-    set_outcome(future, pb.TaskEnd(state=pb.TASK_STATE_CANCELLED, attempt_reason=end.reason), b"")
+    set_outcome(
+        future,
+        pb.TaskEnd(
+            state=pb.TASK_STATE_CANCELLED,
+            reason=describe_reason(end.reason),
+            reason_fields=dict(end.reason.fields),
+        ),
+        b"",
+    )
     with pytest.raises(Exception, match=r"(?s)\S+:\d+ in buggy.*\nin item 35 "):
         future.result()
 
@@ -101,8 +111,8 @@ async def test_a_crash_is_located(tmp_path: Path) -> None:
             make_chunk(2, "exit"),
             replace(make_chunk(3, "memory"), memory_bytes=200_000_000),
         ):
-            assert re.search(r"item 35 at \S+:\d+ in buggy", (await rig.run(task)).reason)
-        assert " [at " in (await rig.run(make_chunk(4, "exit", is_tagged=False))).reason
+            assert re.search(r"item 35 at \S+:\d+ in buggy", describe_reason((await rig.run(task)).reason))
+        assert " [at " in describe_reason((await rig.run(make_chunk(4, "exit", is_tagged=False))).reason)
         await rig.run(make_chunk(5, "breakpoint"))
         assert b"PYTHONBREAKPOINT" in rig.output(5, "stderr")
 
@@ -110,7 +120,9 @@ async def test_a_crash_is_located(tmp_path: Path) -> None:
 @pytest.mark.parametrize("bug", ["gc", "native thread"])
 async def test_a_crash_outside_the_call_is_located_in_the_main_thread(tmp_path: Path, bug: str) -> None:
     async with Rig(tmp_path, kinds=("python",)) as rig:
-        assert re.search(r"35 at \S+ in (buggy|<lambda>)", (await rig.run(make_chunk(1, bug))).reason)
+        assert re.search(
+            r"35 at \S+ in (buggy|<lambda>)", describe_reason((await rig.run(make_chunk(1, bug))).reason)
+        )
 
 
 async def test_a_task_that_cannot_dump_keeps_running(tmp_path: Path) -> None:
@@ -130,4 +142,4 @@ async def test_a_crash_names_its_item_with_an_explicit_chunksize(tmp_path: Path)
     async with Rig(tmp_path, kinds=("python",)) as rig:
         rig.leader.start(assignment(1, "python", PYTHON_VERSION, payload=payload))
         end = await rig.leader.wait_for_end(token(1))
-    assert "[item 301" in end.reason
+    assert "[item 301" in describe_reason(end.reason)

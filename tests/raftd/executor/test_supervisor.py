@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 from raftd.base.fd_limits import INHERITED_LIMIT
+from raftd.base.reason_messages import describe_reason
 from raftd.errors import IncarnationLost, StorageError
 from raftd.executor import supervisor, supervisor_client
 from raftd.executor.supervisor import FDS_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
@@ -294,7 +295,7 @@ async def test_shutdown_returns_running_attempts(tmp_path: Path, family: Family)
         token(1): AttemptOutcome.CANCELLED,
         token(2): AttemptOutcome.CANCELLED,
     }
-    assert "shutting down" in rig.leader.ended[0].reason
+    assert "shutting down" in describe_reason(rig.leader.ended[0].reason)
     assert all(message.leaving for message in rig.leader.received if message.ended), (
         "the executor says that it leaves before it reports the ends"
     )

@@ -80,7 +80,7 @@ class FakeExecutor:
     def end(self, assignment: Assignment, outcome: AttemptOutcome, result: bytes | None = None) -> None:
         """Report a finished attempt."""
         ended = AttemptEnded(
-            assignment.task_id, assignment.attempt, assignment.token, outcome, "", result, (), 1, 2
+            assignment.task_id, assignment.attempt, assignment.token, outcome, None, result, (), 1, 2
         )
         self._outbox.put_nowait(AttachUp(ended=(ended,)))
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.reason_messages import describe_reason
 from raftd.errors import InvalidRequest, NotRunning
 from raftd.output import store as logs_module
 from raftd.output.store import AttemptOutput, OutputReader, OutputStore
@@ -275,7 +276,7 @@ async def test_a_signal_reaches_the_program_and_its_children(tmp_path: Path) -> 
         await start(rig, script, b"ready\n".__eq__)
         rig.executor.signal(1, "INT")
         end = await rig.leader.wait_for_end(token(1))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "exit status 7")
+        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, "exit status 7")
         assert rig.output(1) == b"ready\ninterrupted\n"
         with pytest.raises(NotRunning, match="t1 is not running"):
             rig.executor.signal(1, "INT")

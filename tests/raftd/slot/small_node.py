@@ -7,6 +7,7 @@ from typing import Any
 import cloudpickle
 from msgspec.structs import replace
 
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.resources import MIB
@@ -32,7 +33,7 @@ class Node(Rig):
 
     async def result(self, task: Assignment, **overrides: Any) -> Any:
         end = await self.run(self.next(task, **overrides))
-        assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
+        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
         assert isinstance(end.result, bytes)
         return cloudpickle.loads(end.result) if task.kind == "python" else end.result.decode().split()
 

@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from raftctl.client.pickling import dump_call
-from raftd.base.measured import ALL_CALLS_FAILED, SOME_CALLS_FAILED
+from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.chunks import run_chunk
@@ -15,9 +15,13 @@ from tests.raftd.executor.fakes import Rig, assignment
 async def test_a_chunk_reports_whether_all_its_calls_failed(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("python",)) as rig:
         ok = "from raftd.tasks import chunks; chunks.SLOW_CALL_S = chunks.LIMIT_S = 100"  # never end early
-        cases = (("x", "y"), ALL_CALLS_FAILED), ((ok, "y"), SOME_CALLS_FAILED), ((ok, ok), "")
+        cases = (
+            (("x", "y"), ReasonCode.ALL_CALLS_FAILED),
+            ((ok, "y"), ReasonCode.SOME_CALLS_FAILED),
+            ((ok, ok), ""),
+        )
         for number, (inputs, reason) in enumerate(cases, 1):
             rows = [pickle.dumps((text,)) for text in inputs]
             payload = dump_call(run_chunk, (partial(tuple, [exec]), rows), {})
             end = await rig.run(assignment(number, "python", PYTHON_VERSION, payload=payload))
-            assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, reason)
+            assert (end.outcome, code_of(end.reason)) == (AttemptOutcome.SUCCEEDED, reason)

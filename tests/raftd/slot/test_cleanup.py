@@ -14,6 +14,7 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
+from raftd.base.reason_messages import describe_reason
 from raftd.errors import Unavailable
 from raftd.executor.supervisor_client import process_mark
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
@@ -89,15 +90,18 @@ async def test_errors_after_the_return_fail_the_attempt_and_not_the_slot(
     async with Rig(tmp_path, kinds=("python", "shell", "test-text"), task_env=with_test_kinds()) as one:
         before = slot_pid(one)
         end = await one.run(call(1, has_no_room))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "OSError: [Errno 27] File too large")
+        assert (end.outcome, describe_reason(end.reason)) == (
+            AttemptOutcome.FAILED,
+            "OSError: [Errno 27] File too large",
+        )
         assert not list((tmp_path / "work").rglob("*.result"))
         await one.run(call(2, takes_the_next_workdir))
         end = await one.run(assignment(3, "shell", "true"))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason.startswith("FileExistsError")
+        assert describe_reason(end.reason).startswith("FileExistsError")
         end = await one.run(assignment(4, "test-text"))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason.startswith("UnicodeEncodeError")
+        assert describe_reason(end.reason).startswith("UnicodeEncodeError")
         assert slot_pid(one) == before
 
 
@@ -124,7 +128,7 @@ async def test_closed_output_and_exceptions_without_text_do_not_crash_the_slot(
 
     async with rig(tmp_path) as one:
         end = await one.run(call(1, closes))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "ValueError: as asked")
+        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, "ValueError: as asked")
         for counter in (2, 3):
             assert (await one.run(call(counter, replaces))).outcome is AttemptOutcome.SUCCEEDED
         assert (await one.run(call(4, raises))).outcome is AttemptOutcome.FAILED
@@ -204,7 +208,7 @@ async def test_process_without_its_first_thread_is_killed_with_its_attempt(
         one.leader.stop(token(1))
         end = await one.leader.wait_for_end(token(1))
         assert end.outcome is AttemptOutcome.CANCELLED
-        assert "SIGTERM" in end.reason
+        assert "SIGTERM" in describe_reason(end.reason)
         assert not family.alive()
         assert slot_pid(one) == before
 
@@ -392,7 +396,10 @@ async def test_program_ended_by_the_sigterm_of_a_node_stop_is_returned(tmp_path:
 async def test_program_ended_by_another_sigterm_fails(tmp_path: Path) -> None:
     async with Rig(tmp_path) as one:
         end = await one.run(assignment(1, "shell", "sh", "-c", "kill $$"))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "killed by signal 15 (SIGTERM)")
+        assert (end.outcome, describe_reason(end.reason)) == (
+            AttemptOutcome.FAILED,
+            "killed by signal 15 (SIGTERM)",
+        )
 
 
 async def test_fork_server_works_in_several_attempts(tmp_path: Path) -> None:

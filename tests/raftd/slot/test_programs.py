@@ -10,6 +10,7 @@ from pathlib import Path
 import cloudpickle
 from msgspec.structs import replace
 
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.file_names import SHELL_VARIABLE
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
@@ -38,10 +39,14 @@ async def test_output_and_files_are_collected_when_all_processes_have_ended(tmp_
     async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS) as rig:
         await rig.run(assignment(1))  # its interpreter stays, and the slot must not wait for it
         end = await rig.run(replace(orphaning_program(2, script), outputs=("file",)))
-        assert (end.outcome, end.reason, end.result) == (AttemptOutcome.SUCCEEDED, "", b"late\n")
+        assert (end.outcome, describe_reason(end.reason), end.result) == (
+            AttemptOutcome.SUCCEEDED,
+            "",
+            b"late\n",
+        )
         assert rig.store.blobs[dict(end.output_files)["file"].digest] == b"late\n"
         end = await rig.run(orphaning_program(3, script, status=3))
-        assert (end.reason, rig.output(3)) == ("exit status 3", b"late\n")
+        assert (describe_reason(end.reason), rig.output(3)) == ("exit status 3", b"late\n")
 
 
 async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_short(tmp_path: Path) -> None:
@@ -54,7 +59,7 @@ async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_
             cut()
             end = await rig.leader.wait_for_end(token(counter))
             assert pid not in process_table()
-            assert f"(pid {pid})" in end.reason
+            assert f"(pid {pid})" in describe_reason(end.reason)
             assert f"(pid {pid})" in rig.output(counter, "stderr").decode()
             return end.outcome
 
@@ -64,13 +69,19 @@ async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_
         outcome = await outcome_after(3, lambda: rig.executor.slots.signal(token(3), signal.SIGINT))
         assert outcome is AttemptOutcome.FAILED
         end = await rig.run(orphaning_program(4, "(head -c 100000000 /dev/zero; sleep 600) | tail -n 1"))
-        assert (end.outcome, "task_memory_bytes" in end.reason) == (AttemptOutcome.FAILED, True)
+        assert (end.outcome, "task_memory_bytes" in describe_reason(end.reason)) == (
+            AttemptOutcome.FAILED,
+            True,
+        )
 
 
 async def test_an_interrupted_program_does_not_wait_for_processes_that_ignore_it(tmp_path: Path) -> None:
     async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS) as rig:
         end = await rig.run(assignment(1, "shell", "sh", "-c", "sleep 600 & kill -INT $$"))
-        assert (end.measured.exit_status, "(pid " in end.reason) == (128 + signal.SIGINT, True)
+        assert (end.measured.exit_status, "(pid " in describe_reason(end.reason)) == (
+            128 + signal.SIGINT,
+            True,
+        )
 
 
 async def test_pwd_names_the_directory_of_programs_and_functions(tmp_path: Path) -> None:

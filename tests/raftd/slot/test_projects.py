@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.pickling import dump_call
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import projects
 from raftd.tasks.builtin import PYTHON_VERSION
@@ -45,7 +46,11 @@ async def test_programs_and_functions_run_in_a_project_whose_packages_are_instal
     async with Rig(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as rig:
         program = assignment(1, "shell", "python", "-c", "import answer; print(answer.VALUE)")
         end = await rig.run(await with_project(rig, project, program))
-        assert (end.outcome, end.result, end.reason) == (AttemptOutcome.SUCCEEDED, b"42\n", "")
+        assert (end.outcome, end.result, describe_reason(end.reason)) == (
+            AttemptOutcome.SUCCEEDED,
+            b"42\n",
+            "",
+        )
 
         call = assignment(2, "python", PYTHON_VERSION, payload=dump_call(answer, (), {}))
         end = await rig.run(await with_project(rig, project, call))
@@ -58,7 +63,10 @@ async def test_programs_and_functions_run_in_a_project_whose_packages_are_instal
         (project / "requirements.txt").write_text("a bad package")
         end = await rig.run(await with_project(rig, project, assignment(3, "shell", "true")))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason == "cannot install the project's packages: exit status 1: a bad package"
+        assert (
+            describe_reason(end.reason)
+            == "cannot install the project's packages: exit status 1: a bad package"
+        )
 
 
 async def test_functions_of_a_project_share_an_interpreter(tmp_path: Path) -> None:
@@ -162,7 +170,7 @@ async def test_without_uv_the_error_says_how_to_get_it(tmp_path: Path) -> None:
     (tmp_path / "project").mkdir()
     async with Rig(tmp_path / "node", task_env={"PATH": "/nowhere", "HOME": "/nowhere"}) as rig:
         end = await rig.run(await with_project(rig, tmp_path / "project", assignment(1, "shell", "true")))
-        assert end.reason == "installing a project requires uv on this node: pip install uv"
+        assert describe_reason(end.reason) == "installing a project requires uv on this node: pip install uv"
 
 
 def test_only_the_latest_environments_are_kept_and_those_that_tasks_use(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.reason_messages import describe_reason
 from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.file_names import STDIN
@@ -64,7 +65,7 @@ async def test_call_without_its_input_is_not_started(tmp_path: Path) -> None:
         one.store.pending_errors = [PeerUnreachable("n2 is down")] * 100
         end = await one.run(replace(assignment(2, "python", VERSION), files={STDIN: ref.digest}))
         assert end.outcome is AttemptOutcome.NOT_STARTED, "so the task is queued again and keeps its retries"
-        assert end.reason == f"cannot fetch the input: blob {ref.digest}: n2 is down"
+        assert describe_reason(end.reason) == f"cannot fetch the input: blob {ref.digest}: n2 is down"
         one.store.pending_errors = [BlobNotFound("there is no such blob")]
         error, _ = decode_error(
             await one.run(replace(assignment(3, "python", VERSION), files={STDIN: ref.digest}))
@@ -102,7 +103,7 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
         end = await one.run(call(1, divide, 0))
         error, text = decode_error(end)
         assert (type(error), str(error)) == (ZeroDivisionError, "division by zero")
-        assert end.reason == "ZeroDivisionError: division by zero"
+        assert describe_reason(end.reason) == "ZeroDivisionError: division by zero"
         assert "return 1 / value" in text or "in divide" in text
         assert "pickled.py" not in text
         assert one.output(1, "stderr").decode() == text
@@ -125,7 +126,9 @@ async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
         error, _ = decode_error(await one.run(assignment(1, "python", VERSION, payload=b"no pickle")))
         assert isinstance(error, Exception)
         end = await one.run(assignment(2, "python", "2.7", payload=b""))
-        assert end.reason.startswith("InvalidArguments: the function was pickled by Python 2.7")
+        assert describe_reason(end.reason).startswith(
+            "InvalidArguments: the function was pickled by Python 2.7"
+        )
         assert end.result is None
 
 
@@ -170,5 +173,5 @@ async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
 
     async with rig(tmp_path, task_memory_bytes=200 * 1024 * 1024) as one:
         end = await one.run(call(1, grow))
-        assert "bytes of memory (task_memory_bytes)" in end.reason
+        assert "bytes of memory (task_memory_bytes)" in describe_reason(end.reason)
         assert (await one.run(call(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base.reason_messages import describe_reason
 from tests.raftd.executor.fakes import Rig, assignment
 from tests.raftd.slot.projects import with_project, write_files
 
@@ -58,6 +59,10 @@ async def test_a_project_gets_the_sdk_of_the_node_but_no_other_missing_wheel(tmp
         reasons = []
         for number in range(1, 6):
             task = assignment(number, "shell", "python", "-c", "from raftctl import RaftExecutor")
-            reasons.append((await rig.run(await with_project(rig, tmp_path / f"p{number}", task))).reason)
+            reasons.append(
+                describe_reason(
+                    (await rig.run(await with_project(rig, tmp_path / f"p{number}", task))).reason
+                )
+            )
     assert "Distribution not found" in reasons.pop()
     assert not any(reasons), "\n".join(reasons)

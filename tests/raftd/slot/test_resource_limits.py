@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import Rig, assignment
 from tests.raftd.executor.slot_processes import (
@@ -33,7 +34,7 @@ async def test_python_kind_over_the_limit_fails(tmp_path: Path, kind: str) -> No
     async with rig(tmp_path, 100) as node:
         end = await node.run(assignment(1, kind, "held", str(110 * MIB)))
         assert end.outcome is AttemptOutcome.FAILED
-        assert "task_memory_bytes" in end.reason
+        assert "task_memory_bytes" in describe_reason(end.reason)
         assert (await node.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
@@ -52,6 +53,6 @@ async def test_limit_applies_to_the_whole_process_tree(tmp_path: Path) -> None:
         for attempt in (shell(1, GROW), shell(2, PARENT, GROW)):
             end = await node.run(attempt)
             assert end.outcome is AttemptOutcome.FAILED
-            assert "task_memory_bytes" in end.reason
+            assert "task_memory_bytes" in describe_reason(end.reason)
         assert (await node.run(assignment(3))).outcome is AttemptOutcome.SUCCEEDED
         assert slot_pid(node) == pid, "the slot keeps its process"

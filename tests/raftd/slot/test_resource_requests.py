@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftd.base.capacity import AMD, NVIDIA
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.resources import MIB
 from raftd.slot.syscalls import is_running, process_id, process_table
@@ -97,7 +98,7 @@ signal.pause()"""
 async def test_only_memory_that_is_really_used_counts(tmp_path: Path, make: Any) -> None:
     async with Node(tmp_path) as node:
         end = await node.run(node.next(make(SHARES), mib=400))
-        assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
+        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
         assert end.measured.usage is not None
         assert 150 * MIB < end.measured.usage.peak_memory_bytes < 250 * MIB
         assert end.measured.usage.cpu_ms > 0
@@ -109,7 +110,8 @@ async def test_only_memory_that_is_really_used_counts(tmp_path: Path, make: Any)
         end = await node.run(node.next(make(GROWS), mib=56))
         assert end.outcome is AttemptOutcome.FAILED
         assert re.fullmatch(
-            r"used (more than )?\d+M, requested 56M, and may need more; try --mem \d+M", end.reason
+            r"used (more than )?\d+M, requested 56M, and may need more",
+            describe_reason(end.reason),
         )
         assert end.measured.usage is not None
         assert end.measured.usage.peak_memory_bytes > 56 * MIB

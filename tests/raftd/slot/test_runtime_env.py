@@ -10,6 +10,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd import __version__
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.file_names import (
     NOT_IN_BACKUP,
     PROJECT,
@@ -56,7 +57,7 @@ async def test_programs_get_variables_in_addition_to_those_of_the_node(tmp_path:
         ):
             found = Surroundings(cwd="/nowhere", cwd_inode=inode, cwd_required=True, with_node_env=True)
             end = await rig.run(with_runtime_env(rig, assignment(number, "shell", "pwd"), found))
-            assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, reason)
+            assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, reason)
             task = with_runtime_env(rig, assignment(number + 1, "shell", "touch", "a"), found)
             end = await rig.run(replace(task, outputs=("a",)))
             assert end.outcome is AttemptOutcome.SUCCEEDED, f"it has its own directory: {end.reason}"
@@ -89,7 +90,7 @@ async def test_functions_import_the_modules_that_their_program_has_sent(tmp_path
 
         task = assignment(4, "python", PYTHON_VERSION, payload=payload, program="another one")
         end = await rig.run(with_runtime_env(rig, task, Surroundings(with_node_env=True)))
-        assert end.reason == "ModuleNotFoundError: No module named 'late'"
+        assert describe_reason(end.reason) == "ModuleNotFoundError: No module named 'late'"
 
 
 async def test_a_nested_call_sends_the_version_of_a_module_that_its_own_program_has(tmp_path: Path) -> None:
@@ -128,11 +129,13 @@ async def test_a_node_gives_back_tasks_that_it_cannot_read(tmp_path: Path) -> No
         task = assignment(1, "shell", "true", env={SURROUNDINGS_VARIABLE: key})
         end = await rig.run(replace(task, files={SURROUNDINGS: rig.store.add(blob)}))
         assert end.outcome is AttemptOutcome.NOT_STARTED
-        assert end.reason.startswith(f"{own} read the environment sent by version 12.3.4: Expected `object`")
+        assert describe_reason(end.reason).startswith(
+            f"{own} read the environment sent by version 12.3.4: Expected `object`"
+        )
 
         task = with_runtime_env(rig, assignment(2, "shell", "true"), Surroundings())
         end = await rig.run(replace(task, env={SURROUNDINGS_VARIABLE: "a key in a later format"}))
-        assert (end.outcome, end.reason) == (
+        assert (end.outcome, describe_reason(end.reason)) == (
             AttemptOutcome.NOT_STARTED,
             f"{own} decrypt the runtime environment",
         )
@@ -140,7 +143,9 @@ async def test_a_node_gives_back_tasks_that_it_cannot_read(tmp_path: Path) -> No
         payload = b"craftd.tasks.pickles\nadded_later\n."
         end = await rig.run(assignment(3, "python", PYTHON_VERSION, payload=payload))
         assert end.outcome is AttemptOutcome.NOT_STARTED
-        assert end.reason.startswith(f"{own} read the function: Can't get attribute 'added_later'")
+        assert describe_reason(end.reason).startswith(
+            f"{own} read the function: Can't get attribute 'added_later'"
+        )
 
 
 async def test_kinds_that_accept_no_variables_refuse_those_of_the_submitter(tmp_path: Path) -> None:
@@ -149,9 +154,11 @@ async def test_kinds_that_accept_no_variables_refuse_those_of_the_submitter(tmp_
     async with Rig(tmp_path, kinds=("render-tile",)) as rig:
         task = with_runtime_env(rig, assignment(1, "render-tile", "0"), found)
         refused = "InvalidArguments: render-tile accepts no environment variables, got RAFTD_SURROUNDINGS"
-        assert (await rig.run(task)).reason == refused
+        assert describe_reason((await rig.run(task)).reason) == refused
         end = await rig.run(replace(task, task_id=3, token=assignment(3).token, env={}))
-        assert end.reason == ("ValueError: cannot decrypt the runtime environment: the task has no key")
+        assert describe_reason(end.reason) == (
+            "ValueError: cannot decrypt the runtime environment: the task has no key"
+        )
 
 
 async def test_programs_do_not_start_without_the_environment_of_their_submitter(tmp_path: Path) -> None:
@@ -165,7 +172,7 @@ async def test_programs_do_not_start_without_the_environment_of_their_submitter(
         assert SURROUNDINGS_VARIABLE.encode() not in end.result, "it contains a key"
         end = await rig.run(assignment(2, "shell", "true", env={SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}))
         assert end.outcome is AttemptOutcome.FAILED
-        assert "the runtime environment is not in the restored backup" in end.reason
+        assert "the runtime environment is not in the restored backup" in describe_reason(end.reason)
 
 
 def test_credentials_that_the_submitter_has_chosen_replace_those_of_the_attempt() -> None:
@@ -200,4 +207,4 @@ async def test_a_node_that_allows_no_programs_and_functions_runs_no_code_of_user
             assert not mark.exists()
             assert (end.outcome, rig.output(number, "stderr")) == (AttemptOutcome.SUCCEEDED, b"")
         end = await rig.run(replace(assignment(3, "noop"), files={PROJECT: rig.store.add(b"")}))
-        assert "installing a project requires" in end.reason
+        assert "installing a project requires" in describe_reason(end.reason)

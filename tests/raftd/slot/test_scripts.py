@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.scripts import DOS2UNIX, describe_exec_error, diagnose_script
 from tests.raftd.executor.fakes import Rig, assignment
@@ -32,8 +33,8 @@ async def test_the_command_in_the_reason_repairs_a_script(tmp_path: Path, name: 
     async with Rig(tmp_path / "node") as rig:
         end = await rig.run(assignment(1, "shell", str(script)))
         assert end.outcome is AttemptOutcome.FAILED
-        assert f"'{script}' {fault}; to " in end.reason
-        command = end.reason.partition("; to ")[2].partition(": ")[2]
+        assert f"'{script}' {fault}; to " in describe_reason(end.reason)
+        command = describe_reason(end.reason).partition("; to ")[2].partition(": ")[2]
         for counter, argv in ((2, ("sh", "-c", command)), (3, (str(script),))):
             assert (await rig.run(assignment(counter, "shell", *argv))).outcome is AttemptOutcome.SUCCEEDED
 
@@ -82,7 +83,10 @@ async def test_the_reason_says_what_is_wrong_with_a_script(
     script.chmod(0o700)
     async with Rig(tmp_path / "node", task_env={"PATH": "/bin"}) as rig:
         end = await rig.run(assignment(1, "shell", str(script)))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, reason.replace("{}", str(script)))
+        assert (end.outcome, describe_reason(end.reason)) == (
+            AttemptOutcome.FAILED,
+            reason.replace("{}", str(script)),
+        )
 
 
 def test_the_name_of_a_file_is_not_enough_to_run_it(tmp_path: Path) -> None:

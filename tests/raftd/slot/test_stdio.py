@@ -11,6 +11,7 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
+from raftd.base.reason_messages import describe_reason
 from raftd.executor.slot_pool import DAEMONIZED_REASON
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import Decoder, FetchBlob, SlotReady, StopRequest, encode
@@ -96,7 +97,7 @@ async def test_task_that_changes_descriptors_succeeds_and_so_does_the_next(
 
     async with rig(tmp_path, output_limit_bytes=4_000_000) as one:
         end = await one.run(call(1, task))
-        assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
+        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
         assert isinstance(end.result, bytes)
         assert cloudpickle.loads(end.result) == "done"
         assert bool(interpreters(one)) is is_kept
@@ -108,7 +109,7 @@ async def test_isolated_task_can_close_all_descriptors(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-isolated",), task_env=with_test_kinds()) as one:
         for counter in (1, 2):
             end = await one.run(assignment(counter, "test-isolated", "close"))
-            assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
+            assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
 
 
 async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
@@ -129,7 +130,7 @@ async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
     async with rig(tmp_path) as one:
         end = await one.run(call(1, fails))
         assert end.outcome is AttemptOutcome.FAILED
-        assert "closed" in end.reason
+        assert "closed" in describe_reason(end.reason)
         one.leader.start(call(2, waits))
         await wait_until_started(one, 2)
         await eventually(
@@ -137,7 +138,10 @@ async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
         )
         one.leader.stop(token(2), StopReason.CANCELLED)
         end = await one.leader.wait_for_end(token(2))
-        assert (end.outcome, "TaskCancelled" in end.reason) == (AttemptOutcome.CANCELLED, True)
+        assert (end.outcome, "TaskCancelled" in describe_reason(end.reason)) == (
+            AttemptOutcome.CANCELLED,
+            True,
+        )
 
 
 async def test_task_that_becomes_a_daemon_fails_with_that_reason(tmp_path: Path) -> None:
@@ -150,7 +154,7 @@ async def test_task_that_becomes_a_daemon_fails_with_that_reason(tmp_path: Path)
     async with rig(tmp_path) as one:
         end = await one.run(call(1, detaches))
         assert end.outcome is AttemptOutcome.FAILED
-        assert end.reason.startswith(DAEMONIZED_REASON)
+        assert describe_reason(end.reason).startswith(DAEMONIZED_REASON.text)
         assert (await one.run(call(2, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
 
 

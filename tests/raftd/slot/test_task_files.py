@@ -6,6 +6,7 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.slot.log_files import LogFiles
@@ -28,7 +29,7 @@ async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
 
         script = "cat 'a dir/data.csv' - > all.txt; mkdir plots; echo 1 > plots/1; ls; touch private"
         end = await rig.run(sh(1, script, files, "all.txt", "plot*"))
-        assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
+        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
         assert end.result == b"a dir\nall.txt\nplots\n"
         (name, ref), (directory, archive) = end.output_files
         assert (name, rig.store.blobs[ref.digest], ref.size_bytes) == ("all.txt", b"inputstdin", 10)
@@ -37,10 +38,14 @@ async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
 
         end = await rig.run(sh(2, "ls; touch b", {}, "*.png"))
         assert (end.outcome, end.output_files) == (AttemptOutcome.FAILED, ())
-        assert end.reason == "no output file matches '*.png'; the task directory contains b"
+        assert describe_reason(end.reason) == "no output file matches '*.png'; the task directory contains b"
 
         end = await rig.run(sh(3, "touch b.png; exit 3", {}, "*.png"))
-        assert (end.outcome, end.reason, end.output_files) == (AttemptOutcome.FAILED, "exit status 3", ())
+        assert (end.outcome, describe_reason(end.reason), end.output_files) == (
+            AttemptOutcome.FAILED,
+            "exit status 3",
+            (),
+        )
 
         script = (
             "cp in copy; touch plain own; chmod 755 own; umask 077; echo '#!' > private; chmod +x private"
@@ -49,7 +54,7 @@ async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
         assert [name for name, ref in end.output_files if ref.mode & 0o100] == ["own", "private"]
 
         end = await rig.run(sh(5, "cat x", {"x": "1" * 64}))
-        assert (end.outcome, end.reason) == (
+        assert (end.outcome, describe_reason(end.reason)) == (
             AttemptOutcome.FAILED,
             f"OSError: blob {'1' * 64}: no blob {'1' * 64}",
         )
@@ -105,9 +110,9 @@ async def test_the_output_of_a_program_goes_to_files_and_to_its_logs(tmp_path: P
         assert end.result == (theirs / "new dir/out").read_bytes() == b"1\n2\n3\n"
 
         end = await rig.run(with_runtime_env(rig, replace(sh(3, "true", {}), stdout="err/below"), found))
-        assert (end.outcome, "err/below" in end.reason) == (AttemptOutcome.FAILED, True)
+        assert (end.outcome, "err/below" in describe_reason(end.reason)) == (AttemptOutcome.FAILED, True)
         end = await rig.run(replace(sh(4, "true", {}), stderr="lost"))
-        assert (end.outcome, "--cwd" in end.reason) == (AttemptOutcome.FAILED, True)
+        assert (end.outcome, "--cwd" in describe_reason(end.reason)) == (AttemptOutcome.FAILED, True)
 
 
 def test_logs_go_on_after_a_program_has_emptied_its_file(

@@ -54,6 +54,13 @@ DEPENDENCIES_AND_QUEUE = (
         tests=DEPENDENCY_TESTS,
     ),
     Mutant(
+        "store a node's reason without truncating it",
+        "a reason's size is bounded",
+        (Edit(ATTEMPTS, "    reason = reason and reason.truncated()\n", ""),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_occupy_vacate.py",),
+    ),
+    Mutant(
         "require success of every dependency",
         'a dependency with the condition "any" is met by a failure too',
         (

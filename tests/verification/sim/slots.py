@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import ParamSpec, TypeVar, cast
 
+from raftd.base.reasons import Reason
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.oom_monitor import OomMonitor
@@ -126,7 +127,7 @@ class NullOomMonitor(OomMonitor):
     def __init__(self) -> None:
         """Skip reading the host's state."""
 
-    def explain(self, reason: str, *, sigkill: bool) -> str:
+    def explain(self, reason: Reason, *, sigkill: bool) -> Reason:
         return reason
 
 
@@ -222,7 +223,7 @@ class SimulatedPool(SlotPool):
         with self._defer_checks():
             return super().on_frames(link, frames)
 
-    def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
+    def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: Reason) -> None:
         with self._defer_checks():
             super()._disconnect(link, outcome, reason)
 

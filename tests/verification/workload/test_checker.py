@@ -109,7 +109,7 @@ def backup_task(
     task_id: int = 1, state: model.TaskState = model.TaskState.SUCCEEDED, digest: str = "d1"
 ) -> model.Task:
     task = model.Task(
-        task_id, model.TaskSpec("shell"), state, None, None, "", 0, 0, (), 0, 0, 0, None, "", 0, 0
+        task_id, model.TaskSpec("shell"), state, None, None, "", 0, 0, (), 0, 0, 0, None, None, 0, 0
     )
     return replace(task, output_files=(("a", model.BlobRef(digest, 1)),))
 

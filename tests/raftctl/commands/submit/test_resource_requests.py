@@ -11,7 +11,7 @@ from raftctl import Client, Submission
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Graph, GraphTask, Needs
 from raftd.pb import scheduler_pb2 as pb
-from raftd.slot.resource_limits import memory_request_error
+from raftd.slot.resource_limits import memory_request_reason
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
@@ -102,7 +102,7 @@ def test_the_advice_after_too_much_memory_raises_the_limit(
     assert shell("settings", f"max_array={max_array}").code == 0
     shell("submit", "noop", "--array", "1-3", "--limit", "db=3")
     for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
-        cluster.end(task_id, pb.TASK_STATE_FAILED, reason=memory_request_error(used_mib << 20, 104 << 20))
+        cluster.end(task_id, pb.TASK_STATE_FAILED, reason=memory_request_reason(used_mib << 20, 104 << 20))
     assert "may need more; try: raftctl retry t1 --mem 160M" in shell("wait", "t1").out
     advice = shell("wait", "j1").err.rpartition("raftctl ")[2]
     assert advice == "retry j1 --mem 1G\n"

@@ -45,6 +45,7 @@ def test_a_job_groups_its_failures(shell: Shell) -> None:
     first, _ = shell("job", "info", "last", "-o", "json").value["failures"]
     assert first == {
         "reason": "ValueError: price …",
+        "reason_code": "task_error",
         "count": 2,
         "task_ids": ["t1", "t4"],
         "titles": ["prices[0]", "prices[3]"],

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.base.formats import FORMAT
-from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.codec.attach_messages import DOWN
 from raftd.errors import (
     InvalidRequest,
@@ -256,7 +256,11 @@ async def test_ends_of_any_size_are_answered() -> None:
         executor = await attach_executor(leader, "n1", 1, slots=3)
         first, second, third = await start_tasks(leader, executor, 3)
         strangers = tuple(
-            make_end(FencingToken(7, number), reason="r" * 20_000, holders=("h" * 9_000,) * 200)
+            make_end(
+                FencingToken(7, number),
+                reason=Reason("c" * 20_000, text="r" * 20_000),
+                holders=("h" * 9_000,) * 200,
+            )
             for number in range(600)
         )
         huge = make_end(first.token, result=b"x" * (5 << 20), task_id=first.task_id)
@@ -269,7 +273,7 @@ async def test_ends_of_any_size_are_answered() -> None:
         await eventually(lambda: len(executor.recorded) == 603, 20, "all are answered")
         tasks = [leader.state.tasks[a.task_id] for a in (first, second, third)]
         assert [task.state for task in tasks] == [TaskState.FAILED] * 3
-        assert "inline result" in describe_reason(tasks[0].reason)
+        assert code_of(tasks[0].reason) == ReasonCode.RESULT_TOO_LARGE
         assert executor.error is None
         await executor.detach()
 
@@ -298,7 +302,7 @@ def make_end(
     token: FencingToken,
     *,
     outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED,
-    reason: str = "",
+    reason: Reason | None = None,
     result: bytes | BlobRef | None = None,
     task_id: int = 10**18 - 1,
     holders: Sequence[str] = (),

@@ -3,7 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.measured import ALL_CALLS_FAILED, Measured
+from raftd.base.measured import Measured
+from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning import exclusions
 from raftd.scheduler.planning.exclusions import MAX_FAILURES
 from raftd.scheduler.reads.explain import explain
@@ -24,7 +26,11 @@ class Job(SchedulerWorld):
         self.submit_array(LAST, retries=retries)
 
     def finish(
-        self, node: str, outcome: AttemptOutcome = AttemptOutcome.FAILED, reason: str = "", task_id: int = 0
+        self,
+        node: str,
+        outcome: AttemptOutcome = AttemptOutcome.FAILED,
+        reason: Reason | None = None,
+        task_id: int = 0,
     ) -> None:
         task_id = task_id or self.queue()[0]
         placed = self.occupy(task_id, node)
@@ -32,7 +38,9 @@ class Job(SchedulerWorld):
         self.last_plan.exclusions.observe(self.state, report, self.now_ms)
         self.end(task_id, outcome, reason=reason)
 
-    def exclude_n1(self, outcome: AttemptOutcome = AttemptOutcome.FAILED, reason: str = "") -> None:
+    def exclude_n1(
+        self, outcome: AttemptOutcome = AttemptOutcome.FAILED, reason: Reason | None = None
+    ) -> None:
         for _ in range(MAX_FAILURES):
             assert not self.is_excluded()
             self.finish("n1", outcome, reason)
@@ -67,13 +75,14 @@ def test_backoff_grows_only_while_the_job_succeeds_elsewhere_and_ends_with_a_suc
 @pytest.mark.parametrize(
     ("outcome", "reason"),
     [
-        (AttemptOutcome.CRASHED, ""),
-        (AttemptOutcome.TIMED_OUT, ""),
-        (AttemptOutcome.SUCCEEDED, ALL_CALLS_FAILED),
+        (AttemptOutcome.CRASHED, None),
+        (AttemptOutcome.TIMED_OUT, None),
+        (AttemptOutcome.SUCCEEDED, Reason.of(ReasonCode.ALL_CALLS_FAILED)),
+        (AttemptOutcome.NOT_STARTED, Reason.of(ReasonCode.DISK_ERROR)),
     ],
 )
 def test_any_kind_of_failure_excludes_the_node_for_that_job_only(
-    outcome: AttemptOutcome, reason: str
+    outcome: AttemptOutcome, reason: Reason | None
 ) -> None:
     job = Job()
     job.exclude_n1(outcome, reason)
@@ -130,7 +139,7 @@ def test_a_task_waits_for_another_node_after_a_disk_error(outcome: AttemptOutcom
     job = Job()
     job.occupy(2, "n2")
     job.later(100_000)
-    job.finish("n1", outcome, "n1 had a disk error: no space for a blob")
+    job.finish("n1", outcome, Reason.of(ReasonCode.DISK_ERROR))
     assert not job.is_excluded(1, "n2")
     assert job.wait_out(1) == 60
 
@@ -143,7 +152,7 @@ def test_long_wait_for_an_input_does_not_use_up_the_missing_module_limit() -> No
         assert explain(job.state, job.task(1), job.now_ms).unreadable_on == ("n1",)
         job.later(10_000)
     placed = job.occupy(1, "n1")
-    report = AttemptEnded(1, placed.attempt, placed.token, AttemptOutcome.FAILED, "", None, (), 0, 0)
+    report = AttemptEnded(1, placed.attempt, placed.token, AttemptOutcome.FAILED, None, None, (), 0, 0)
     report = replace(report, measured=Measured(missing_module="numpy"))
     report = exclusions._Workload().record_missing_module(job.state, job.task(1), report, job.now_ms)
     assert report.outcome is AttemptOutcome.NOT_STARTED
@@ -156,3 +165,12 @@ def test_task_tries_the_other_nodes_again_after_its_input_was_unreadable_on_all(
         job.do(Vacate(1, placed.attempt, placed.token, AttemptOutcome.NOT_STARTED, measured=measured))
         job.later(10_000)
     assert job.last_plan.exclusions.last_resorts(job.task(1)) == {"n1"}
+
+
+@pytest.mark.parametrize("code", [ReasonCode.DISK_ERROR, ReasonCode.ALL_CALLS_FAILED])
+def test_text_that_imitates_a_code_does_not_exclude_the_node(code: ReasonCode) -> None:
+    job = Job()
+    imitation = Reason.of(ReasonCode.LEFTOVERS_KILLED, describe_reason(Reason.of(code, node="n1")))
+    for _ in range(MAX_FAILURES):
+        job.finish("n1", AttemptOutcome.SUCCEEDED, imitation)
+    assert not job.is_excluded()

@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from raftd.base.measured import Measured
+from raftd.base.reason_messages import describe_reason
 from raftd.leader.attach.results import vacate_command
 from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_RETURNS
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
@@ -13,6 +14,7 @@ from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec, TaskState
 from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import SchedulerWorld, submission
+from tests.support.reasons import task_error
 
 CALL = TaskSpec("python", ("3.11",), program="a")
 
@@ -32,7 +34,15 @@ def fail_on_missing_module(world: SchedulerWorld, task_id: int, node: str, modul
     """Start a call on a node that is missing a module, and wait until it is runnable again."""
     placed = world.occupy(task_id, node)
     end = AttemptEnded(
-        task_id, placed.attempt, placed.token, AttemptOutcome.FAILED, f"no {module}", None, (), 0, 0
+        task_id,
+        placed.attempt,
+        placed.token,
+        AttemptOutcome.FAILED,
+        task_error(f"no {module}"),
+        None,
+        (),
+        0,
+        0,
     )
     end = replace(end, measured=Measured(missing_module=module))
     world.do(
@@ -89,16 +99,15 @@ def test_a_call_fails_if_all_nodes_that_fit_lack_its_module() -> None:
     world = with_nodes("3.11", "3.11", "3.12")
     failed = fail_on_missing_module(world, fail_on_missing_module(world, call(world), "n1").id, "n2")
     assert failed.state is TaskState.FAILED
-    assert failed.reason.startswith("no numpy; the module is missing on n1, n2; try: ")
+    assert describe_reason(failed.reason) == "module numpy is missing on n1, n2: no numpy"
     assert fail_on_missing_module(world, call(world), "n1").state is TaskState.FAILED
     other = fail_on_missing_module(world, call(world), "n1", "scipy")
     call(world)
     world.place()
     assert world.executing() == {("n2", 0): other.id}, "n2 may have this module"
     world.end(other.id, AttemptOutcome.CRASHED)
-    assert (
-        "missing on n2, and another one on n1"
-        in fail_on_missing_module(world, other.id, "n2", "torch").reason
+    assert "missing on n2, and another one on n1" in describe_reason(
+        fail_on_missing_module(world, other.id, "n2", "torch").reason
     )
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning.planner import InFlight, next_wakeup_ms
 from raftd.scheduler.state.commands import (
     Expire,
@@ -197,7 +198,7 @@ def test_a_task_fails_if_it_does_not_start_within_its_queue_timeout() -> None:
     assert world.do(Expire(task_id)) == Expired(task_id)
     task = world.task(task_id)
     assert (task.state, task.finished_at_ms) == (F, world.now_ms)
-    assert task.reason == "it did not start within its queue timeout of 1000 ms"
+    assert task.reason == Reason.of(ReasonCode.QUEUE_TIMEOUT, timeout_ms=1_000)
     assert [change.change for change in world.last_effects(TaskChanged)] == [TaskChange.FAILED]
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) is None

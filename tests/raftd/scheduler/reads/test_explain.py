@@ -38,7 +38,7 @@ def test_a_running_or_ended_task_is_explained() -> None:
     world.occupy(task_id, "n1", 0, 1)
     assert explain_task(world, task_id).summary == "t1 is running on n1, slots 0, 1, attempt 1"
     world.stop(task_id, StopReason.DRAINED)
-    assert explain_task(world, task_id).summary.endswith("is stopping: its node is drained")
+    assert explain_task(world, task_id).summary.endswith("is stopping: its node is being drained")
     world.end(task_id)
     assert explain_task(world, task_id).summary == "t1 has succeeded"
     failed = world.submit()

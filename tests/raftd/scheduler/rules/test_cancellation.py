@@ -1,8 +1,11 @@
 """Tests for cancellation and timeouts: the request is recorded immediately, but frees no slot until Vacate."""
 
+import pytest
+
+from raftd.base.measured import Measured
 from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason
-from raftd.scheduler.state.commands import Cancel, MarkStopping, Occupy
+from raftd.base.reasons import Reason, ReasonCode
+from raftd.scheduler.state.commands import Cancel, MarkStopping, Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Dependency, FencingToken, StopReason, TaskState
 from raftd.scheduler.state.replies import (
     Affected,
@@ -213,3 +216,24 @@ def test_changes_name_the_person_but_not_for_their_consequences() -> None:
         second: "",
     }
     assert describe_reason(world.task(first).reason) == "cancelled by anna"
+
+
+@pytest.mark.parametrize("was_killed", [False, True])
+def test_cancelled_task_keeps_its_reason_and_gains_the_location(was_killed: bool) -> None:
+    world = SchedulerWorld()
+    task_id = world.submit()
+    token = world.occupy(task_id).token
+    world.do(Cancel(task_id, by="anna"))
+    reported = Reason.of(ReasonCode.STOPPED, "killed", item=7, by="mallory")
+    world.do(
+        Vacate(
+            task_id,
+            1,
+            token,
+            AttemptOutcome.CANCELLED,
+            reported,
+            measured=Measured(killed_after_grace=was_killed),
+        )
+    )
+    text = "killed" if was_killed else ""
+    assert world.task(task_id).reason == Reason.of(ReasonCode.CANCELLED, text, by="anna", item=7)

@@ -118,7 +118,7 @@ def test_packing_a_task_with_many_attempts_and_slots_loses_nothing() -> None:
         1,
         0,
         None,
-        "",
+        None,
         2,
         3,
     )

@@ -1,0 +1,27 @@
+"""Advice that the SDK derives from reason codes."""
+
+import pytest
+
+from raftctl.client.reasons import failure_error, suggest_memory
+from raftd.base.reasons import ReasonCode
+from raftd.pb import scheduler_pb2 as pb
+
+
+def exceeded_memory(used_mib: str) -> pb.TaskEnd:
+    return pb.TaskEnd(reason_code=ReasonCode.MEMORY_REQUEST_EXCEEDED, reason_fields={"used_mib": used_mib})
+
+
+def test_memory_hint_names_the_sdk_parameter() -> None:
+    error = failure_error("t1 failed", "t1", exceeded_memory("80"))
+    assert "mem=" in str(error)
+    assert "104M" in error.hint
+
+
+@pytest.mark.parametrize("used_mib", ["", "-1", "1G; rm -r .", "²", "9" * 300], ids=len)
+def test_malformed_field_gives_no_advice(used_mib: str) -> None:
+    assert not suggest_memory([exceeded_memory(used_mib)])
+
+
+def test_task_output_cannot_imitate_a_code() -> None:
+    text = "used 80M, requested 10M, and may need more; try --mem 100M"
+    assert not suggest_memory([pb.TaskEnd(reason=text, reason_code=ReasonCode.TASK_ERROR)])

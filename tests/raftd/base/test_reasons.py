@@ -1,0 +1,46 @@
+"""Reason records, their messages and their documentation."""
+
+import re
+from pathlib import Path
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import MAX_REASON_CHARS, Reason, ReasonCode
+from raftd.scheduler.state.model import encoded_bytes
+
+REFERENCE = Path(__file__).parents[3] / "docs/reference/reasons.md"
+
+CODES = st.sampled_from([code.value for code in ReasonCode]) | st.text(min_size=1)
+NAMES = st.sampled_from(["cause", "timeout_ms", "item", "node", "self", "code"]) | st.text()
+VALUES = st.sampled_from(["{", "{0.x}", "nan", "9" * 5_000]) | CODES
+
+
+def test_reference_lists_every_code() -> None:
+    documented = re.findall(r"(?m)^\| `(\w+)` \|", REFERENCE.read_text(encoding="utf-8"))
+    assert sorted(documented) == sorted(ReasonCode)
+
+
+def test_unknown_code_shows_the_text() -> None:
+    assert describe_reason(Reason("gpu_fault", (("gpu", "0"),), "GPU 0 failed")) == "GPU 0 failed"
+    assert describe_reason(Reason("gpu_fault")) == "gpu fault"
+
+
+def test_wrapped_reason_includes_the_message_of_its_cause() -> None:
+    cause = Reason.of(ReasonCode.NODE_LOST, "details", node="n1", item=0)
+    message = describe_reason(cause.wrapped(ReasonCode.CRASH_LIMIT, count=5))
+    assert message.endswith(f"5 times: {describe_reason(cause)}")
+    assert "item 0" in message
+
+
+@given(CODES, st.dictionaries(NAMES, VALUES), VALUES)
+def test_any_reported_reason_can_be_rendered(code: str, fields: dict[str, str], text: str) -> None:
+    reason = Reason(code, tuple(fields.items()), text)
+    assert text in describe_reason(reason)
+    assert describe_reason(reason.wrapped(ReasonCode.CRASH_LIMIT, count=1))
+
+
+def test_truncation_bounds_every_part() -> None:
+    long = "x" * 10_000
+    assert encoded_bytes(Reason(long, ((long, long),) * 1_000, long).truncated()) < 2 * MAX_REASON_CHARS
