@@ -33,7 +33,7 @@ from raftd.slot.work_dirs import WorkDir
 from raftd.tasks.context import BlobUnavailable, TaskCancelled, TaskContext
 
 _THROTTLE_S = 0.1
-_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ESTALE)
 
 _FDS_CLOSED = "the task closed its slot's file descriptors"
 
