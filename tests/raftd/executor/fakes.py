@@ -256,6 +256,7 @@ class FakeSlotCore(SlotCore):
         self.leases: dict[FencingToken, int] = {}
         self.newest: FencingToken | None = None
         self.are_dying = False
+        self._name = "n1"
         self._attempts = {}
         self._wait_counts = Counter()
         self.is_closed = False

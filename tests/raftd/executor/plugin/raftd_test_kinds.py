@@ -48,8 +48,8 @@ def isolated(ctx: TaskContext, args: Args) -> str:
         while True:
             select.select([], [], [], 0.005)
     if args[0] == "wait":
-        print("up")
         try:
+            print("up")
             select.select([], [], [])
         except TaskCancelled:
             print("tidied")

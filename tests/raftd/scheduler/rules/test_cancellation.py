@@ -220,7 +220,7 @@ def test_changes_name_the_person_but_not_for_their_consequences() -> None:
 
 @pytest.mark.parametrize("was_killed", [False, True])
 def test_cancelled_task_keeps_its_reason_and_gains_the_location(was_killed: bool) -> None:
-    world = SchedulerWorld()
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     token = world.occupy(task_id).token
     world.do(Cancel(task_id, by="anna"))
