@@ -89,7 +89,7 @@ def test_omitted_conflicts_are_reported(world: SchedulerWorld) -> None:
         submit(world)
         match = resolve(world)
         assert len(match.conflicts) + match.more_conflicts == count
-    assert match.more_conflicts
+    assert resolve(world).more_conflicts
 
 
 def test_pages_skip_nothing_while_tasks_come_and_go(world: SchedulerWorld) -> None:
