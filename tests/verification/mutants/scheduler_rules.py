@@ -6,6 +6,7 @@ from tests.verification.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
 ATTEMPTS = "raftd/scheduler/rules/occupy_vacate.py"
 DEPENDENCIES = "raftd/scheduler/rules/dependencies.py"
+CONCURRENCY = "raftd/scheduler/state/concurrency.py"
 INDEXES = "raftd/scheduler/state/indexes.py"
 REGISTRATION = "raftd/scheduler/rules/nodes.py"
 RETRY = "raftd/scheduler/rules/retries.py"
@@ -356,10 +357,51 @@ OPERATIONS = (
 RESOURCE_REQUESTS = (
     Mutant(
         "start a task beyond its limit",
-        "applying Occupy checks the named limits, whatever the leader has planned",
-        (Edit(ATTEMPTS, "limits[name].running) >= limit:", "limits[name].running) > limit:"),),
+        "applying Occupy checks the concurrency limits, whatever the leader has planned",
+        (Edit(ATTEMPTS, "limit.headroom <= 0:", "limit.headroom < 0:"),),
         checks=(TESTS,),
         tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
+    ),
+    Mutant(
+        "exceed the job limit by one",
+        "a job has at most max_running attempts",
+        (Edit(INDEXES, "JobLimit(job.max_running,", "JobLimit(job.max_running + 1,"),),
+        checks=DEFAULT_CHECKS,
+        tests=("tests/raftd/scheduler/rules/test_job_limit.py",),
+    ),
+    Mutant(
+        "prefetch beyond the job limit",
+        "prefetched tasks count towards max_running",
+        (
+            Edit(
+                INDEXES,
+                "task.current is not None:\n                limit.running.add",
+                "state is TaskState.RUNNING:\n                limit.running.add",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_job_limit.py",),
+    ),
+    Mutant(
+        "ignore priorities under a job limit",
+        "a limited job's tasks start in queue order",
+        (Edit(INDEXES, " or admitted.has_above(key)", ""),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_job_limit.py",),
+    ),
+    Mutant(
+        "expire tasks at the job limit",
+        "no queue timeout expires while the job is at its limit",
+        (Edit(CONCURRENCY, " if self.headroom else MAX_TIME_MS", ""),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_job_limit.py",),
+    ),
+    Mutant(
+        "count past waits for the job limit",
+        "queue timeouts restart when the job's limit gains headroom",
+        (Edit(CONCURRENCY, "max(deadline_ms, self.min_deadline_ms)", "deadline_ms"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_job_limit.py",),
     ),
     Mutant(
         "give away the memory of running tasks",

@@ -132,7 +132,7 @@ class Client:
         jobs = [(accepted.job_id, accepted.task_ids) for _, accepted in self._accepted if accepted.job_id]
         roll = random.randrange(12)
         if roll < 2 or not jobs:
-            await self._submit_new(ArraySpec(0, 2, random.choice((0, 0, 2))))
+            await self._submit_new(ArraySpec(0, 2, random.choice((0, 0, 2)), max_running=roll % 3))
             return
         job_id, task_ids = random.choice(jobs[-4:])
         if roll < 4:
@@ -144,7 +144,10 @@ class Client:
             retry = Retry(None, self._new_id(), retry_digest(None, job_id, memory_mib), 0, job_id, memory_mib)
             await self._submit(retry, retry_rejections=False)
         elif roll < 9:
-            await self._submit_new(ArraySpec(0, len(task_ids) - 1), Dependency(job_id, True, Condition.EACH))
+            await self._submit_new(
+                ArraySpec(0, len(task_ids) - 1, max_running=job_id % 3),
+                Dependency(job_id, True, Condition.EACH),
+            )
         elif roll < 10:
             target, is_job = random.choice(((job_id, True), (task_ids[0], False)))
             await self._submit_new(None, Dependency(target, is_job, Condition.FAILED))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from raftd.base.config import NodeConfig
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Submit
@@ -21,6 +23,7 @@ class BurstWorld(SimulatedWorld):
     """
 
     task_count = 2_000
+    max_running = 0
     entry_count = 0
 
     async def _run_phases(self) -> None:
@@ -31,7 +34,7 @@ class BurstWorld(SimulatedWorld):
         assert leader is not None
         await sleep(5)  # by then, all executors are attached
         first_index = leader.raw.state.log.last_index
-        spec, array = TaskSpec("noop"), ArraySpec(0, self.task_count - 1)
+        spec, array = TaskSpec("noop"), ArraySpec(0, self.task_count - 1, max_running=self.max_running)
         submit = Submit("burst", request_digest(spec, array), 0, spec, array)
         await leader.process.spawn(leader.node.propose([submit], timeout=10))
         await self._wait_until_drained()
@@ -94,7 +97,9 @@ def test_an_idle_node_wakes_up_for_little_more_than_heartbeats() -> None:
     assert max(followers) < heartbeats + 2
 
 
-def test_the_ends_and_placements_of_many_short_tasks_share_log_entries() -> None:
+@pytest.mark.parametrize("max_running", [0, pytest.param(1_000, marks=pytest.mark.ci)])
+def test_the_ends_and_placements_of_many_short_tasks_share_log_entries(max_running: int) -> None:
     world = BurstWorld(Plan(seed=1, faults=(), fault_s=0, clients=0))
+    world.max_running = max_running
     world.run().check()
     assert 0 < world.entry_count < 0.05 * world.task_count

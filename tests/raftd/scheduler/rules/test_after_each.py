@@ -47,6 +47,7 @@ def test_a_task_that_waits_for_its_partner_does_not_use_up_a_turn(world: Pipelin
     world.succeed(2, 3)
     world.place()
     assert sorted(world.executing().values()) == [1, 5]
+    assert (world.state.jobs[2].max_running, world.task(5).spec.needs) == (1, None)
 
 
 @pytest.mark.parametrize(
