@@ -52,7 +52,7 @@ def check(state: State) -> None:
     needs_exclusive(tasks)
     token_grows(state, tasks)
     jobs_count(state, tasks)
-    jobs_limited(state, tasks)
+    jobs_limited(state)
     runs_in_turn(tasks)
     requests_indexed(state)
     dependencies_unmet(state, tasks)
@@ -373,10 +373,16 @@ def jobs_count(state: State, tasks: Tasks) -> None:
         )
 
 
-def jobs_limited(state: State, tasks: Tasks) -> None:
+def jobs_limited(state: State) -> None:
     """JobsLimited: at most ``max_running`` tasks of a job are running or prefetched."""
-    active = Counter(task.job_id for task in tasks.values() if task.current is not None)
-    for job in state.jobs.values():
+    task_ids = [
+        task_id
+        for node in state.nodes.values()
+        for ids in (node.occupants, *node.reserved)
+        for task_id in ids
+    ]
+    active = Counter(state.tasks[task_id].job_id for task_id in task_ids)
+    for job in [state.jobs[job_id] for job_id in active if job_id is not None]:
         holds = not job.max_running or active[job.id] <= job.max_running
         _require(holds, "JobsLimited", "{} has {} attempts", job, active[job.id])
 

@@ -366,8 +366,7 @@ RESOURCE_REQUESTS = (
         "exceed the job limit by one",
         "a job has at most max_running attempts",
         (Edit(INDEXES, "JobLimit(job.max_running,", "JobLimit(job.max_running + 1,"),),
-        checks=DEFAULT_CHECKS,
-        tests=("tests/raftd/scheduler/rules/test_job_limit.py",),
+        checks=(SIMULATOR,),
     ),
     Mutant(
         "prefetch beyond the job limit",

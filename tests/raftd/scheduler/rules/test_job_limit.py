@@ -21,7 +21,7 @@ from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Expire, Occupy, SetPaused, SetPriority, SetSettings
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted
-from tests.raftd.scheduler.world import SchedulerWorld, submission
+from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, submission
 
 TIMEOUT_MS = 1_000
 NOOP = TaskSpec("noop")
@@ -72,6 +72,27 @@ def test_task_in_backoff_does_not_count() -> None:
     assert place(world) == [second]
     world.end(second)
     assert place(world) == [first]
+
+
+def test_task_that_fits_nowhere_does_not_stall_its_job() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    first, second, _ = submit(world, 3, 1)
+    world.run(first, AttemptOutcome.FAILED)
+    world.do(job_resubmission("retry", 1, memory_mib=1024))
+    assert world.task(first).state is TaskState.PENDING
+    assert place(world) == [second]
+
+
+@any_array_size
+def test_retried_tasks_keep_the_limit(settings: Settings) -> None:
+    world = SchedulerWorld(["n1"], slots=4, settings=settings)
+    task_ids = submit(world, 4, 1, IMPATIENT)
+    world.cancel_job(1)
+    world.later(10 * TIMEOUT_MS)
+    world.do(job_resubmission("retry", 1))
+    for task_id in task_ids:
+        assert place(world) == [task_id]
+        world.end(task_id)
 
 
 def test_tasks_are_prefetched_up_to_the_limit() -> None:
