@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any
 
-from raftctl.base.hints import with_target_note
+from raftctl.base.hints import prog, with_target_note
 from raftctl.cli import root
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.other_tools import find_equivalent
@@ -57,7 +57,7 @@ def suggest_correction(message: str, context: Any, argv: Sequence[str]) -> str:
     unknown = re.search(_UNKNOWN_OPTION, message)
     group = context.command_path.split()[1:]
     if example := (unknown and find_equivalent([*group, unknown[1]])) or find_equivalent(args):
-        return with_target_note(example)
+        return f"{prog()} {example}"
     lines = [line for guess in _find_candidates(message, context, argv) if (line := format_command(guess))]
     if not lines and "missing argument 'ID" in message and (line := format_command([*argv, "last"])):
         return line

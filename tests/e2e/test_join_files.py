@@ -101,7 +101,8 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(
     first.wait(COMMAND_TIMEOUT_S)
     renew = ("--join-file", "n2.join", "cluster", "renew-key")
     timed_out = farm.run(*renew, "--timeout", "2s", code=ExitCode.WAIT_TIMED_OUT)
-    assert "raftctl --join-file n2.join node remove n1" in timed_out.stderr
+    assert "raftctl node remove n1" in timed_out.stderr
+    assert "raftctl --join-file n2.join" in timed_out.stderr
     again, said = start("n1")
     wait_for_log(said, "incarnation 2) serving on")
     farm.run(*renew)

@@ -60,8 +60,8 @@ PYTHON_ONLY = re.compile(
 )
 """Matches the modules whose advice concerns Python calls."""
 
-UNTARGETED = re.compile(r"raftctl/(cli/(completion|other_tools)|client/(calls/|pickling)|dashboard/access)")
-"""Matches the modules whose commands need no target flags: static examples, and messages that only the SDK shows."""
+UNTARGETED = re.compile(r"raftctl/(cli/completion|client/(calls/|pickling)|dashboard/access)")
+"""Matches the modules whose commands need no target flags: completion scripts, and messages that only the SDK shows."""
 
 NEEDS_NO_TARGET = r"cluster (up|list|use|prepare|\w+ X|down --all)|[a-z ]*--help|bench X"
 

@@ -46,13 +46,13 @@ def open_launcher(
         resume_hint: the command that resumes the operation. Defaults to the current command line.
     """
 
-    def notify(text: str) -> None:
+    def print_note(text: str) -> None:
         notify(options, f"note: {text}")
 
     directory = local_directory(options)
     try:
         with progress(options) as show:
-            yield Launcher(directory, options.timeout_s(timeout_s), show, notify)
+            yield Launcher(directory, options.timeout_s(timeout_s), show, print_note)
     except StartFailed as failure:
         for error in [error for error in failure.failures if error.log_lines][:MAX_LOG_TAILS]:
             print_error("\n  ".join((f"last log lines of {error.node}:", *error.log_lines)))

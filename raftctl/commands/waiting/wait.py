@@ -213,7 +213,7 @@ async def _follow(
         if unsuccessful:
             raise TaskFailed(
                 f"the output is incomplete: {format_subject(unsuccessful)} been retried by another command",
-                f"raftctl result {ident}",
+                f"{prog()} result {ident}",
             )
         raise_if_missing(task_ids, printed)
     elif describe_missing(task_ids, printed):  # the task failure determines the exit code

@@ -103,8 +103,8 @@ def check_needs(needs: Needs) -> None:
     for name, maximum in needs.limits:
         if not re.fullmatch(_NAME, name) or not 1 <= maximum <= MAX_LIMIT:
             raise InvalidRequest(
-                f"invalid limit {name[:80]!r}={maximum}: expected a name of up to 64 letters and digits, and "
-                f"a number from 1 to {MAX_LIMIT}",
+                f"invalid limit {name[:80]!r}={maximum}",
+                f"a name of up to 64 letters and digits, and a number from 1 to {MAX_LIMIT}",
                 parameter="limits",
             )
 

@@ -118,7 +118,9 @@ def _validate_spec(spec: TaskSpec, *, in_graph: bool = False) -> Rejection | Non
             parameter="stdout" if spec.stdout else "stderr",
         )
     if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
-        return Rejection("invalid_request", "the grace period must be 0 to 10 minutes", parameter="grace")
+        return Rejection(
+            "invalid_request", "the grace period must be 0 to 10 minutes", "a shorter one", parameter="grace"
+        )
     return guard_spec(spec) or _validate_files(spec, in_graph=in_graph)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.cli import hint_validation
+from raftctl.cli.other_tools import _EQUIVALENTS
 from tests.support import repository_files
 
 ROOT = Path(__file__).parents[3]
@@ -84,6 +85,7 @@ def strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 
 def suggestions() -> Iterator[tuple[str, list[str]]]:
+    yield from (("other_tools", shlex.split(example)) for example in _EQUIVALENTS.values())
     for path in repository_files("raftctl/**/*.py", "raftd/**/*.py"):
         name = path.relative_to(ROOT).as_posix()
         if name.startswith("raftd/pb/") or name in (

@@ -90,4 +90,4 @@ def test_a_directory_is_an_option_and_not_a_program() -> None:
 def test_an_address_is_not_taken_for_the_name_of_a_cluster(name: str) -> None:
     with pytest.raises(UsageError, match="is an address") as refused:
         validate_cluster_name(name)
-    assert refused.value.hint.startswith('address="127.0.0.1:8786"')
+    assert refused.value.parameter == "address"
