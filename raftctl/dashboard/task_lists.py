@@ -100,7 +100,10 @@ class TaskQueries:
         """Return recent failures grouped by reason, newest first, and whether older ones may exist."""
         tasks = [task async for task in self._find(query, [TaskState.FAILED], MAX_FAILURES)]
         groups = sorted(group_failures(tasks), key=lambda group: -parse_id(group.tasks[0].task_id))
-        rows = [{"reason": g.reason, "example": g.example, "count": len(g.tasks)} for g in groups]
+        rows = [
+            {"reason": g.reason, "code": g.tasks[0].reason_code, "example": g.example, "count": len(g.tasks)}
+            for g in groups
+        ]
         return {"groups": rows, "more": len(tasks) == MAX_FAILURES}
 
     async def select_all(self, query: TaskFilter) -> Data:

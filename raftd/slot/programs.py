@@ -170,13 +170,8 @@ class ProgramRunner:
             except OSError as error:
                 if error.filename is None or error.errno == errno.E2BIG:
                     raise  # not a problem with the executable
-                text = describe_exec_error(error, argv, str(directory), path)
-                measured = Measured(exit_status=exec_error_status(error))
-                return EndReport(
-                    request.token,
-                    "failed",
-                    Reason.of(ReasonCode.LAUNCH_FAILED, shorten(text)),
-                    measured=measured,
+                return _exec_failure(
+                    request.token, error, describe_exec_error(error, argv, str(directory), path)
                 )
             self._link.in_setup = False
             syscalls.kill_group_on_hangup(pipe, child.pid)
@@ -283,6 +278,12 @@ class BuildFailed(Exception):
     def __init__(self, report: EndReport) -> None:
         super().__init__(report.reason)
         self.report = report
+
+
+def _exec_failure(token: str, error: OSError, message: str) -> EndReport:
+    """Return the report for a program that could not be executed."""
+    reason = Reason.of(ReasonCode.LAUNCH_FAILED, shorten(message))
+    return EndReport(token, "failed", reason, measured=Measured(exit_status=exec_error_status(error)))
 
 
 def _flag_new_files(report: EndReport, workdir: Path, inputs: set[str]) -> EndReport:

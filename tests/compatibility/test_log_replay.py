@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import lzma
 import re
 from collections.abc import Iterator
@@ -162,8 +163,13 @@ def test_every_kind_of_membership_change_is_replayed(release: Release) -> None:
 
 
 def test_every_reason_code_of_the_rules_reaches_a_checkpoint(release: Release) -> None:
+    released = inspect.getsource(ReasonCode).partition(f"# Since format {newest_format(release) + 1}")[0]
     source = "".join(path.read_text() for path in Path(rules.__file__).parent.glob("*.py"))
-    codes = {ReasonCode[name].value for name in re.findall(r"ReasonCode\.(\w+)", source)}
+    codes = {
+        ReasonCode[name].value
+        for name in re.findall(r"ReasonCode\.(\w+)", source)
+        if f" {name} =" in released
+    }
     assert codes
     stored = {text for history in load(release, *FAST_GROUPS, SLOW_GROUP) for text in history.strings}
     assert not codes - stored

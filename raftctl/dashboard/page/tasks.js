@@ -115,7 +115,7 @@ export class TaskList {
     const visible = this.isExpanded ? groups : groups.slice(0, COLLAPSED_REASONS)
     renderMoreButton(byId('more-reasons'), groups.length - COLLAPSED_REASONS, 'reason', this.isExpanded)
     byId('reason-rows').classList.toggle('clamped', !this.isExpanded)
-    renderList(byId('reason-rows'), visible, group => group.reason, ({ reason }) => createRow(2, () => {
+    renderList(byId('reason-rows'), visible, group => `${group.code} ${group.reason}`, ({ reason }) => createRow(2, () => {
       byId('state').value = 'failed'
       if (reason) byId('search').value = reason.replaceAll('…', '*')
       this.#search()

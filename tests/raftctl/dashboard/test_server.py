@@ -99,7 +99,12 @@ async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Threade
             found = (await browser.get(f"/tasks?{query}")).value
             assert ([row["number"] for row in found["tasks"]], found["more"]) == (expected, more), query
         assert (await browser.get("/failures")).value["groups"] == [
-            {"reason": "cannot read …", "example": "e.g. cannot read t3.csv", "count": 2}
+            {
+                "reason": "cannot read …",
+                "code": "task_error",
+                "example": "e.g. cannot read t3.csv",
+                "count": 2,
+            }
         ]
 
 

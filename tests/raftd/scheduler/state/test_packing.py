@@ -5,6 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from raftd.base.reasons import Reason
 from raftd.scheduler.state import tables
 from raftd.scheduler.state.model import (
     MAX_TIME_MS,
@@ -28,6 +29,7 @@ u32 = st.integers(0, 2**32 - 1)
 numbers = st.integers(0, 300) | st.integers(0, 2**16) | u32 | u64
 times = st.just(0) | st.integers(1_700_000_000_000, 1_700_000_100_000) | st.integers(0, MAX_TIME_MS)
 texts = st.text(max_size=20)
+reasons = st.none() | st.builds(Reason, texts, st.tuples(st.tuples(texts, texts)), texts)
 
 attempts = st.builds(
     Attempt,
@@ -40,7 +42,7 @@ attempts = st.builds(
     times,
     times,
     st.none() | st.sampled_from(AttemptOutcome),
-    texts,
+    reasons,
     st.none() | st.sampled_from(StopReason),
     st.lists(u32, max_size=3).map(tuple),
 )
@@ -82,7 +84,7 @@ tasks = st.builds(
     numbers,
     numbers,
     st.none() | st.binary(max_size=9) | st.builds(BlobRef, texts, u64),
-    texts,
+    reasons,
     times,
     numbers,
 )
