@@ -327,7 +327,7 @@ class SshBackend:
             host = decode(read_small(self._directory.host_file(name)), HostFile)
         except ValueError as error:
             raise ssh.HostError(
-                f"its host.json is corrupt: {error}", f"raftctl cluster down {self.directory.name} --purge"
+                f"its host.json is corrupt: {error}", f"raftctl cluster down {self._directory.name} --purge"
             ) from None
         return await self._connect(name, host.ssh).run(f"node={quote(host.path)}{_PRELUDE}{script}", extra_s)
 

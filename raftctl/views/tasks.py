@@ -160,7 +160,7 @@ def render_task(task: Task, now: int) -> Group:
         ("state", style.colorize(str(task.state))),
         ("paused", f"until `{prog()} resume {task.task_id}`" if is_paused else None),
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
-        ("note", None if note in task.reason else note),
+        ("note", note if note and note != task.reason else None),
         ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
         ("next run", format_next_run(task) or None),
         ("last run", format_last_run(task) or None),

@@ -81,7 +81,7 @@ def modules(*patterns: str) -> Iterator[tuple[str, list[ast.AST]]]:
 def strings(*patterns: str) -> Iterator[tuple[str, str]]:
     """Yield each module's name with its strings, except docstrings and help. Interpolated values become ``X``."""
     for name, nodes in modules(*patterns):
-        skipped = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        skipped: set[ast.AST] = {node.value for node in nodes if isinstance(node, ast.Expr)}
         for node in nodes:
             if isinstance(node, ast.Subscript) and ast.unparse(node.value) == "Annotated":
                 skipped.update(ast.walk(node))

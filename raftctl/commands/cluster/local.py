@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import print_error, progress
+from raftctl.cli.output import notify, print_error, progress
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory

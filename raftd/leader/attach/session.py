@@ -139,7 +139,10 @@ class Session:
         """Replace the progress reports, ignoring attempts that are not in ``current``."""
         self.progress = {
             report.token: AttemptProgress(
-                report.token, _clamp_fraction(report.fraction), report.message[:MAX_PROGRESS_CHARS]
+                report.token,
+                _clamp_fraction(report.fraction),
+                report.message[:MAX_PROGRESS_CHARS],
+                report.uploading,
             )
             for report in progress
             if report.token in current

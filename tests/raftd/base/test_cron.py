@@ -45,7 +45,7 @@ def test_the_dates_are_the_same_from_each_minute_of_a_night_on_which_clocks_chan
 def test_bad_input_is_refused_with_an_example(cron: str, zone: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         next(fire_times(cron, zone, ms("2027-01-01T00:00Z")))
-    assert ("--cron" if zone == "UTC" else "--timezone") in caught.value.hint
+    assert caught.value.parameter == ("cron" if zone == "UTC" else "zone")
 
 
 def test_the_short_forms_of_crontab_work() -> None:

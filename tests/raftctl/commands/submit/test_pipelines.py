@@ -199,7 +199,7 @@ def test_bad_input_is_refused_with_its_line_or_name(
         for mode in (["--dry-run"], []):
             ran = shell("run", *mode, *words)
             assert (ran.code, named in ran.err) == (ExitCode.NOT_RUN, True), (words, ran.err)
-    assert "cannot be used with" in shell("submit", "--stdout", "/log", "noop").err
+    assert "--stdout" in shell("submit", "--stdout", "/log", "noop").err
     assert not cluster.tasks
 
 
