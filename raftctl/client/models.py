@@ -131,7 +131,7 @@ class Submission(Record):
         request_id: the idempotency key: submissions with the same id create only one task. Generated if empty.
         owner: the submitting user. Only honoured with the cluster token; otherwise see `Client.whoami`.
         files: input files as blob digests by file name, from `Client.upload_files`. The blobs are retained until the
-            task finishes.
+            task succeeds or is evicted.
         outputs: output file names or glob patterns, such as ``frame_*.png``, relative to the private directory that the
             task then runs in. The task fails if a pattern matches nothing.
         client: a client name to tie the task to. The task is cancelled if that client stops calling `keep_alive`. If
