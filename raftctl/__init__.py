@@ -51,9 +51,9 @@ if TYPE_CHECKING:
     from raftctl.client.executor import ExecutorOptions, RaftExecutor
     from raftctl.client.models import (
         Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition, Demand,
-        Dependency, ExecutingRow, Explanation, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask, Job, JobRow,
-        LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Schedule, Selector,
-        Status, Submission, Task, TaskResult, TaskState, Usage, Value, WaitingClass, WatchBatch, WhoAmI,
+        Dependency, ExecutingRow, Explanation, ExplanationCode, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask,
+        Job, JobRow, LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Schedule,
+        Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, WaitingClass, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (
         Cut, Invitation, KeyRenewal, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress, RaftEvent,
@@ -64,7 +64,6 @@ if TYPE_CHECKING:
     from raftctl.client.sync_client import Client
     from raftctl.cluster.local_cluster import LocalCluster
     from raftctl.discovery.endpoints import Endpoints
-    from raftd.base.explanation_codes import ExplanationCode
     from raftctl.errors import CliError, UsageError
 else:
     # Hidden from type checkers, which would otherwise accept misspelled names.

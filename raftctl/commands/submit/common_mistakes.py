@@ -42,7 +42,7 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
     if cluster is not None and cluster.isdecimal() and cluster not in cluster_names():
         options.set_option("cluster", None)  # keep `-c` out of the hint
         raise UsageError(
-            f"cluster {cluster!r} not found (-c means --cluster)", find_equivalent(["run", "--cpus-per-task"])
+            f"cluster {cluster!r} not found (-c means --cluster)", f"{prog()} run --cpus {cluster} PROGRAM"
         )
     program = args[0] if kind == "shell" and args else kind
     if is_assignment(program):
@@ -100,7 +100,7 @@ def warn_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
 def warn_literal_placeholder(options: GlobalOptions, argv: Sequence[str]) -> None:
     """Warn that ``{}`` is passed literally, because the task is not part of an array."""
     if "{}" in argv and os.path.basename(argv[0]) not in _PLACEHOLDER_PROGRAMS:
-        example = find_equivalent(["parallel"])
+        example = f"{prog()} {find_equivalent(['parallel'])}"
         notify(options, f"note: {{}} is passed to the program literally; to run it for each value: {example}")
 
 
