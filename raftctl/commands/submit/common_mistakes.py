@@ -10,7 +10,6 @@ from typing import TextIO
 
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.other_tools import find_equivalent
 from raftctl.cli.output import notify
 from raftctl.cli.programs import is_assignment, is_command_line, is_script
 from raftctl.cli.suggestions import suggest_run
@@ -100,7 +99,7 @@ def warn_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
 def warn_literal_placeholder(options: GlobalOptions, argv: Sequence[str]) -> None:
     """Warn that ``{}`` is passed literally, because the task is not part of an array."""
     if "{}" in argv and os.path.basename(argv[0]) not in _PLACEHOLDER_PROGRAMS:
-        example = f"{prog()} {find_equivalent(['parallel'])}"
+        example = f"{prog()} run --each-line FILE --max-running 4 PROGRAM {{}}"
         notify(options, f"note: {{}} is passed to the program literally; to run it for each value: {example}")
 
 

@@ -49,7 +49,7 @@ def test_wait_says_that_the_work_is_paused(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, ident: str
 ) -> None:
     said: list[str] = []
-    monkeypatch.setattr(output, "suggest", lambda _, text: said.append(text))
+    monkeypatch.setattr(output, "notify", lambda _, text: said.append(text))
     cluster.hold()
     cluster.submit(array=ArraySpec(1, 1))
     shell("pause", ident)
