@@ -226,9 +226,14 @@ class _Search(Generic[S, C, A]):
         """Return the configurations reached by linearizing one more pending operation."""
         steps = []
         reads = []
+        unanswered_calls: list[C] = []
         for index, operation in self._pending.items():
             if index in linearized:
                 continue
+            if operation.response is None:
+                if operation.call in unanswered_calls:
+                    continue  # equal calls without a response are interchangeable, so try only the first
+                unanswered_calls.append(operation.call)
             for successor in self._specification.next_states(state, operation.call, operation.response):
                 if self._specification.is_read_only(operation.call):
                     reads.append(index)

@@ -27,6 +27,7 @@ from tests.verification.linearizability.task import (
     Occupy,
     Read,
     Response,
+    Retry,
     StartPrefetched,
     State,
     Submit,
@@ -43,7 +44,7 @@ STEP_INTERVAL = 10
 """Time between consecutive linearization points."""
 
 
-_CALLS: st.SearchStrategy[Call] = st.sampled_from((Cancel(), Submit("a"), Submit("b"), Read()))
+_CALLS: st.SearchStrategy[Call] = st.sampled_from((Cancel(), Submit("a"), Submit("b"), Retry("r0"), Read()))
 
 
 def token(counter: int) -> FencingToken:
@@ -117,9 +118,12 @@ def _steps(state: State) -> st.SearchStrategy[tuple[Call, Response]]:
     is_queued = state.state is TaskState.PENDING and not state.has_attempt
     cancelled = TaskState.CANCELLED if is_queued else state.state
     steps += [(Cancel(), CancelRecorded(cancelled)), (Cancel(), CancelRecorded(None))]
+    steps += [(Retry(request_id), Done()) for request_id in sorted(state.retry_ids)]
+    if state.state in (TaskState.FAILED, TaskState.CANCELLED):
+        steps += [(Retry(f"r{len(state.retry_ids)}"), Done())] * 3
     if is_queued:
         steps += [(Occupy(token(len(state.attempts) + 1)), Done())] * 3
-        if not state.attempts:
+        if state.can_expire:
             steps.append((Expire(), Done()))
     if state.has_attempt and state.state is TaskState.PENDING:
         steps += [(StartPrefetched(state.attempts[-1].token), Done())] * 2

@@ -72,11 +72,18 @@ class Cancel:
 
 
 @dataclass(frozen=True, slots=True)
+class Retry:
+    """Requeue the task if it has failed or been cancelled. Each request id requeues it at most once."""
+
+    request_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class Read:
     """Read the task."""
 
 
-Call = Submit | Occupy | StartPrefetched | Vacate | Expire | Cancel | Read
+Call = Submit | Occupy | StartPrefetched | Vacate | Expire | Cancel | Retry | Read
 
 
 # --- responses --------------------------------------------------------------------------------------------------------
@@ -102,7 +109,7 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The operation took effect. This is the response to internal operations such as `Occupy`."""
+    """The operation took effect. This is the response to `Retry`, and to internal operations such as `Occupy`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +151,8 @@ class Task:
 
     Attributes:
         cancelling: the task was cancelled during an attempt. That attempt may still succeed, but no other starts.
+        retry_ids: the request ids that have requeued the task.
+        can_expire: the queue timeout applies, because no attempt has followed the submission or the latest retry.
     """
 
     task_id: str
@@ -151,6 +160,8 @@ class Task:
     state: TaskState = TaskState.PENDING
     attempts: tuple[Attempt, ...] = ()
     cancelling: bool = False
+    retry_ids: frozenset[str] = frozenset()
+    can_expire: bool = True
 
     @property
     def has_attempt(self) -> bool:
@@ -195,6 +206,8 @@ class TaskSpecification:
                 return ()
             case Cancel():
                 return _cancel(state, response)
+            case Retry():
+                return _retry(state, call.request_id, response)
             case Occupy():
                 return _occupy(state, call.token)
             case StartPrefetched():
@@ -205,7 +218,7 @@ class TaskSpecification:
             case Vacate():
                 return _vacate(state, call)
             case Expire():
-                is_waiting = state.state is TaskState.PENDING and not state.attempts
+                is_waiting = state.state is TaskState.PENDING and state.can_expire
                 return (replace(state, state=TaskState.FAILED),) if is_waiting else ()
 
     def is_read_only(self, call: Call) -> bool:
@@ -239,12 +252,23 @@ def _cancel(task: Task, response: Response | None) -> Iterable[State]:
     return (updated,) if response in (None, CancelRecorded(None), CancelRecorded(updated.state)) else ()
 
 
+def _retry(task: Task, request_id: str, response: Response | None) -> Iterable[State]:
+    if response not in (None, Done()):
+        return ()
+    if request_id in task.retry_ids:
+        return (task,)
+    if task.state not in (TaskState.FAILED, TaskState.CANCELLED):
+        return (task,) if response is None else ()
+    retry_ids = task.retry_ids | {request_id}
+    return (replace(task, state=TaskState.PENDING, cancelling=False, retry_ids=retry_ids, can_expire=True),)
+
+
 def _occupy(task: Task, token: FencingToken) -> Iterable[State]:
     is_newer = all(attempt.token < token for attempt in task.attempts)
     if task.state is not TaskState.PENDING or task.has_attempt or not is_newer:
         return ()
-    attempts = (*task.attempts, Attempt(token))
-    return (replace(task, state=TaskState.RUNNING, attempts=attempts), replace(task, attempts=attempts))
+    prefetched = replace(task, attempts=(*task.attempts, Attempt(token)), can_expire=False)
+    return (replace(prefetched, state=TaskState.RUNNING), prefetched)
 
 
 def _vacate(task: Task, call: Vacate) -> Iterable[State]:
@@ -256,7 +280,7 @@ def _vacate(task: Task, call: Vacate) -> Iterable[State]:
     elif call.outcome is AttemptOutcome.RUNNING:
         possible = set()
     elif task.cancelling:
-        possible = {TaskState.CANCELLED}  # a cancel during the attempt prevents the retry
+        possible = {TaskState.CANCELLED}  # a cancel during the attempt prevents an automatic retry
     else:
         possible = {TaskState.PENDING, TaskState.FAILED}
     attempts = (*task.attempts[:-1], Attempt(call.token, call.outcome))

@@ -23,6 +23,7 @@ from tests.verification.linearizability.task import (
     Read,
     Rejected,
     Response,
+    Retry,
     StartPrefetched,
     Submit,
     Vacate,
@@ -62,6 +63,16 @@ def vacated(
     return op(Vacate(token, outcome, next_state), Done(), 0, until)
 
 
+def cancelled(at: int) -> TaskOperation:
+    """Return the cancellation of a queued task."""
+    return op(Cancel(), CancelRecorded(CANCELLED), at, at + 1)
+
+
+def retried(request_id: str = "r1", *, at: int) -> TaskOperation:
+    """Return an acknowledged retry."""
+    return op(Retry(request_id), Done(), at, at + 1)
+
+
 def observed(state: TaskState, *attempts: Attempt, at: int, until: int | None = None) -> TaskOperation:
     """Return a read that showed the task in this state with these attempts."""
     return op(Read(), Observed(ID, state, attempts), at, at + 1 if until is None else until)
@@ -73,6 +84,8 @@ def attempt(outcome: AttemptOutcome = AttemptOutcome.RUNNING, token: FencingToke
 
 
 SUCCESSFUL_ATTEMPT = attempt(AttemptOutcome.SUCCEEDED)
+FAILED_ONCE = (submitted(), occupied(), vacated(FAILED, LOST), observed(FAILED, attempt(LOST), at=2))
+CANCELLED_AFTER_RETRY = (submitted(), cancelled(at=2), retried(at=4), cancelled(at=6))
 
 GOOD: dict[str, TaskHistory] = {
     "submitted, run, read": [
@@ -199,6 +212,49 @@ GOOD: dict[str, TaskHistory] = {
         observed(CANCELLED, at=4),
     ],
     "it had a queue timeout": [submitted(), op(Expire(), Done(), 0, END), observed(FAILED, at=9)],
+    "a retried task keeps its attempts and succeeds": [
+        *FAILED_ONCE,
+        retried(at=4),
+        observed(PENDING, attempt(LOST), at=6),
+        occupied(TWO),
+        vacated(token=TWO),
+    ],
+    "a retry clears the cancellation request": [
+        submitted(),
+        occupied(),
+        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
+        vacated(CANCELLED, LOST),
+        retried(at=4),
+        occupied(TWO),
+        vacated(PENDING, LOST, TWO),
+    ],
+    "a retry restarts the queue timeout": [*FAILED_ONCE, retried(at=4), op(Expire(), Done(), 0, END)],
+    "a resent retry has no effect": [*CANCELLED_AFTER_RETRY, retried(at=8), observed(CANCELLED, at=10)],
+    "a new request id requeues again": [
+        *CANCELLED_AFTER_RETRY,
+        retried("r2", at=8),
+        observed(PENDING, at=10),
+    ],
+    "a rejected retry does not consume its id": [
+        submitted(),
+        op(Retry("r1"), Rejected(), 2, 3),
+        cancelled(at=4),
+        retried(at=6),
+        observed(PENDING, at=8),
+    ],
+    "an unanswered retry took effect late": [
+        submitted(),
+        op(Retry("r1"), None, 2, None),
+        cancelled(at=4),
+        observed(PENDING, at=6),
+    ],
+    "two unanswered cancels both took effect": [
+        submitted(),
+        op(Cancel(), None, 2, None),
+        op(Cancel(), None, 2, None),
+        retried(at=4),
+        observed(CANCELLED, at=6),
+    ],
 }
 
 BAD: dict[str, TaskHistory] = {
@@ -331,6 +387,13 @@ BAD: dict[str, TaskHistory] = {
         observed(PENDING, attempt(LOST), at=2),
         op(Expire(), Done(), 0, END),
     ],
+    "requeued without a retry": [*FAILED_ONCE, observed(PENDING, attempt(LOST), at=4)],
+    "an acknowledged retry is lost": [*FAILED_ONCE, retried(at=4), observed(FAILED, attempt(LOST), at=6)],
+    "a retry drops the attempts": [*FAILED_ONCE, retried(at=4), observed(PENDING, at=6)],
+    "a retry reuses a fencing token": [*FAILED_ONCE, retried(at=4), occupied(ONE)],
+    "a successful task is retried": [submitted(), occupied(), vacated(until=2), retried(at=4)],
+    "two retries requeue after one failure": [*FAILED_ONCE, retried(at=4), retried("r2", at=4)],
+    "a resent retry requeues again": [*CANCELLED_AFTER_RETRY, retried(at=8), observed(PENDING, at=10)],
 }
 
 
