@@ -28,6 +28,7 @@ from tests.verification.workload.ledger import DIE, END, FAIL, FINAL_EVENTS, STA
 from tests.verification.workload.operations import (
     CASCADE_CODES,
     find_nonlinearizable,
+    find_retries,
     is_cancelled_by_cluster,
 )
 
@@ -59,6 +60,7 @@ def audit(events: Sequence[Event], ledger: Ledger, clock_offset_ns: int) -> list
         *auditor.find_dependency_violations(),
         *auditor.find_wrong_results(),
         *auditor.find_watch_violations(),
+        *auditor.find_excess_requeues(),
     ]
     for key, verdict in find_nonlinearizable(events).items():
         violations.append(f"not linearizable: {key[0]}[{key[1]}]\n{verdict}")
@@ -88,6 +90,7 @@ class _Auditor:
         self._acknowledged: dict[str, tuple[str, ...]] = {}
         self._job_ids: dict[str, str] = {}
         self._cancels = {event.subject for event in events if event.kind == CANCEL}
+        self._retries = find_retries(events)
         self._faults = [
             _FaultWindow(
                 event.subject,
@@ -206,6 +209,8 @@ class _Auditor:
                 duration_ms = attempt.ended_at_ms - attempt.started_at_ms
                 started = attempt.started_at_ms > 0
                 return "" if started and 0 < timeout_ms <= duration_ms else f"it lasted {duration_ms} ms"
+            case AttemptOutcome.CANCELLED if params["max_failures"] and self._retries[task.task_id]:
+                return ""  # the job may have reached its failure limit before the retry
             case AttemptOutcome.CANCELLED:
                 # Cancellation does not require a request: a stopping node also requeues its tasks.
                 return (
@@ -237,8 +242,11 @@ class _Auditor:
             yield f"failed with retries left: {task.task_id} of {task.request_id}, {task.reason}"
 
     def _was_cancelled(self, task: TaskView) -> bool:
+        return self._has_cancel_request(task) or is_cancelled_by_cluster(task)
+
+    def _has_cancel_request(self, task: TaskView) -> bool:
         targets = {task.task_id, self._job_ids.get(task.request_id) or task.task_id}
-        return bool(targets & self._cancels) or is_cancelled_by_cluster(task)
+        return bool(targets & self._cancels)
 
     def _overlaps_fault(self, attempt: AttemptView) -> bool:
         # A lost attempt's end time is its node's last contact, shortly before the fault.
@@ -256,7 +264,8 @@ class _Auditor:
         """Find violated dependencies.
 
         A task must not start before its dependencies finish. If a dependency had to succeed and did not, the task must
-        be cancelled without running. No other dependency may be given as the cancellation reason.
+        be cancelled without running. No other dependency may be given as the cancellation reason. Retrying a
+        dependency must requeue the task, unless a client or another dependency keeps it cancelled.
         """
         finished_at = {
             event.subject: index
@@ -272,8 +281,10 @@ class _Auditor:
                 (name, condition, self._resolve_task_ids(name))
                 for name, condition in self._params.get(task.request_id, {}).get("after", ())
             ]
-            for name, _, upstream_ids in after:
+            for name, condition, upstream_ids in after:
                 for upstream_id in upstream_ids:
+                    if condition == "any" and self._retries[upstream_id]:
+                        continue  # the dependency may have been met before the retry
                     if self._started_before_finish(task.task_id, upstream_id):
                         yield f"ran too soon: {task.task_id} depends on {name}, but started before {upstream_id} ended"
                     if started_at.get(task.task_id, _NEVER) < finished_at.get(upstream_id, 0):
@@ -288,7 +299,8 @@ class _Auditor:
             ]
             if failed and (task.attempts or task.state is not TaskState.CANCELLED):
                 yield f"not cancelled: {task.task_id} is {task.state}, though {', '.join(failed)} did not succeed"
-            if task.reason_code in CASCADE_CODES and task.dependency not in failed:
+            is_blocked = self._retries[task.dependency] and (failed or self._has_cancel_request(task))
+            if task.reason_code in CASCADE_CODES and task.dependency not in failed and not is_blocked:
                 yield f"cancelled although its dependencies succeeded: {task.task_id}, {task.reason}"
 
     def _resolve_task_ids(self, name: str) -> tuple[str, ...]:
@@ -333,6 +345,13 @@ class _Auditor:
 
     # --- watch --------------------------------------------------------------------------------------------------------
 
+    def find_excess_requeues(self) -> Iterator[str]:
+        """Find tasks that were requeued more than once per retry, however often it was resent."""
+        counts = Counter(event.subject for event, _, change in self._watch_events() if change == "requeued")
+        for task_id, count in counts.items():
+            if count > len(self._retries[task_id]):
+                yield f"too many requeues of {task_id}: {count} for the retries {sorted(self._retries[task_id])}"
+
     def find_watch_violations(self) -> Iterator[str]:
         """Find watch events that were reordered, duplicated or silently dropped."""
         changes = [event for event in self._events if event.kind == WATCH and event.response is not None]
@@ -355,6 +374,6 @@ class _Auditor:
             }
             if (
                 any(seen[change] != count for change, count in expected.items())
-                or sum(seen[change] for change in _TERMINAL_CHANGES) != 1
+                or sum(seen[change] for change in _TERMINAL_CHANGES) != 1 + seen["requeued"]
             ):
                 yield f"wrong changes of {task.task_id} ({task.state}, {len(task.attempts)} attempts): {dict(seen)}"

@@ -1,7 +1,7 @@
-"""Workload clients that submit, resend, cancel and read, and record every response.
+"""Workload clients that submit, resend, cancel, retry and read, and record every response.
 
-Their random choices derive from the plan's seed. Clients also resend each other's requests, and cancel, read and depend
-on each other's tasks.
+Their random choices derive from the plan's seed. Clients also resend each other's requests, and cancel, retry, read and
+depend on each other's tasks.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftctl import AsyncClient, RaftExecutor
 from raftctl.base.arguments import to_ms
 from raftctl.client import models as m
 from raftctl.client import wire
-from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
+from raftctl.client.errors import NotFound, RaftdError, Rejected, RequestIdConflict, Unavailable
 from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.scheduler_pb2 import GetRequest
@@ -33,6 +33,7 @@ from tests.verification.workload.history import (
     READ,
     RECORD,
     RESULT,
+    RETRY,
     SUBMIT,
     WATCH,
     History,
@@ -112,10 +113,21 @@ class SharedState:
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     requests: list[Request] = field(default_factory=list)
     finished: set[str] = field(default_factory=set)
+    unsuccessful: list[m.Task] = field(default_factory=list)
+    """The failures and cancellations that `watch` has observed, oldest first."""
 
     def acknowledged(self) -> list[Request]:
         """Return the acknowledged requests."""
         return [request for request in self.requests if request.task_ids]
+
+    def track(self, task: m.Task) -> None:
+        """Record a task's new state."""
+        if task.state.terminal:
+            self.finished.add(task.task_id)
+        else:
+            self.finished.discard(task.task_id)
+        if task.state in (m.TaskState.FAILED, m.TaskState.CANCELLED):
+            self.unsuccessful.append(task)
 
     def backlog(self) -> int:
         """Return the number of unfinished tasks, as observed by `watch`."""
@@ -166,8 +178,10 @@ class Client:
             await self._submit_conflicting(client, self._random.choice(recent))
         elif roll < 60:
             await self._cancel(client, self._random.choice(recent))
-        elif roll < 90:
+        elif roll < 80:
             await self._read(client, self._random.choice(self._random.choice(recent).task_ids))
+        elif roll < 90 and self._shared.unsuccessful:
+            await self._retry(client, self._random.choice(self._shared.unsuccessful[-10:]))
         else:
             await self._read_job(client, [request for request in recent if request.job_id])
 
@@ -270,6 +284,26 @@ class Client:
                 CANCEL, target, invoked_ns, response={"state": None if whole_job else cancelled.state}
             )
 
+    async def _retry(self, client: AsyncClient, task: m.Task) -> None:
+        """Retry a task or its job, resending the request until a response arrives.
+
+        The request id depends only on the target, so clients also resend each other's retries, even after the task has
+        finished again.
+        """
+        target = task.job_id if task.job_id and self._random.random() < 0.5 else task.task_id
+        params = {"request_id": f"retry-{target}"}
+        response: dict[str, Any] | None = None
+        while response is None:
+            invoked_ns = time.monotonic_ns()
+            try:
+                requeued = await client.retry(target, request_id=params["request_id"])
+                response = {"requeued_count": requeued.requeued_count}
+            except Rejected as error:
+                response = {"rejected": str(error)}
+            except RaftdError as error:
+                self._record(RETRY, target, invoked_ns, params=params, error=error)
+        self._record(RETRY, target, invoked_ns, params=params, response=response)
+
     async def _read(self, client: AsyncClient, task_id: str) -> None:
         invoked_ns = time.monotonic_ns()
         try:
@@ -364,8 +398,7 @@ async def watch(shared: SharedState, since: int) -> None:
                 shared.history.record("watch", WATCH, "", now_ns, response=response)
             for change in batch.changes:
                 if change.task is not None and change.task.kind != "python":
-                    if change.task.state.terminal:
-                        shared.finished.add(change.task.task_id)
+                    shared.track(change.task)
                     response = {"index": change.index, "change": change.change}
                     views = (TaskView.from_task(change.task),)
                     shared.history.record(

@@ -20,8 +20,8 @@ from raftctl.client import models as m
 
 Json: TypeAlias = dict[str, Any]
 
-SUBMIT, CANCEL, READ, WATCH, FAULT, RECORD, RESULT, MAP = (
-    "submit", "cancel", "read", "watch", "fault", "record", "result", "map",
+SUBMIT, CANCEL, RETRY, READ, WATCH, FAULT, RECORD, RESULT, MAP = (
+    "submit", "cancel", "retry", "read", "watch", "fault", "record", "result", "map",
 )  # fmt: skip
 """Event kinds. RECORD is the final read of all tasks, and RESULT is one task's result."""
 

@@ -3,8 +3,11 @@
 Tasks are keyed by request id and position in the request. Internal operations (Occupy and Vacate) are not in the client
 history, so they are inferred from reads.
 
-The SDK may retry an RPC before it receives a response. Each cancellation is therefore listed twice: once with its
-response, and once with an unknown outcome. A submission is listed once, because it must be idempotent.
+The SDK may resend an RPC before it receives a response. Each cancellation is therefore listed with its response, and
+also with an unknown outcome. A submission is listed once, because it must be idempotent.
+
+A retry's response does not identify the tasks that it requeued in a job, and even a rejected retry may have requeued
+some. Each retry is therefore listed with an unknown outcome for every task that it can reach.
 """
 
 from __future__ import annotations
@@ -35,13 +38,23 @@ from tests.verification.linearizability.task import (
     Occupy,
     Read,
     Response,
+    Retry,
     StartPrefetched,
     State,
     Submit,
     TaskSpecification,
     Vacate,
 )
-from tests.verification.workload.history import READ, RECORD, SUBMIT, WATCH, AttemptView, Event, TaskView
+from tests.verification.workload.history import (
+    READ,
+    RECORD,
+    RETRY,
+    SUBMIT,
+    WATCH,
+    AttemptView,
+    Event,
+    TaskView,
+)
 
 Key: TypeAlias = tuple[str, int]
 """(Request id, the task's position in the request)."""
@@ -69,6 +82,28 @@ def find_nonlinearizable(
     )
 
 
+def find_retries(events: Sequence[Event]) -> defaultdict[str, set[str]]:
+    """Return the request ids that may requeue each task: retries of the task, its job or anything upstream.
+
+    A job's id maps to the union over its tasks.
+    """
+    direct: defaultdict[str, set[str]] = defaultdict(set)
+    for event in events:
+        if event.kind == RETRY:
+            direct[event.subject].add(event.params["request_id"])
+    retries: defaultdict[str, set[str]] = defaultdict(set)
+    for event in events:  # dependencies are acknowledged before their dependents
+        if event.kind != SUBMIT or event.response is None or "task_ids" not in event.response:
+            continue
+        job_id = event.response["job_id"]
+        upstream = [retries[name] for name, condition in event.params["after"] if condition == "ok"]
+        for task_id in event.response["task_ids"]:
+            retries[task_id].update(direct[task_id], direct[job_id], *upstream)
+            if job_id:
+                retries[job_id] |= retries[task_id]
+    return retries
+
+
 class PartitionedHistory:
     """A run's history, partitioned by task.
 
@@ -83,6 +118,9 @@ class PartitionedHistory:
         self._keys: dict[str, list[Key]] = {}
         """Task or job id -> the keys of its tasks."""
         self._final_tasks: dict[str, TaskView] = {}
+        self._retries = find_retries(events)
+        self._cancellable_requests: set[str] = set()
+        """The submissions whose tasks the cluster may cancel, because of a dependency or a failure limit."""
         self._index_tasks(events)
         for event in events:
             self._add(event)
@@ -97,6 +135,8 @@ class PartitionedHistory:
                     self._keys.setdefault(task_id, [key])
                 if event.response["job_id"]:
                     self._keys.setdefault(event.response["job_id"], keys)
+                if event.params["after"] or event.params["max_failures"]:
+                    self._cancellable_requests.add(event.subject)
             elif event.kind == RECORD:
                 self._final_tasks = {task.task_id: task for task in event.tasks}
         for task in self._final_tasks.values():
@@ -109,10 +149,9 @@ class PartitionedHistory:
             case "submit":
                 self._add_submit(event)
             case "cancel":
-                for key in self._keys[event.subject]:
-                    self._put(key, event, Cancel(), None)
-                    if event.response is not None:
-                        self._put(key, event, Cancel(), _cancel_response(event))
+                self._add_cancel(event)
+            case "retry":
+                self._add_retry(event)
             case "read" if event.response is not None:
                 tasks_by_id = {task.task_id: task for task in event.tasks}
                 for key in self._keys[event.subject]:
@@ -134,6 +173,21 @@ class PartitionedHistory:
                 )
             self._put((event.subject, position), event, call, response)
 
+    def _add_cancel(self, event: Event) -> None:
+        for key in self._keys[event.subject]:
+            # A resent cancellation can take effect again after each retry.
+            for _ in range(1 + len(self._retries[self.task_ids[key]])):
+                self._put(key, event, Cancel(), None)
+            if event.response is not None:
+                self._put(key, event, Cancel(), _cancel_response(event))
+
+    def _add_retry(self, event: Event) -> None:
+        call = Retry(event.params["request_id"])
+        has_requeued = event.response is not None and event.response.get("requeued_count")
+        for key, task_id in self.task_ids.items():
+            if call.request_id in self._retries[task_id]:
+                self._put(key, event, call, Done() if has_requeued and task_id == event.subject else None)
+
     def _put(self, key: Key, event: Event, call: Call, response: Response | None) -> None:
         returned = None if response is None else event.returned_ns
         self.histories[key].append(Operation(event.client, call, response, event.invoked_ns, returned))
@@ -145,19 +199,23 @@ class PartitionedHistory:
             if self.task_ids[key] != task_id:
                 continue  # a duplicate task, which `audit` reports
             since = min((operation.invoked for operation in self.histories[key]), default=0)
-            history = self.histories[key]
+            history, retry_count = self.histories[key], len(self._retries[task_id])
             for attempt in task.attempts:
                 token = attempt.token
                 history.append(Operation(CLUSTER_CLIENT, Occupy(token), Done(), since, started_ns[token]))
                 history.append(Operation(CLUSTER_CLIENT, StartPrefetched(token), None, since, None))
                 if attempt.outcome is not AttemptOutcome.RUNNING:
-                    vacate = Vacate(token, attempt.outcome, _state_after(task, attempt))
+                    # The final record shows neither the state nor the reason that a retry replaced.
+                    next_state = None if retry_count else _state_after(task, attempt)
+                    vacate = Vacate(token, attempt.outcome, next_state)
                     history.append(Operation(CLUSTER_CLIENT, vacate, Done(), since, finished_ns[token]))
             if task.state is TaskState.FAILED and not task.attempts:
                 until = max(event.returned_ns for event in events)
                 history.append(Operation(CLUSTER_CLIENT, Expire(), Done(), since, until))
-            if is_cancelled_by_cluster(task):
-                history.append(Operation(CLUSTER_CLIENT, Cancel(), None, since, None))
+            cancel_count = int(is_cancelled_by_cluster(task))
+            if task.request_id in self._cancellable_requests:
+                cancel_count += retry_count
+            history += [Operation(CLUSTER_CLIENT, Cancel(), None, since, None)] * cancel_count
 
 
 def is_cancelled_by_cluster(task: TaskView) -> bool:

@@ -93,6 +93,7 @@ class Run:
         ]
     )
     cancels: list[str] = field(default_factory=lambda: ["t4"])
+    retries: list[str] = field(default_factory=list)
     affected: list[str] = field(default_factory=lambda: ["n1"])
     fault_at_s: int = 0
     results: dict[str, str] = field(
@@ -125,6 +126,8 @@ class Run:
             add("c1", h.SUBMIT, request_id, params=params, response=response)
         for task_id in self.cancels:
             add("c2", h.CANCEL, task_id, response={"state": "cancelled"})
+        for task_id in self.retries:
+            add("c2", h.RETRY, task_id, params={"request_id": "r1"}, response={"requeued_count": 2})
         add(
             "nemesis",
             h.FAULT,
@@ -173,6 +176,32 @@ def _as_lists(response: Any) -> Any:
 
 def _replace(run: Run, position: int, **overrides: Any) -> None:
     run.record[position] = dataclasses.replace(run.record[position], **overrides)
+
+
+def _rerun(run: Run, number: int) -> None:
+    """Requeue a cancelled task, and let it succeed after all others."""
+    task_id, index = f"t{number}", run.watch_events[-1][0] + 1
+    run.record[number - 1] = task(number, run.record[number - 1].request_id, attempt(index))
+    run.lines += [f"{event} {task_id} 1 1.{index} 9 9" for event in ("start", "end")]
+    run.results[task_id] = f"{task_id} 1 1.{index}"
+    run.watch_events += [(index, task_id, change) for change in ("requeued", "running", "succeeded")]
+
+
+def _retry_t4(run: Run) -> None:
+    run.retries += ["t4", "t4"]  # one request, sent twice
+    _rerun(run, 4)
+
+
+def test_retry_reruns_only_the_cancelled_dependent() -> None:
+    run = Run()
+    _retry_t4(run)
+    _rerun(run, 6)
+    assert run.violations() == []
+
+
+def _requeue_twice(run: Run) -> None:
+    run.watch_events += [(13, "t4", "requeued"), (14, "t4", "cancelled")]
+    _retry_t4(run)
 
 
 def _fail_too_soon(run: Run) -> None:
@@ -294,12 +323,16 @@ VIOLATIONS: dict[str, tuple[Callable[[Run], object], str]] = {
     ),
     "a task was cancelled although its dependencies succeeded": (
         lambda run: _replace(run, 5, dependency="t1"),
-        "cancelled although its dependencies succeeded: t6, it depends on t1, which failed",
+        "cancelled although its dependencies succeeded: t6",
     ),
     "the answers fit no order of requests": (
         lambda run: run.submits.append(("a", ("t1",), PARAMS)),  # the same request was accepted as new twice
         "not linearizable: a[0]",
     ),
+    "requeued without a retry": (lambda run: _rerun(run, 4), "not linearizable: c[0]"),
+    "a resent retry requeues again": (_requeue_twice, "too many requeues of t4: 2"),
+    "a successful task is retried": (lambda run: run.retries.append("t2"), "not linearizable: b[0]"),
+    "a retry misses a dependent": (_retry_t4, "cancelled although its dependencies succeeded: t6"),
     "a submission has two ids": (
         lambda run: run.submits.append(("a", ("t9",), PARAMS)),
         "not linearizable: a[0]",
