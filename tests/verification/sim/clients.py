@@ -132,20 +132,20 @@ class Client:
         jobs = [(accepted.job_id, accepted.task_ids) for _, accepted in self._accepted if accepted.job_id]
         roll = random.randrange(12)
         if roll < 2 or not jobs:
-            await self._submit_new(ArraySpec(0, 2, random.choice((0, 0, 2)), max_running=roll % 3))
+            await self._submit_new(self._new_array(3, random.choice((0, 0, 2)), max_running=roll % 3))
             return
         job_id, task_ids = random.choice(jobs[-4:])
         if roll < 4:
             await self._pause(SetPaused(True, job_id=job_id))
         elif roll < 5:
             await self._pause(SetPaused(True, self._accepted[-1][1].first_task_id))
+        elif roll < 6:
+            await self._retry_job(job_id)
         elif roll < 8:
-            memory_mib = 1024 if random.random() < 0.1 else 0
-            retry = Retry(None, self._new_id(), retry_digest(None, job_id, memory_mib), 0, job_id, memory_mib)
-            await self._submit(retry, retry_rejections=False)
+            await self._interrupt_pipeline(job_id)
         elif roll < 9:
             await self._submit_new(
-                ArraySpec(0, len(task_ids) - 1, max_running=job_id % 3),
+                self._new_array(len(task_ids), max_running=job_id % 3),
                 Dependency(job_id, True, Condition.EACH),
             )
         elif roll < 10:
@@ -155,6 +155,17 @@ class Client:
             await self._propose(Cancel(job_id=job_id), retry_rejections=False)
         else:
             await self._schedule()
+
+    async def _retry_job(self, job_id: int) -> None:
+        memory_mib = 1024 if self._random.random() < 0.1 else 0
+        retry = Retry(None, self._new_id(), retry_digest(None, job_id, memory_mib), 0, job_id, memory_mib)
+        await self._submit(retry, retry_rejections=False)
+
+    async def _interrupt_pipeline(self, job_id: int) -> None:
+        """Cancel a job, add a downstream stage and retry the job. Independent requests rarely requeue a dependent."""
+        await self._propose(Cancel(job_id=job_id), retry_rejections=False)
+        await self._submit_new(self._new_array(3), Dependency(job_id, True, Condition.OK))
+        await self._retry_job(job_id)
 
     async def _submit_new(self, array: ArraySpec | None, *after: Dependency) -> None:
         spec = self._new_spec()
@@ -198,11 +209,19 @@ class Client:
         request_id = self._new_id()
         spec = self._new_spec()
         array = (
-            ArraySpec(0, random.randrange(1, 6), random.choice((0, 0, 1))) if random.random() < 0.15 else None
+            self._new_array(random.randrange(2, 7), random.choice((0, 0, 1)))
+            if random.random() < 0.15
+            else None
         )
         after = self._new_dependencies() if self._world.plan.constraints and random.random() < 0.3 else ()
         digest = request_digest(spec, array, after)
         return Submit(request_id, digest, 0, spec, array, after)
+
+    def _new_array(self, size: int, max_failures: int = 0, max_running: int = 0) -> ArraySpec:
+        """Return an array of at most ``max_array`` tasks, because the reference model omits uncreated tasks."""
+        return ArraySpec(
+            0, min(size, self._world.plan.settings.max_array) - 1, max_failures, max_running=max_running
+        )
 
     def _new_spec(self) -> TaskSpec:
         random = self._random

@@ -89,8 +89,7 @@ class Plan:
         constraints: whether clients use dependencies, delays, required labels and multi-slot tasks, and retry or purge
             finished tasks.
         shared_resources: whether tasks request memory, GPUs and named limits, with each client as a separate owner.
-        job_control: whether clients pause tasks, retry jobs, reuse tasks, pair arrays, depend on failures and use
-            schedules.
+        job_control: whether clients pause tasks, retry jobs, pair arrays, depend on failures and use schedules.
         settings_interval_s: mean time between changes by ``SettingsOperator``; 0 disables them.
     """
 
@@ -270,6 +269,10 @@ def _with_scheduler_features(plan: Plan) -> Plan:
         slots=random.choice((plan.slots, 2, 3)),
         shared_resources=random.random() < 0.5,
         job_control=random.random() < 0.6,
+        # A small ``max_array`` spreads a retry over several log entries.
+        settings=structs.replace(
+            plan.settings, max_array=random.choice((1, 2, *[plan.settings.max_array] * 4))
+        ),
     )
 
 

@@ -10,6 +10,7 @@ and never sees intermediate states either.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
@@ -88,7 +89,6 @@ class _Task:
         started: whether the task has already started on a slot.
         costs: the expected values of ``Task.failures``, ``Task.crashes`` and ``Task.returns``.
         released_ms: when its latest dependency was met, or it was requeued.
-        allowed_requeues: accepted retries of the task or its job, minus the requeues.
     """
 
     id: int
@@ -104,7 +104,6 @@ class _Task:
     purged: bool = False
     paused: bool = False
     released_ms: int = 0
-    allowed_requeues: int = 0
 
 
 @dataclass(slots=True)
@@ -138,6 +137,8 @@ class ReferenceScheduler:
         self._nodes: dict[str, _Node] = {}
         self._dependents: dict[tuple[bool, int], list[_Task]] = {}
         self._stops: dict[FencingToken, StopReason] = {}
+        self._allowed_requeues: Counter[int] = Counter()
+        """Task -> pending retries of the task or its job, minus its requeues. Empty if no retry is pending."""
         # Per-entry state, cleared before each entry.
         self._finished: list[_Task] = []
         self._affected: dict[int, _Task] = {}
@@ -172,9 +173,9 @@ class ReferenceScheduler:
         self._check_cascades()
         for task in self._cancelled:
             self._require_cause(task, results)
-        for effect in effects:  # retries take effect after the entry's commands
-            if isinstance(effect, TaskChanged) and effect.change is TaskChange.REQUEUED:
-                self._requeue(effect.task)
+        self._apply_requeues(effects)
+        if not state.retries:
+            self._allowed_requeues.clear()
 
     def is_purged(self, task_id: int) -> bool:
         """Return whether a client purged the task's record."""
@@ -375,16 +376,27 @@ class ReferenceScheduler:
 
     def _record_retry(self, command: Retry, reply: Accepted) -> None:
         """Allow one requeue of each task in a retry's target."""
-        for task_id in reply.task_ids:
-            self._tasks[task_id].allowed_requeues += 1
+        self._allowed_requeues.update(reply.task_ids)
         self._trace.count("task retried" if command.job_id is None else "job retried")
+
+    def _apply_requeues(self, effects: Sequence[object]) -> None:
+        """Record an entry's requeues, which follow all of its commands."""
+        tasks = [
+            effect.task
+            for effect in effects
+            if isinstance(effect, TaskChanged) and effect.change is TaskChange.REQUEUED
+        ]
+        if len(tasks) > self.settings.max_array:
+            raise ModelViolation("WithinLimits", f"one entry requeued {len(tasks)} tasks")
+        for task in tasks:
+            self._requeue(task)
 
     def _requeue(self, actual: Task) -> None:
         """Check that a requeue has a cause, and that the task still waits for what has not succeeded."""
         task = self._tasks[actual.id]
-        if task.allowed_requeues:
-            task.allowed_requeues -= 1
-        elif task.state is TaskState.CANCELLED and task.after:
+        if self._allowed_requeues[task.id]:
+            self._allowed_requeues[task.id] -= 1
+        elif self._allowed_requeues and task.state is TaskState.CANCELLED and task.after:
             self._trace.count("dependent requeued")
         else:
             raise ModelViolation("TasksConserved", f"t{task.id} was requeued without a retry")

@@ -7,7 +7,7 @@ from typing import cast
 
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Command, Submit
-from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec, TaskState
+from raftd.scheduler.state.model import ArraySpec, Settings, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Reply
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.machine import SimulatedNode
@@ -18,8 +18,10 @@ from tests.verification.sim.world import SimulatedWorld
 class Scenario(SimulatedWorld, ABC):
     """Three nodes, by default each with four slots, 8G of memory and two GPUs. Subclasses implement ``play``."""
 
-    def __init__(self, seed: int, slots: int = 4) -> None:
-        super().__init__(Plan(seed=seed, faults=(), fault_s=0, clients=0, slots=slots))
+    def __init__(self, seed: int, slots: int = 4, settings: Settings | None = None) -> None:
+        super().__init__(
+            Plan(seed=seed, faults=(), fault_s=0, clients=0, slots=slots, settings=settings or Settings())
+        )
         self._request_count = 0
 
     async def _run_phases(self) -> None:

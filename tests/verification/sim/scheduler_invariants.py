@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from raftd.codec.entries import decode_batch
-from raftd.raft.types import Entry
+from raftd.raft.types import Entry, EntryType
 from raftd.scheduler.rules.submit_batching import split_replies, submission_count, unmerge
 from raftd.scheduler.state.commands import Command, OccupyNew, Retry, Submit, SubmitGraph, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskState
@@ -73,6 +73,8 @@ class SchedulerInvariants:
         self._last_token = FencingToken(0, 0)
         self._requests: dict[str, _AcceptedRequest] = {}
         self._acknowledged: dict[str, Accepted] = {}
+        self._pending_retries: set[str] = set()
+        """Request ids of the retries that earlier entries left incomplete."""
         self._seen_index = 0
         """The highest index that any client has observed, through a write or a read."""
 
@@ -98,7 +100,7 @@ class SchedulerInvariants:
                     self._trace.count(change.replace("_", " "))
                 case _:
                     pass
-        if replies:
+        if entry.type is EntryType.NORMAL and entry.data:
             freed = {effect.token for effect in effects if isinstance(effect, SlotFreed)}
             batch = decode_batch(entry.data)
             commands, replies = _unmerge_all(batch.commands), split_replies(replies)
@@ -107,6 +109,7 @@ class SchedulerInvariants:
             self._check_replies(entry, commands, replies, freed)
             results = tuple(zip(commands, replies, strict=True))
             self._reference.on_applied(results, effects, batch.header.cluster_time_ms, state)
+            self._count_completed_retries(entry, state)
         for task_state in (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING):
             if self._counts[task_state] != state.indexes.count(task_state):
                 raise ModelViolation(
@@ -119,6 +122,12 @@ class SchedulerInvariants:
             )
         if self._counts[TaskState.PENDING] > self._plan.settings.max_queue + self._requeue_count:
             raise ModelViolation("WithinLimits", f"{self._counts[TaskState.PENDING]} tasks are pending")
+
+    def _count_completed_retries(self, entry: Entry, state: State) -> None:
+        for request_id in self._pending_retries - state.retries.keys():
+            self._trace.count("retry spanned entries")
+            self._trace.count("retry spanned a failover", entry.term != self._requests[request_id].term)
+        self._pending_retries = set(state.retries)
 
     def _on_assigned(self, effect: Assigned) -> None:
         task, token = effect.task, effect.attempt.token

@@ -65,7 +65,7 @@ class SettingsOperator:
                     SetPaused(False, task_id) for task_id in tasks_for_job(state.indexes.paused, 0, limit=20)
                 ]
                 commands += [Cancel(task.id) for task, _ in state.schedules()][:20]
-                if commands:
+                if commands or state.retries:  # even an empty entry advances a retry
                     await self._propose(tuple(commands))
             await sleep(0.5)
 

@@ -218,7 +218,7 @@ class SimulatedWorld:
         """Wait for a condition; fail if no task finishes for ``timeout_s`` in the meantime."""
 
         def has_progressed(finished_count: int) -> bool:
-            return condition() or self._finished_count() > finished_count
+            return condition() or self._finished_count() != finished_count  # a retry lowers the count
 
         while not condition():
             await self._wait_until(
@@ -235,7 +235,7 @@ class SimulatedWorld:
             return False
         indexes = leader.state.indexes
         open_states = (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING, TaskState.SCHEDULED)
-        return not any(indexes.count(state) for state in open_states)
+        return not leader.state.retries and not any(indexes.count(state) for state in open_states)
 
     def _has_converged(self) -> bool:
         # A removed node may be unaware of its removal. It receives no more entries, so do not wait for it.

@@ -1,0 +1,39 @@
+"""A retry that spans several log entries completes although its client and the leader are gone."""
+
+import pytest
+
+from raftd.scheduler.rules.request_ids import graph_digest, retry_digest
+from raftd.scheduler.state.commands import Cancel, GraphEdge, GraphTask, Retry, SubmitGraph
+from raftd.scheduler.state.model import Condition, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted
+from tests.support import EFFORT
+from tests.verification.sim.loop import sleep
+from tests.verification.sim.scenario import Scenario
+
+CHAIN = (
+    GraphTask(TaskSpec("noop", delay_ms=1_000)),
+    *(GraphTask(TaskSpec("noop"), (GraphEdge(position, Condition.OK),)) for position in range(9)),
+)
+
+
+class RetryFailover(Scenario):
+    async def play(self) -> None:
+        graph = await self.propose(SubmitGraph("submit", graph_digest("chain", CHAIN, 0), 0, "chain", CHAIN))
+        assert isinstance(graph, Accepted), graph
+        first, *_, last = graph.task_ids
+        await self.propose(Cancel(first))
+        await self.propose(Retry(first, "retry", retry_digest(first), 0))
+        assert (self.task(first).state, self.task(last).state) == (TaskState.PENDING, TaskState.CANCELLED)
+
+        leader = (await self.leader()).machine
+        leader.kill(power=True)
+        await sleep(1)
+        leader.start()
+        await self.wait_for_state(last, TaskState.SUCCEEDED, 40)
+        assert self.trace.counters["retry spanned a failover"] == 1
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", range(2 * EFFORT))
+def test_new_leader_completes_a_pending_retry(seed: int) -> None:
+    RetryFailover(seed, settings=Settings(max_array=1)).run().check()
