@@ -74,6 +74,8 @@ class FaultInjector:
         if "short terms" in world.plan.faults:
             world.checker.on_leader = self._stop_leader_early
             world.network.on_acknowledged = self._on_acknowledged
+        if "interrupted retry" in world.plan.faults:
+            self._spawn(self._interrupt_retries)
         while True:
             await sleep(random.expovariate(1 / world.plan.fault_interval_s))
             if world.loop.time() >= until_s:
@@ -154,6 +156,18 @@ class FaultInjector:
             machine.on_next_write = kill
         else:
             kill()
+
+    async def _interrupt_retries(self) -> None:
+        """Kill leaders that have a pending retry. Randomly timed faults almost never hit one."""
+        world = self._world
+        while not world.faults_ended:
+            victims = [host.machine for host in world.hosts if host.node.is_leader and host.state.retries]
+            for machine in victims:
+                world.trace.log("fault: interrupted retry")
+                world.fault_count += 1
+                machine.kill(power=False)
+                world.call_later(0.5, machine.start)
+            await sleep(3.0 if victims else 0.02)
 
     def _blackout(self) -> None:
         self._world.trace.count("power lost everywhere")

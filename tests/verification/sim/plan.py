@@ -49,7 +49,7 @@ FAULTS = (
 )
 """Fault types that a seed can enable. Each run uses a subset, because too many faults mask each other.
 
-"long cut" and "cut from leader" occur only in runs that focus on them.
+"long cut", "cut from leader" and "interrupted retry" occur only in runs that focus on them.
 """
 
 REPLICA_FAULTS = ("damaged blob", "lost disk", "members", "no room for blobs", "unreadable blobs")
@@ -165,7 +165,8 @@ def generate_plan(seed: int, focus: str | None = None) -> Plan:
     """
     # Extending ``FOCUSES`` would change the plans of the seeds used in regression tests.
     default_focus = "lost copies" if seed % 8 == 1 else Random(f"{seed}/leaning").choice(FOCUSES)
-    return _apply_focus(_generate_base_plan(seed), default_focus if focus is None else focus)
+    plan = _apply_focus(_generate_base_plan(seed), default_focus if focus is None else focus)
+    return _with_long_retries(plan) if plan.job_control and seed % 3 == 1 else plan
 
 
 def _apply_focus(plan: Plan, focus: str) -> Plan:
@@ -237,6 +238,12 @@ def _apply_focus(plan: Plan, focus: str) -> Plan:
             return plan
 
 
+def _with_long_retries(plan: Plan) -> Plan:
+    """Spread retries over several log entries, and kill the leader in between."""
+    settings = structs.replace(plan.settings, max_array=Random(f"{plan.seed}/max_array").choice((1, 2)))
+    return replace(plan, faults=tuple(sorted({"interrupted retry", *plan.faults})), settings=settings)
+
+
 def _with_lost_replicas(plan: Plan, extra_faults: tuple[str, ...]) -> Plan:
     """Change membership while blob replicas are being destroyed."""
     faults = tuple(sorted({*REPLICA_FAULTS, *extra_faults} - {"damage"}))
@@ -269,10 +276,6 @@ def _with_scheduler_features(plan: Plan) -> Plan:
         slots=random.choice((plan.slots, 2, 3)),
         shared_resources=random.random() < 0.5,
         job_control=random.random() < 0.6,
-        # A small ``max_array`` spreads a retry over several log entries.
-        settings=structs.replace(
-            plan.settings, max_array=random.choice((1, 2, *[plan.settings.max_array] * 4))
-        ),
     )
 
 
