@@ -9,6 +9,7 @@ from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Job, NodeRow, Status, WhoAmI
 from raftctl.views import resources
 from raftctl.views.occupancy import describe_fault
+from raftctl.views.status import format_eta
 
 Data = dict[str, Any]
 
@@ -22,6 +23,8 @@ def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], i
         identity: the dashboard's user, whose role determines the available buttons.
     """
     leader = status.leader if status.leader not in absent else None
+    # Round the estimates here, or the state would change, and be sent and recorded, on every poll.
+    etas = {row.job_id: format_eta(row.left_ms) for row in status.jobs if row.left_ms is not None}
     return {
         "me": {"role": identity.role, "owner": identity.owner},
         "leader": leader,
@@ -35,7 +38,7 @@ def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], i
         "cancelled": status.cancelled,
         "free": _dump_free(status, [row for row in status.nodes if _is_schedulable(row, absent)]),
         "nodes": [_dump_node(status, row, absent) for row in status.nodes if not row.is_removed],
-        "jobs": [dump_job_row(job) for job in jobs],
+        "jobs": [dump_job_row(job) | {"eta": etas.get(job.job_id)} for job in jobs],
         "waiting": [{"task": parse_id(task.task_id), "title": task.title} for task in status.next_pending],
     }
 

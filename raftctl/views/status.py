@@ -357,7 +357,7 @@ def _format_wait(task: Task, now: int) -> str:
     if task.not_before_ms is not None and task.not_before_ms > now:
         label = "retry" if task.attempts else "starts"
         return f"{label} in {format_duration(task.not_before_ms - now)}"
-    return format_duration(max(now - (task.submitted_at_ms or now), 0))
+    return format_duration(max(now - (task.not_before_ms or task.submitted_at_ms or now), 0))
 
 
 def render_schedules(view: ClusterView, details: Details) -> Section:
@@ -464,7 +464,7 @@ def render_change(change: Change) -> Text:
     if change.task is not None:
         attempt = change.task.last_attempt
         details.append(change.task.title)
-        if attempt is not None and change.change not in ("submitted",):
+        if attempt is not None and change.change not in ("submitted", "requeued"):
             details.append(f"on {attempt.node}, attempt {attempt.number}, token {attempt.fencing_token}")
     if message:
         details.append(message)

@@ -70,8 +70,7 @@ export class JobList {
     setText(title, job.title)
     title.title = `${job.title} (${job.owner})`
     for (const part of bar.children) part.style.width = `${100 * job[part.className] / job.total}%`
-    const eta = job.paused ? ', paused'
-      : isActive && finished ? `, ${formatDuration((this.cluster.now() - job.submitted) / finished * (job.total - finished))} left` : ''
+    const eta = job.paused ? ', paused' : job.eta ? `, ${job.eta} left` : ''
     const time = job.finished ? ` in ${formatDuration(job.finished - job.submitted)}` : ''
     const failures = ['failed', 'cancelled'].filter(state => job[state]).map(state => `${formatCount(job[state])} ${state}, `).join('')
     setText(text.firstChild, failures)

@@ -150,6 +150,18 @@ def test_a_task_that_has_succeeded_shows_all_killed_processes() -> None:
     )
 
 
+def test_requeued_task_has_waited_since_its_retry() -> None:
+    requeued = replace(task(17, m.TaskState.PENDING), not_before_ms=NOW - 2_000)
+    cluster = replace(view(), status=replace(view().status, next_pending=(requeued,)))
+    [row] = status.render_pending(cluster, status.Details(), NOW).rows
+    assert "2.0s" in row
+
+
+def test_requeue_event_omits_the_previous_attempt() -> None:
+    requeued = task(17, m.TaskState.PENDING, attempt(1, "n2", m.AttemptOutcome.FAILED))
+    assert "n2" not in status.render_change(m.Change(12, NOW, "requeued", requeued, "", "")).plain
+
+
 def test_a_change_is_one_line() -> None:
     running = task(17, m.TaskState.RUNNING, attempt(2, "n2", m.AttemptOutcome.RUNNING))
     line = status.render_change(m.Change(12, NOW, "running", running, "", "")).plain

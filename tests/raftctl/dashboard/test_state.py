@@ -1,0 +1,22 @@
+"""The cluster state that the dashboard displays."""
+
+from raftctl.dashboard.state import dump_state
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.model import ArraySpec
+from tests.raftctl.harness.clients import make_client
+from tests.raftctl.harness.cluster import ThreadedCluster
+
+
+async def test_job_has_no_eta_after_a_retry(cluster: ThreadedCluster) -> None:
+    cluster.submit(array=ArraySpec(1, 3))
+    cluster.end("t1")
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    async with make_client(cluster) as client:
+
+        async def has_eta() -> bool:
+            state = dump_state(await client.status(), [await client.job("j1")], {}, await client.whoami())
+            return state["jobs"][0]["eta"] is not None
+
+        assert await has_eta()
+        await client.retry("j1")
+        assert not await has_eta()
