@@ -21,6 +21,7 @@ from raftctl.commands.submit.send import prepare_for_wait, send
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import format_submitted, post_submit_error, timeout_error
+from raftd.base.reasons import ReasonCode
 from raftd.errors import ExitCode, RaftdError
 
 _SUBMIT_GRACE_S = 1.0
@@ -57,10 +58,16 @@ class AttachedProgram:
             await downloader.fetch(self._finished_task)
             await downloader.finish()
             if status and submission.outputs:
-                task_id = self._finished_task.task_id
-                output.notify(self._options, f"to retry it: {prog()} retry {task_id}")
-                downloader.suggest_download(task_id)
+                self._suggest_retry(self._finished_task, downloader)
         return status
+
+    def _suggest_retry(self, task: Task, downloader: Downloader) -> None:
+        """Suggest retrying the task, or the dependency that cancelled it, which requeues both."""
+        if task.reason_code == ReasonCode.DEPENDENCY_SUCCEEDED:
+            return  # success is final, so the task can never run
+        target = task.reason_fields.get("dependency", task.task_id)
+        output.notify(self._options, f"to retry it: {prog()} retry {target}")
+        downloader.suggest_download(task.task_id)
 
     async def _run(self, submission: Submission) -> int:
         is_terminal = sys.stdout.isatty()  # check now: isatty() is false after a hangup

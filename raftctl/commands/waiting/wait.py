@@ -235,8 +235,7 @@ async def _summarize(
             show(line)
     except RaftdError as error:  # not fatal: the job has already finished
         notify(options, f"cannot read the failure reasons: {error.message}")
-    if job.failed:
-        failed = [task for failure in failures for task in failure.tasks]
+    if failed := [task for failure in failures for task in failure.tasks]:  # evicted ones cannot be retried
         output.notify(
             options, f"to retry the failures: {prog()} retry {job.job_id}{suggest_mem_flag(failed)}"
         )

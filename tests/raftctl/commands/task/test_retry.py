@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+import re
 import shlex
 import sys
 from pathlib import Path
@@ -111,6 +112,27 @@ def test_hints_of_a_failed_run_download_its_files(
     cluster.end("t1", files={"a": b"done"})
     run_download_hint(shell, stderr)
     assert [path.read_text() for path in Path("my dir").glob("*/a")] == ["done"]
+
+
+@pytest.mark.parametrize(("after", "targets"), [("t1", ["t1"]), ("j1", ["j1"]), ("t2:failed", [])])
+def test_run_suggests_retrying_its_failed_dependency(
+    shell: Shell, cluster: ThreadedCluster, after: str, targets: list[str]
+) -> None:
+    cluster.submit(array=ArraySpec(1, 2))
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cluster.end("t2")
+    result = shell("run", "--after", after, "--out", "a", "true")
+    assert "t3 cancelled" in result.err
+    assert re.findall(r"raftctl retry (\w+)", result.err) == targets
+
+
+def test_wait_suggests_no_retry_of_purged_failures(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.submit(array=ArraySpec(1, 2))
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cluster.end("t2")
+    assert "raftctl retry" in shell("wait", "j1").err
+    shell("task", "purge", "t1")
+    assert "raftctl retry" not in shell("wait", "j1").err
 
 
 def test_run_fails_if_it_missed_the_output_of_a_retry(shell: Shell, cluster: ThreadedCluster) -> None:
