@@ -1,4 +1,4 @@
-"""The age limit counts from the end of a job, including its retries."""
+"""The age limit counts from the end of a job."""
 
 import pytest
 
