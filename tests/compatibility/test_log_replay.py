@@ -132,7 +132,8 @@ def last_command_has_effect(release: Release, state: State, batch: Batch) -> boo
 
 
 def test_every_command_changes_the_state_at_a_checkpoint(release: Release) -> None:
-    stateless = {"CompareStates", "RecordBackup", "UseFormat"}  # there may be no newer format
+    # An empty entry continues retries too, and there may be no newer format.
+    stateless = {"CompareStates", "ContinueRetries", "RecordBackup", "UseFormat"}
     schema = schema_of(newest_format(release))
     missing = {name.removeprefix("tag of ") for name in schema if name.startswith("tag of ")}
     assert missing > stateless

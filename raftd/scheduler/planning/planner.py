@@ -32,6 +32,7 @@ from raftd.scheduler.state.attach import NodeKey
 from raftd.scheduler.state.commands import (
     Cancel,
     Command,
+    ContinueRetries,
     Expire,
     Fire,
     ForgetNode,
@@ -87,6 +88,7 @@ class InFlight:
         lost: nodes being marked as lost, as (name, incarnation).
         deleting: nodes whose records are being deleted.
         format: the format being upgraded to; 0 if none.
+        retrying: whether retries are being continued.
     """
 
     tasks: set[int] = field(default_factory=set)
@@ -99,6 +101,7 @@ class InFlight:
     lost: set[tuple[str, int]] = field(default_factory=set)
     deleting: set[str] = field(default_factory=set)
     format: int = 0
+    retrying: bool = False
 
     def stop_budget(self, max_commands: int = MAX_COMMANDS) -> int:
         """Return how many more stop or expire commands may be proposed."""
@@ -129,6 +132,8 @@ class InFlight:
                     self.deleting.add(command.name)
                 case UseFormat():
                     self.format = command.format
+                case ContinueRetries():
+                    self.retrying = True
 
     def remove(self, commands: Iterable[Command]) -> None:
         """Stop tracking commands that were applied or whose proposal failed."""
@@ -159,6 +164,8 @@ class InFlight:
                     self.deleting.discard(command.name)
                 case UseFormat():
                     self.format = 0
+                case ContinueRetries():
+                    self.retrying = False
 
     def _claim_slots(self, command: Occupy | OccupyNew) -> None:
         self.slots.setdefault(command.node, set()).update((command.slot, *command.extra_slots))
@@ -216,6 +223,8 @@ def plan(
     commands: list[Command] = []
     if observations.format > max(view.state.format, view.in_flight.format):
         commands.append(UseFormat(observations.format))
+    if view.state.retries and not view.in_flight.retrying:
+        commands.append(ContinueRetries())
     commands += _plan_node_losses(view, observations)
     budget = view.in_flight.stop_budget(max_commands)
     commands += _plan_node_deletions(view, now_ms, budget - len(commands))

@@ -55,6 +55,7 @@ from raftd.scheduler.state.commands import (
     Cancel,
     ChangeKeys,
     CompareStates,
+    ContinueRetries,
     CountLackingOutput,
     DeclareDead,
     DropCopies,
@@ -101,6 +102,10 @@ def _compare_states(ctx: ApplyContext, _command: CompareStates) -> ComparisonDue
     return due
 
 
+def _count_retries(ctx: ApplyContext, _command: ContinueRetries) -> Reply:
+    return Affected(len(ctx.state.retries), None)  # ``apply`` advances them after the entry's last command
+
+
 def _record_backup(ctx: ApplyContext, command: RecordBackup) -> Reply:
     ctx.cluster_changed(ClusterChange.BACKUP, f"started on {command.node}")
     return Affected(1, None)
@@ -111,6 +116,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     Submit: submit,
     SubmitGraph: submit_graph,
     Retry: retry,
+    ContinueRetries: _count_retries,
     Expire: expire,
     Fire: fire,
     Purge: purge,

@@ -211,6 +211,10 @@ class Retry(Record, tag=11):
     memory_mib: int = 0
 
 
+class ContinueRetries(Record, tag=41):
+    """Advance incomplete retries. Any entry does that, but there may be no other (``rules.retries``)."""
+
+
 class Expire(Record, tag=12):
     """Fail a task that has not started within its queue timeout."""
 
@@ -548,6 +552,7 @@ Command: TypeAlias = (
     | Submit
     | SubmitGraph
     | Retry
+    | ContinueRetries
     | Occupy
     | OccupyNew
     | Vacate

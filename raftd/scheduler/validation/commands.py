@@ -123,6 +123,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     # The leader creates these itself.
     commands.ChangeKeys: None,
     commands.CompareStates: None,
+    commands.ContinueRetries: None,
     commands.CountLackingOutput: None,
     commands.Expire: None,
     commands.Fire: None,

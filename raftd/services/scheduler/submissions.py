@@ -163,8 +163,8 @@ class SubmissionHandler(MemberService):
         messages = {}
         for command, reply in zip(ordered, replies, strict=True):
             while not isinstance(reply, Rejection) and command.request_id in self._member.state.retries:
-                # Every entry advances a retry, but the cluster may be idle. A duplicate has no other effect.
-                await self._propose_batches((command,), 128, remaining_s(context))
+                # The planner proposes this too. Awaiting a proposal also detects the loss of leadership.
+                await self._member.node.propose((commands.ContinueRetries(),), timeout=remaining_s(context))
             messages[command] = _retry_reply(self._member.state, command.request_id, reply)
             await self._maybe_yield()
         return pb.RetryResponse(replies=[messages[command] for command in requests])

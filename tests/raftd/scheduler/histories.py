@@ -28,6 +28,7 @@ from raftd.scheduler.state.commands import (
     ChangeKeys,
     Command,
     CompareStates,
+    ContinueRetries,
     CountLackingOutput,
     DropCopies,
     Expire,
@@ -635,6 +636,7 @@ class Historian:
                         invite,
                         Uninvite(invited, now=random.random() < 0.5),
                         CompareStates(),
+                        ContinueRetries(),
                         RecordBackup("n1"),
                         keys,
                     )

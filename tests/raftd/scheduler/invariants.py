@@ -443,13 +443,13 @@ def dependencies_unmet(state: State, tasks: Tasks) -> None:
 
 
 def retries_recorded(state: State) -> None:
-    """RetriesRecorded: a pending retry has a request record, and distinct tasks left to visit."""
+    """RetriesRecorded: a pending retry has a request record, and lists each task once."""
     for retry in state.retries.values():
         record = state.requests.get(retry.request_id)
         _require(
             record is not None and record.retry is not None, "RetriesRecorded", "{} has no record", retry
         )
-        _require(0 < len(retry.worklist) == len(set(retry.worklist)), "RetriesRecorded", "invalid {}", retry)
+        _require(len(retry.worklist) == len(set(retry.worklist)), "RetriesRecorded", "invalid {}", retry)
 
 
 def requeues_bounded(state: State, effects: Sequence[object]) -> None:

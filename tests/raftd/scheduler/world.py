@@ -23,6 +23,7 @@ from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
     Command,
+    ContinueRetries,
     GraphTask,
     Header,
     Invite,
@@ -309,10 +310,10 @@ class SchedulerWorld:
         return self.complete_retry(job_resubmission(self.new_request_id(), job_id, memory_mib=memory_mib))
 
     def complete_retry(self, command: Retry) -> RetryResult:
-        """Resend a retry until it is complete, as the leader does, and return its totals."""
+        """Continue a retry until it is complete, as the leader does, and return its totals."""
         self.accept(command)
         while command.request_id in self.state.retries:
-            self.accept(command)
+            self.do(ContinueRetries())
         record = self.state.requests.get(command.request_id)
         assert record is not None
         assert record.retry is not None

@@ -444,6 +444,13 @@ RETRIES = (
         tests=RETRY_TESTS,
     ),
     Mutant(
+        "leave a retry to its client",
+        "a retry completes on an idle cluster",
+        (Edit("raftd/scheduler/planning/planner.py", "commands.append(ContinueRetries())", "pass"),),
+        checks=(TESTS,),
+        tests=RETRY_TESTS,
+    ),
+    Mutant(
         "retry a job without its uncreated tasks",
         "a retry includes tasks that were never created",
         (Edit(RETRY, "worklist.append(target.first_uncreated_id)", "pass"),),

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.rules import cancellation
 from raftd.scheduler.rules.retries import explain_skip
 from raftd.scheduler.rules.submission import validate_request
@@ -262,6 +263,13 @@ def test_failure_handler_neither_reruns_nor_stops(any_size: Pipeline, condition:
     assert run_all(any_size) == [1, 3, 4]
 
 
+def test_unneeded_failure_handler_does_not_suggest_retrying_a_success(world: Pipeline) -> None:
+    handler = world.add(Dependency(world.add(), condition=Condition.FAILED))
+    world.succeed(1)
+    assert world.retry(handler).first_skipped_id == handler
+    assert "retry" not in explain_skip(world.state, handler).hint
+
+
 def test_deliberately_cancelled_and_foreign_dependents_stay_cancelled(any_size: Pipeline) -> None:
     upstream = Dependency(any_size.add())
     early, late = any_size.add(upstream), any_size.add(upstream)
@@ -317,10 +325,29 @@ def test_retry_continues_after_a_restart_without_its_client(midway: Pipeline) ->
     assert run_all(midway) == [1, 2, 3, 4, 5, 6]
 
 
+def test_leader_completes_a_retry_even_if_no_task_can_start() -> None:
+    world = Pipeline(Settings(max_array=2))
+    world.add(array=SIX, slots=99)
+    world.add(whole_job(1), array=SIX)
+    world.cancel_job(1)
+    world.accept(job_resubmission("abandoned", 1))
+    in_flight = InFlight()
+    while commands := world.plan(in_flight):
+        in_flight.add(commands)
+        assert not world.plan(in_flight)
+        world.apply(*commands)
+        in_flight.remove(commands)
+    assert world.state.pending_count == 12
+
+
 def test_task_that_ends_again_is_not_requeued_twice(midway: Pipeline) -> None:
     midway.cancel(1)
     assert midway.complete_retry(job_resubmission("retry", 1)).requeued_count == 6
     assert midway.cancelled() == [1]
+
+
+def test_retry_with_nothing_to_requeue_may_wait_behind_another(midway: Pipeline) -> None:
+    assert midway.retry(1) == RetryResult()
 
 
 def test_cancelling_the_job_ends_its_retry(midway: Pipeline) -> None:
