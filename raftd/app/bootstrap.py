@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftd.app.credentials import accept_invitation
+from raftd.app.credentials import accept_invitation, load_member
 from raftd.app.startup_retry import retry_until
 from raftd.base.config import NodeConfig, parse_member
 from raftd.base.filesystem import RealFileSystem
@@ -102,7 +102,8 @@ def _bootstrap(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner) 
     _parse_members(join_file.members)
     ensure_empty_directory(str(config.data_dir))
     backup = _verify_backup(config, join_file) if join_file.backup else None
-    runner.run(confirm_first_start(config, join_file))
+    identity = Identity(int(join_file.cluster_id, 16), join_file.store_id, join_file.name)
+    runner.run(confirm_first_start(config, load_member(config, identity), join_file.members))
     log.info("all members are up; bootstrapping data directory %s for %s", config.data_dir, config.name)
     create_bootstrap_dir(
         config.data_dir, join_file.name, join_file.cluster_id, join_file.members, config.segment_bytes, backup

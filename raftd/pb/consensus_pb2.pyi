@@ -725,12 +725,9 @@ class LatestStartResponse(_message.Message):
 
     INCARNATION_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
-    START_FIELD_NUMBER: _builtins.int
     REMOVED_STORES_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """the incarnation at the store's latest known start, or 0"""
-    start: _builtins.int
-    """that start's id, or 0"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___KnownMember]:
         """all members known to the responder, including itself"""
@@ -744,12 +741,11 @@ class LatestStartResponse(_message.Message):
         *,
         incarnation: _builtins.int = ...,
         members: _abc.Iterable[Global___KnownMember] | None = ...,
-        start: _builtins.int = ...,
         removed_stores: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "members", b"members", "removed_stores", b"removed_stores", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "members", b"members", "removed_stores", b"removed_stores"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -91,8 +91,8 @@ class ConsensusServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetLatestStart(self, request, context):
-        """Rollback detection: a node with a copied data directory checks with every peer that the original has not been
-        started since. Members serve this even while they are waiting for such responses themselves.
+        """Before it creates its data directory, an initial member checks with every peer that its store has never started
+        before. Members serve this even while they are waiting for such responses themselves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

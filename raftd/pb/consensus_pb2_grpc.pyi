@@ -34,8 +34,8 @@ class ConsensusStub:
     section 6.4).
     """
     GetLatestStart: _aio.UnaryUnaryMultiCallable[_consensus_pb2.LatestStartRequest, _consensus_pb2.LatestStartResponse]
-    """Rollback detection: a node with a copied data directory checks with every peer that the original has not been
-    started since. Members serve this even while they are waiting for such responses themselves.
+    """Before it creates its data directory, an initial member checks with every peer that its store has never started
+    before. Members serve this even while they are waiting for such responses themselves.
     """
     CompareStates: _aio.UnaryUnaryMultiCallable[_consensus_pb2.StateDigest, _consensus_pb2.StateDigest]
     """Exchanges state digests for a log index. The response is empty if the receiver has not computed its digest yet."""
@@ -79,8 +79,8 @@ class ConsensusServicer(metaclass=_abc_1.ABCMeta):
         request: _consensus_pb2.LatestStartRequest,
         context: _aio.ServicerContext[_consensus_pb2.LatestStartRequest, _abc.Awaitable[_consensus_pb2.LatestStartResponse]],
     ) -> _abc.Awaitable[_consensus_pb2.LatestStartResponse]:
-        """Rollback detection: a node with a copied data directory checks with every peer that the original has not been
-        started since. Members serve this even while they are waiting for such responses themselves.
+        """Before it creates its data directory, an initial member checks with every peer that its store has never started
+        before. Members serve this even while they are waiting for such responses themselves.
         """
 
     @_abc_1.abstractmethod

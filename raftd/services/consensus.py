@@ -185,7 +185,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         """Return a store's latest known start; see consensus.proto."""
         members = self._member.members
         start = self._latest_start(members.name_of(request.store_id), request.store_id)
-        return latest_start_response(start, members.remotes(), self._member.state.removed_stores)
+        return latest_start_response(start.incarnation, members.remotes(), self._member.state.removed_stores)
 
     def _latest_start(self, name: str, store_id: NodeId) -> Start:
         """Return a store's latest start, whether observed directly or registered in the log."""
@@ -208,13 +208,11 @@ async def _with_receipts(
 
 
 def latest_start_response(
-    start: Start, members: Iterable[RemoteNode], removed: Iterable[NodeId]
+    incarnation: int, members: Iterable[RemoteNode], removed: Iterable[NodeId]
 ) -> pb.LatestStartResponse:
     """Build a ``GetLatestStart`` response."""
     rows = [pb.KnownMember(name=node.name, store_id=node.store_id, address=node.address) for node in members]
-    return pb.LatestStartResponse(
-        incarnation=start.incarnation, start=start.nonce, members=rows, removed_stores=removed
-    )
+    return pb.LatestStartResponse(incarnation=incarnation, members=rows, removed_stores=removed)
 
 
 def _describe(sender: Principal) -> str:

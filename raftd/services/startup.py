@@ -1,4 +1,4 @@
-"""The minimal server that a node runs during its startup rollback check (``raftd.app.rollback_check``)."""
+"""The minimal server that a node runs while it waits to bootstrap (``raftd.app.bootstrap_check``)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from raftd.rpc.grpc_status import Context, abort_with
 from raftd.rpc.principal import current_principal
 from raftd.rpc.server import Listeners
 from raftd.services.consensus import latest_start_response
-from raftd.storage.start_history import Start
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.member_client import LATEST_START
 from raftd.transport.partitions import FaultTable
@@ -26,7 +25,7 @@ class StartupServer(Listeners, grpc.GenericRpcHandler):
     """Serves ``GetLatestStart``, and rejects all other RPCs with a retryable error.
 
     Args:
-        latest_start: returns a store's latest known start.
+        latest_incarnation: returns a store's latest known incarnation, or 0.
         members: returns the known members.
         removed: the stores known to be removed.
         make_error: builds the error for other RPCs, which explains what this node is waiting for.
@@ -44,13 +43,13 @@ class StartupServer(Listeners, grpc.GenericRpcHandler):
         listen: str,
         local: LocalNode,
         faults: FaultTable,
-        latest_start: Callable[[int], Start],
+        latest_incarnation: Callable[[int], int],
         members: Callable[[], Sequence[RemoteNode]],
         removed: Collection[int],
         make_error: Callable[[], Unavailable],
     ) -> None:
         self._local = local
-        self._latest_start = latest_start
+        self._latest_incarnation = latest_incarnation
         self._members = members
         self._removed = removed
         self._make_error = make_error
@@ -80,7 +79,7 @@ class StartupServer(Listeners, grpc.GenericRpcHandler):
     async def _get_latest_start(self, request: bytes, context: Context) -> bytes:
         self.reached_self |= current_principal().store_id == self._local.store_id
         store_id = pb.LatestStartRequest.FromString(request).store_id
-        response = latest_start_response(self._latest_start(store_id), self._members(), self._removed)
+        response = latest_start_response(self._latest_incarnation(store_id), self._members(), self._removed)
         return response.SerializeToString()
 
     async def _reject(self, _: AsyncIterator[bytes], context: Context) -> None:

@@ -147,7 +147,6 @@ class StartReport:
     """A member's record of a store's latest start. See ``LatestStartResponse`` in consensus.proto."""
 
     incarnation: int
-    start: int
     members: tuple[RemoteNode, ...]
     removed_stores: frozenset[int]
 
@@ -162,7 +161,7 @@ async def fetch_latest_start(client: PeerClient, remote: RemoteNode, timeout_s: 
     data = await client.unary_on_new_connection(remote, LATEST_START, request, timeout_s)
     response = consensus_pb2.LatestStartResponse.FromString(data)
     members = tuple(RemoteNode(node.name, node.store_id, node.address) for node in response.members)
-    return StartReport(response.incarnation, response.start, members, frozenset(response.removed_stores))
+    return StartReport(response.incarnation, members, frozenset(response.removed_stores))
 
 
 RPC_TIMEOUT_S = 5.0

@@ -10,9 +10,7 @@ from pathlib import Path
 from raftd.app.bootstrap_check import confirm_first_start
 from raftd.base.config import NodeConfig
 from raftd.errors import Unavailable
-from raftd.security.join_file import read
 from raftd.services.startup import StartupServer
-from raftd.storage.start_history import Start
 from raftd.transport.channels import RemoteNode
 from raftd.transport.partitions import FaultTable
 from tests.support.certificates import member_node, write_join_file
@@ -42,13 +40,14 @@ class Machines:
 
     def start(self, number: int, listen: str = "") -> asyncio.Task[None]:
         config = self.config(number, listen)
-        return asyncio.create_task(confirm_first_start(config, read(config.join_file)))
+        local = member_node(CLUSTER, number, config.name)
+        return asyncio.create_task(confirm_first_start(config, local, self.founders))
 
     def member(
         self,
         number: int,
         *,
-        knows: dict[int, Start] | None = None,
+        knows: dict[int, int] | None = None,
         stores: tuple[int, ...] = (1, 2, 3),
         removed: tuple[int, ...] = (),
     ) -> StartupServer:
@@ -60,7 +59,7 @@ class Machines:
             address,
             member_node(CLUSTER, number, f"n{number}"),
             FaultTable(f"n{number}", None),
-            lambda store: starts.get(store, Start()),
+            lambda store: starts.get(store, 0),
             lambda: members,
             removed,
             lambda: Unavailable("it waits"),

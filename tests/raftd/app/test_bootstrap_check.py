@@ -10,7 +10,6 @@ import pytest
 
 from raftd.errors import PeerUnreachable
 from raftd.storage.errors import LostStore
-from raftd.storage.start_history import Start
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_client import fetch_latest_start
 from raftd.transport.partitions import FaultTable
@@ -45,7 +44,7 @@ async def test_all_members_start_when_the_last_one_is_up(
 
 
 async def test_a_store_that_another_member_remembers_is_not_created_again(machines: Machines) -> None:
-    async with serving(machines.member(2), machines.member(3, knows={1: Start(4)})):
+    async with serving(machines.member(2), machines.member(3, knows={1: 4})):
         with pytest.raises(LostStore, match="n3 has seen incarnation 4 of this node") as caught:
             await asyncio.wait_for(machines.start(1), 30)
         assert "raftctl node replace n1" in caught.value.hint
@@ -79,7 +78,7 @@ async def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp
 
 async def test_member_that_only_a_response_names_is_polled(machines: Machines) -> None:
     machines.founders.pop()
-    async with serving(machines.member(2), machines.member(3, knows={1: Start(2)})):
+    async with serving(machines.member(2), machines.member(3, knows={1: 2})):
         with pytest.raises(LostStore, match="n3 has seen"):
             await asyncio.wait_for(machines.start(1), 30)
 

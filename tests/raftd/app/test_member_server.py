@@ -16,10 +16,10 @@ import grpc
 import pytest
 
 from raftd.app.bootstrap import create_joining_dir
+from raftd.app.bootstrap_check import confirm_first_start
 from raftd.app.components import NodeComponents
 from raftd.app.credentials import load_member, renewal_loop
 from raftd.app.member_server import MemberServer
-from raftd.app.rollback_check import poll_members
 from raftd.base.config import NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.base.formats import FORMAT
@@ -36,7 +36,7 @@ from raftd.executor.executor import Executor
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.raft.types import HardState
-from raftd.security.certificates import create_key, create_signer, issue, public_key
+from raftd.security.certificates import create_key, create_signer, issue, public_key, read_validity
 from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
@@ -391,16 +391,9 @@ async def test_a_member_waiting_for_its_peers_renews_a_certificate_that_is_not_y
         datetime.now(UTC) + timedelta(hours=5),
     )
     local.tls.renew(issue_tls_config(subject, get_signer(local.cluster_id), ahead).identity)
-    responded: list[str] = []
     async with asyncio.timeout(30):
-        await poll_members(
-            config,
-            local,
-            [RemoteNode(local.name, local.store_id, config.address)],
-            check=lambda remote, *_: responded.append(remote.name),
-            on_missing=lambda _: None,
-        )
-    assert responded == [local.name]
+        await confirm_first_start(config, local, [f"{local.name}={local.store_id:x}@{config.address}"])
+    assert not read_validity(local.tls.identity).needs_renewal(datetime.now(UTC))
 
 
 @pytest.mark.ci

@@ -6,7 +6,7 @@ from tests.verification.mutants.mutant import TESTS, Edit, Mutant
 
 CONSENSUS = "raftd/services/consensus.py"
 START_HISTORY = "raftd/storage/start_history.py"
-ROLLBACK_CHECK = "raftd/app/rollback_check.py"
+BOOTSTRAP_CHECK = "raftd/app/bootstrap_check.py"
 LOG_MERGE = "raftd/backup/log_merge.py"
 RECOVER = "raftd/backup/recover.py"
 PEER_TESTS = "tests/raftd/transport/test_duplicate_stores.py"
@@ -72,13 +72,13 @@ MUTANTS = (
     _mutant(
         "do not ask members that only the answers name",
         "all members confirm a first start, also those that the join file omits",
-        Edit(ROLLBACK_CHECK, "if node.store_id not in peers}", "if False}"),
+        Edit(BOOTSTRAP_CHECK, "if node.store_id not in peers}", "if False}"),
         BOOTSTRAP_TESTS,
     ),
     _mutant(
         "wait for a member that an answer calls removed",
         "a removed member does not block a first start",
-        Edit(ROLLBACK_CHECK, "removed |= report.removed_stores", "pass"),
+        Edit(BOOTSTRAP_CHECK, "removed |= report.removed_stores", "pass"),
         BOOTSTRAP_TESTS,
     ),
     _mutant(
