@@ -382,7 +382,6 @@ class Attempt(Record, kw_only=True):
         silent: whether it is known to have finished without output.
         cancelling: whether it is stopping because the task was cancelled.
         files_deleted: whether a program without `outputs` left new files in its temporary directory.
-        input_unreadable: whether it did not start because an input blob was unreadable.
     """
 
     number: int
@@ -406,7 +405,6 @@ class Attempt(Record, kw_only=True):
     silent: bool = False
     cancelling: bool = False
     files_deleted: bool = False
-    input_unreadable: bool = False
 
 
 class TaskResult(Record):

@@ -27,8 +27,6 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
         silent: whether it produced no output. Empty output is not replicated, so it would otherwise look lost.
         killed_after_grace: whether it was killed because it did not stop within its grace period.
         files_deleted: whether the program succeeded and created files in its temporary directory, but returned none.
-        missing_module: the uninstalled module that made it fail before any of its calls ran.
-        input_unreadable: whether it did not start because an input blob was unreadable.
     """
 
     exit_status: int | None = None
@@ -36,8 +34,6 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
     silent: bool = False
     killed_after_grace: bool = False
     files_deleted: bool = False
-    missing_module: str = ""
-    input_unreadable: bool = False
 
 
 NOT_MEASURED = Measured()

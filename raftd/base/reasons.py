@@ -81,6 +81,7 @@ class ReasonCode(StrEnum):
     OUT_OF_MEMORY = auto()
     STOPPED = auto()
     NOT_STARTED = auto()
+    INPUT_UNREADABLE = auto()
     LEASE_EXPIRED = auto()
     NODE_SHUTTING_DOWN = auto()
     NODE_UNHEALTHY = auto()

@@ -120,7 +120,7 @@ class AttemptState(Struct, eq=False):
         if self.killed_after_grace and outcome is self.stop_outcome:
             measured = replace(measured, killed_after_grace=True)
         if self.input_unreadable and outcome is AttemptOutcome.NOT_STARTED:
-            measured = replace(measured, input_unreadable=True)
+            reason = Reason.of(ReasonCode.INPUT_UNREADABLE, reason.text if reason else "")
         if report is None:
             started_ms, ended_ms = self.started_at_ms, now_ms if self.started_at_ms else 0
         else:

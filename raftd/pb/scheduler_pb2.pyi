@@ -1610,7 +1610,6 @@ class Attempt(_message.Message):
     SILENT_FIELD_NUMBER: _builtins.int
     CANCELLING_FIELD_NUMBER: _builtins.int
     FILES_DELETED_FIELD_NUMBER: _builtins.int
-    INPUT_UNREADABLE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     node: _builtins.str
     slot: _builtins.int
@@ -1637,8 +1636,6 @@ class Attempt(_message.Message):
     """stopping because its task was cancelled"""
     files_deleted: _builtins.bool
     """it declared no outputs, but left new files in its temporary directory"""
-    input_unreadable: _builtins.bool
-    """it did not start because an input blob was unreadable"""
     @_builtins.property
     def fencing_token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -1679,11 +1676,10 @@ class Attempt(_message.Message):
         silent: _builtins.bool = ...,
         cancelling: _builtins.bool = ...,
         files_deleted: _builtins.bool = ...,
-        input_unreadable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "input_unreadable", b"input_unreadable", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -4254,14 +4250,10 @@ class Measured(_message.Message):
     SILENT_FIELD_NUMBER: _builtins.int
     KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
     FILES_DELETED_FIELD_NUMBER: _builtins.int
-    MISSING_MODULE_FIELD_NUMBER: _builtins.int
-    INPUT_UNREADABLE_FIELD_NUMBER: _builtins.int
     exit_status: _builtins.int
     silent: _builtins.bool
     killed_after_grace: _builtins.bool
     files_deleted: _builtins.bool
-    missing_module: _builtins.str
-    input_unreadable: _builtins.bool
     @_builtins.property
     def usage(self) -> Global___Usage: ...
     def __init__(
@@ -4272,12 +4264,10 @@ class Measured(_message.Message):
         silent: _builtins.bool = ...,
         killed_after_grace: _builtins.bool = ...,
         files_deleted: _builtins.bool = ...,
-        missing_module: _builtins.str = ...,
-        input_unreadable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "files_deleted", b"files_deleted", "input_unreadable", b"input_unreadable", "killed_after_grace", b"killed_after_grace", "missing_module", b"missing_module", "silent", b"silent", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "files_deleted", b"files_deleted", "killed_after_grace", b"killed_after_grace", "silent", b"silent", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015

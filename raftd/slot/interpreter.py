@@ -28,7 +28,6 @@ import traceback
 from pathlib import Path
 from typing import Any, NoReturn
 
-from raftd.base.measured import Measured
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import debugging, interpreter_shutdown, syscalls
 from raftd.slot.attempt_link import AttemptLink
@@ -239,6 +238,7 @@ class Interpreter:
         """Call the kind's function. Return the report and whether this process is reusable."""
         report = EndReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
+        missing_module = ""
         try:
             try:
                 kind.check_env(request.env)
@@ -271,11 +271,11 @@ class Interpreter:
             )
         except BaseException as error:  # including SystemExit, which must not exit the interpreter
             text, result = self._describe_failure(error)
-            report.reason = Reason.of(self._failure_code(), text)
+            if isinstance(error, TaskFailed):
+                missing_module = shorten(error.missing_module)
+            report.reason = Reason.of(self._failure_code(), text, module=missing_module)
             self._link.diagnose(report, error if self._link.in_setup else None)
             report.traceback_bytes = getattr(error, "traceback_bytes", None)
-            if isinstance(error, TaskFailed) and error.missing_module:
-                report.measured = Measured(missing_module=shorten(error.missing_module))
         else:
             report.outcome = "succeeded"
             if not all(context._call_outcomes):
@@ -289,7 +289,7 @@ class Interpreter:
         # A stop request can interrupt the task anywhere and leave its modules inconsistent. And if the task
         # will run again, this attempt's threads and children must not overlap with the next one.
         is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last)
-        if report.measured.missing_module or report.disk_error:
+        if missing_module or report.disk_error:
             # The task may be requeued, and a fresh interpreter will resend this result's warnings.
             is_final = False
         can_continue = is_clean and is_final and not (kind.isolated or _must_recycle(request))

@@ -13,7 +13,7 @@ class TaskFailed(Exception):
         result: the result to record.
         traceback_bytes: if set, the node appends the tail of the task output to the result, omitting this many trailing
             bytes of stderr. Used by the ``python`` kind.
-        missing_module: see ``Measured``. Used only by the ``python`` kind.
+        missing_module: the uninstalled module that kept all calls from starting. Used only by the ``python`` kind.
     """
 
     def __init__(

@@ -82,8 +82,8 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "seal": f"{STORAGE_STEPS} packed",
     },
     Measured: {
-        "exit_status usage silent files_deleted input_unreadable": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "killed_after_grace missing_module": f"{STORAGE_STEPS} packed",
+        "exit_status usage silent files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "killed_after_grace": f"{STORAGE_STEPS} packed",
     },
     Dependency: {"target job condition": f"log digest {STORAGE_STEPS} {CLIENT_STEPS}"},
     Job: {

@@ -24,6 +24,7 @@ from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.cancellation import cancel_and_wait
+from raftd.base.reasons import ReasonCode
 
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
 """Backoff between output requests. It starts low because most attempts start quickly."""
@@ -206,7 +207,7 @@ async def follow_task(
         if attempt is None:
             return task
         previous = watch.attempt(last_printed)
-        input_unreadable = previous is not None and previous.input_unreadable
+        input_unreadable = previous is not None and previous.reason_code == ReasonCode.INPUT_UNREADABLE
         if input_unreadable and not reported_unreadable:
             notify(options, f"{task.task_id} is waiting for an unreadable input; try: {prog()} doctor")
         reported_unreadable = input_unreadable

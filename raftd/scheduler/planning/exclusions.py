@@ -42,7 +42,6 @@ MAX_RETURNS = 10
 MAX_MODULES = 16
 """Maximum number of modules tracked per program. Tasks can report arbitrary names, and each slows down planning."""
 
-_MAX_NAME_CHARS = 100
 _FAILURE_CODES = (ReasonCode.ALL_CALLS_FAILED, ReasonCode.DISK_ERROR)
 """These count against a node whatever the outcome."""
 _FAILURES = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT, AttemptOutcome.CRASHED)
@@ -104,7 +103,7 @@ class _Workload:
         self, state: State, task: Task, report: AttemptEnded, now_ms: int
     ) -> AttemptEnded:
         """Rewrite a missing-module failure as NOT_STARTED if another node can try; otherwise name the nodes."""
-        module = report.measured.missing_module
+        module = _missing_module(report.reason)
         expiry_ms = self.missing[module] = self.missing.pop(module, {})
         expiry_ms[task.attempts[-1].node] = now_ms + MAX_BACKOFF_MS
         if len(self.missing) > MAX_MODULES:
@@ -112,24 +111,23 @@ class _Workload:
         missing_on = _unexpired(expiry_ms, now_ms)
         # Earlier attempts may have failed on a different module.
         tried = {
-            attempt.node for attempt in task.attempts_since_retry if attempt.measured.missing_module
+            attempt.node for attempt in task.attempts_since_retry if _missing_module(attempt.reason)
         } | missing_on
         # The attempt history is truncated, so subtract unrelated returns from the total instead of counting.
-        returned = [
-            attempt.measured
+        unrelated = sum(
+            attempt.outcome is AttemptOutcome.NOT_STARTED
+            and code_of(attempt.reason) != ReasonCode.INPUT_UNREADABLE
+            and not _missing_module(attempt.reason)
             for attempt in task.attempts_since_retry
-            if attempt.outcome is AttemptOutcome.NOT_STARTED
-        ]
-        unrelated = sum(not (measured.missing_module or measured.input_unreadable) for measured in returned)
+        )
         returns = task.returns - task.input_waits - unrelated
         if returns + 1 < MAX_RETURNS and any(_other_nodes(state, classify(task.spec), tried, now_ms)):
             return replace(report, outcome=AttemptOutcome.NOT_STARTED, result=None, blob_holders=())
         missing_on |= {
-            attempt.node for attempt in task.attempts_since_retry if attempt.measured.missing_module == module
+            attempt.node for attempt in task.attempts_since_retry if _missing_module(attempt.reason) == module
         }
-        reason = (report.reason or Reason.of(ReasonCode.TASK_ERROR)).wrapped(
+        reason = report.reason and report.reason.wrapped(
             ReasonCode.MISSING_MODULE,
-            module=module,
             nodes=", ".join(sorted(missing_on)),
             other_nodes=", ".join(sorted(tried - missing_on)),
         )
@@ -144,10 +142,6 @@ class Exclusions:
 
     def observe(self, state: State, report: AttemptEnded, now_ms: int) -> AttemptEnded:
         """Record an attempt's result, and return the report to commit."""
-        if module := report.measured.missing_module:
-            report = replace(
-                report, measured=replace(report.measured, missing_module=module[:_MAX_NAME_CHARS])
-            )
         has_failed = report.outcome in _FAILURES or (report.reason and report.reason.code in _FAILURE_CODES)
         task = state.tasks.get(report.task_id) if has_failed or self._workloads else None
         if task is None or (attempt := task.current) is None or attempt.token != report.token:
@@ -157,6 +151,7 @@ class Exclusions:
             workload = workloads[key] = workloads.pop(key, _Workload())
             if len(workloads) > MAX_WORKLOADS:
                 del workloads[next(iter(workloads))]
+            module = _missing_module(report.reason)
             if module and report.outcome is AttemptOutcome.FAILED and task.spec.kind == "python":
                 return workload.record_missing_module(state, task, report, now_ms)
             workload.record_failure(attempt.node, now_ms)
@@ -171,11 +166,11 @@ class Exclusions:
             attempt.node
             for attempt in task.attempts_since_retry
             if attempt.outcome in (*_FAILURES, AttemptOutcome.NOT_STARTED)
-            and not attempt.measured.input_unreadable
+            and code_of(attempt.reason) != ReasonCode.INPUT_UNREADABLE
         }
         # Read errors are often transient. Once a node comes up twice, give the earlier ones another chance.
         for attempt in reversed(task.attempts_since_retry):
-            if attempt.measured.input_unreadable:
+            if code_of(attempt.reason) == ReasonCode.INPUT_UNREADABLE:
                 if attempt.node in nodes:
                     break
                 nodes.add(attempt.node)
@@ -220,6 +215,11 @@ class Exclusions:
         return replace(task_class, avoided=missing | excluded), replace(
             task_class, avoided=missing | suspects
         )
+
+
+def _missing_module(reason: Reason | None) -> str:
+    """Return the uninstalled module that kept an attempt's calls from starting, or ""."""
+    return "" if reason is None else dict(reason.truncated().fields).get("module", "")
 
 
 def _key(task: Task | TaskSpec) -> tuple[str, int | str]:

@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftd.base.measured import NOT_MEASURED, Measured, Usage
-from raftd.base.reasons import LOCATION_FIELDS, Reason, ReasonCode
+from raftd.base.reasons import LOCATION_FIELDS, Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_holders
 from raftd.scheduler.state.capacity import free_capacity
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
@@ -488,7 +488,8 @@ def _apply_settlement(
         failures=task.failures + (charge is Charge.FAILURE),
         crashes=task.crashes + (charge is Charge.CRASH),
         returns=task.returns + (charge is Charge.RETURN),
-        input_waits=task.input_waits + (charge is Charge.RETURN and ended.measured.input_unreadable),
+        input_waits=task.input_waits
+        + (charge is Charge.RETURN and code_of(ended.reason) == ReasonCode.INPUT_UNREADABLE),
         result=result if task_error or settlement.state is TaskState.SUCCEEDED else None,
         reason=settlement.reason,
         finished_at_ms=ctx.now_ms if terminal else 0,

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftctl.client.map_input import run_row
 from raftctl.client.parts import call_in_parts
+from raftd.base.reasons import ReasonCode, code_of
 from raftd.errors import BlobUnreadable, StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.scheduler.state.file_names import STDIN
@@ -77,7 +78,7 @@ async def test_unreadable_input_frees_the_slot_and_uses_no_free_attempt(tmp_path
                 replace(assignment(task_id, "shell", "true"), attempt=late, files={name: DIGEST})
             )
             assert end.outcome is AttemptOutcome.NOT_STARTED
-            assert end.measured.input_unreadable
+            assert code_of(end.reason) == ReasonCode.INPUT_UNREADABLE
         rig.store.pending_errors = [StorageError("no space")]
         start = replace(
             assignment(4, "shell", "true"), attempt=late, input_waits=late - 1, files={"file": DIGEST}

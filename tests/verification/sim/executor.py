@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
 
-from raftd.base.measured import Measured
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.supervisor import ExitCause
 from raftd.scheduler.state.file_names import STDIN
 from raftd.slot.frames import (
@@ -217,10 +217,8 @@ class SlotProcess(FakeProcess):
         report = EndReport(request.token, outcome, has_output=random.random() < 0.1)
         report.started_at_ms, report.ended_at_ms = self._started_ms, self._supervisor.clock.boottime_ms()
         if request.kind == "python" and outcome == "succeeded" and self._supervisor.missing_module:
-            report.outcome, report.measured = (
-                "failed",
-                Measured(missing_module=self._supervisor.missing_module),
-            )
+            report.outcome = "failed"
+            report.reason = Reason.of(ReasonCode.TASK_ERROR, module=self._supervisor.missing_module)
         elif outcome == "succeeded":
             report.result, report.data = "inline", request.token.encode()
             report.output_files = self._output_files

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.measured import Measured
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning import exclusions
@@ -147,13 +146,13 @@ def test_a_task_waits_for_another_node_after_a_disk_error(outcome: AttemptOutcom
 def test_long_wait_for_an_input_does_not_use_up_the_missing_module_limit() -> None:
     job = Job()
     for _ in range(exclusions.MAX_RETURNS + job.state.settings.max_attempts_kept):
-        placed, measured = job.occupy(1, "n1"), Measured(input_unreadable=True)
-        job.do(Vacate(1, placed.attempt, placed.token, AttemptOutcome.NOT_STARTED, measured=measured))
+        placed, reason = job.occupy(1, "n1"), Reason.of(ReasonCode.INPUT_UNREADABLE)
+        job.do(Vacate(1, placed.attempt, placed.token, AttemptOutcome.NOT_STARTED, reason=reason))
         assert explain(job.state, job.task(1), job.now_ms).unreadable_on == ("n1",)
         job.later(10_000)
     placed = job.occupy(1, "n1")
     report = AttemptEnded(1, placed.attempt, placed.token, AttemptOutcome.FAILED, None, None, (), 0, 0)
-    report = replace(report, measured=Measured(missing_module="numpy"))
+    report = replace(report, reason=Reason.of(ReasonCode.TASK_ERROR, module="numpy"))
     report = exclusions._Workload().record_missing_module(job.state, job.task(1), report, job.now_ms)
     assert report.outcome is AttemptOutcome.NOT_STARTED
 
@@ -161,8 +160,8 @@ def test_long_wait_for_an_input_does_not_use_up_the_missing_module_limit() -> No
 def test_task_tries_the_other_nodes_again_after_its_input_was_unreadable_on_all() -> None:
     job = Job()
     for node in ("n2", "n1", "n1"):
-        placed, measured = job.occupy(1, node), Measured(input_unreadable=True)
-        job.do(Vacate(1, placed.attempt, placed.token, AttemptOutcome.NOT_STARTED, measured=measured))
+        placed, reason = job.occupy(1, node), Reason.of(ReasonCode.INPUT_UNREADABLE)
+        job.do(Vacate(1, placed.attempt, placed.token, AttemptOutcome.NOT_STARTED, reason=reason))
         job.later(10_000)
     assert job.last_plan.exclusions.last_resorts(job.task(1)) == {"n1"}
 

@@ -2,7 +2,6 @@
 
 from msgspec.structs import replace
 
-from raftd.base.measured import Measured
 from raftd.base.reason_messages import describe_reason
 from raftd.leader.attach.results import vacate_command
 from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_RETURNS
@@ -38,13 +37,12 @@ def fail_on_missing_module(world: SchedulerWorld, task_id: int, node: str, modul
         placed.attempt,
         placed.token,
         AttemptOutcome.FAILED,
-        task_error(f"no {module}"),
+        task_error(f"no {module}").with_fields(module=module),
         None,
         (),
         0,
         0,
     )
-    end = replace(end, measured=Measured(missing_module=module))
     world.do(
         vacate_command(
             world.last_plan.exclusions.observe(world.state, end, world.now_ms), world.state.settings
