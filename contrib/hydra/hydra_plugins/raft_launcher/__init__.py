@@ -114,7 +114,7 @@ def _connect(options: dict[str, Any]) -> Iterator[raftctl.Client]:
             client.whoami()
             yield client
     except RaftdError as error:
-        raise CompactHydraException("\n".join((error.message, *getattr(error, "__notes__", ())))) from None
+        raise CompactHydraException("\n".join((str(error), *getattr(error, "__notes__", ())))) from None
 
 
 def _run_on_node(context: HydraContext, function: TaskFunction, config: DictConfig, state: Any) -> JobReturn:
