@@ -166,7 +166,7 @@ def generate_plan(seed: int, focus: str | None = None) -> Plan:
     # Extending ``FOCUSES`` would change the plans of the seeds used in regression tests.
     default_focus = "lost copies" if seed % 8 == 1 else Random(f"{seed}/leaning").choice(FOCUSES)
     plan = _apply_focus(_generate_base_plan(seed), default_focus if focus is None else focus)
-    return _with_long_retries(plan) if plan.job_control and seed % 3 == 1 else plan
+    return _with_long_retries(plan) if plan.job_control and seed % 3 == 2 else plan
 
 
 def _apply_focus(plan: Plan, focus: str) -> Plan:
