@@ -292,17 +292,18 @@ class Client:
         """
         target = task.job_id if task.job_id and self._random.random() < 0.5 else task.task_id
         params = {"request_id": f"retry-{target}"}
-        response: dict[str, Any] | None = None
-        while response is None:
+        while True:
             invoked_ns = time.monotonic_ns()
             try:
                 requeued = await client.retry(target, request_id=params["request_id"])
-                response = {"requeued_count": requeued.requeued_count}
+                response: dict[str, Any] = {"requeued_count": requeued.requeued_count}
             except Rejected as error:
                 response = {"rejected": str(error)}
             except RaftdError as error:
                 self._record(RETRY, target, invoked_ns, params=params, error=error)
-        self._record(RETRY, target, invoked_ns, params=params, response=response)
+                continue
+            self._record(RETRY, target, invoked_ns, params=params, response=response)
+            return
 
     async def _read(self, client: AsyncClient, task_id: str) -> None:
         invoked_ns = time.monotonic_ns()
