@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -132,3 +133,22 @@ def test_a_very_long_list_is_refused(cluster: ThreadedCluster, method: str) -> N
     }[method]
     with pytest.raises(grpc.aio.AioRpcError, match=f"{MANY} items"):
         call(cluster, method, request)
+
+
+def test_commands_on_a_retried_large_array_are_spread_over_entries() -> None:
+    with ThreadedCluster(1) as cluster:
+        cluster.propose(commands.SetSettings((("max_array", 2),)))
+        array = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(last_index=5))
+        call(cluster, "Submit", pb.SubmitRequest(submissions=[array]))
+        for task_id in range(1, 7):
+            cluster.propose(commands.Cancel(task_id))
+        call(cluster, "Retry", pb.RetryRequest(items=[pb.RetryItem(job_id="j1")]))
+        for method, request in (
+            ("SetPaused", pb.SetPausedRequest(ids=["j1"], paused=True)),
+            ("SetPriority", pb.SetPriorityRequest(ids=["j1"], priority=3)),
+            ("Cancel", pb.CancelRequest(ids=["j1"])),
+        ):
+            assert call(cluster, method, request).replies[0].count == 6
+            tasks = call(cluster, "List", pb.ListRequest()).tasks
+            assert list(Counter(task.changed_index for task in tasks).values()) == [2, 2, 2]
+        assert {(task.priority, task.state) for task in tasks} == {(3, pb.TASK_STATE_CANCELLED)}
