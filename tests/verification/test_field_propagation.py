@@ -221,6 +221,7 @@ def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: st
                 world.state.put_job(changed)
             case model.Node():
                 world.state.put_node(changed)
+        world.machine.state = State.thaw(world.state.freeze())  # no rule changes a name, so rebuild its index
         return getattr(changed, name)
 
     value = None if record is Attempt else change()

@@ -36,7 +36,7 @@ def test_the_name_of_a_task_cannot_control_the_terminal(shell: Shell, cluster: T
         ("logs", "--failed", "t1"),
         ("task", "info", "t1"),
         ("task", "wait", "t1"),
-        ("task", "retry", "t1"),
+        ("task", "retry", "t2"),
         ("task", "explain", "t2"),
         ("job", "list"),
         ("job", "info", "j1"),

@@ -121,5 +121,5 @@ def test_an_error_from_one_node_says_that_only_it_was_asked(
     assert run(["--address", address, "--timeout", "300ms", "submit", "noop"]) == ExitCode.UNAVAILABLE
     what, hint = capsys.readouterr().err.splitlines()
     others = ",".join(cluster.nodes[name].address for name in ("n1", "n3"))
-    assert what == "error: no leader known to n2; no other node was queried"
-    assert hint.startswith(f"try: --address {address},{others}, then run it again with --request-id ")
+    assert what == "error: no leader known to n2; no other node was queried (see --address)"
+    assert hint.startswith(f"try: list all voters: {address},{others}, then run it again with --request-id ")

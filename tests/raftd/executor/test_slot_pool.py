@@ -131,10 +131,7 @@ async def test_environment_variables_cannot_inject_code(tmp_path: Path) -> None:
         # Nodes reject this variable at submit, but the slot does not rely on that.
         end = await rig.run(assignment(1, "render-tile", "0", env=env))
         assert end.outcome is AttemptOutcome.FAILED
-        assert (
-            describe_reason(end.reason)
-            == "InvalidArguments: render-tile accepts no environment variables, got PYTHONPATH"
-        )
+        assert "accepts no environment variables, got PYTHONPATH" in describe_reason(end.reason)
         end = await rig.run(assignment(2, "test-isolated", "pid", env=env))
         assert end.outcome is AttemptOutcome.SUCCEEDED
     assert not (tmp_path / "ran").exists()

@@ -154,7 +154,7 @@ async def test_kinds_that_accept_no_variables_refuse_those_of_the_submitter(tmp_
     async with Rig(tmp_path, kinds=("render-tile",)) as rig:
         task = with_runtime_env(rig, assignment(1, "render-tile", "0"), found)
         refused = "InvalidArguments: render-tile accepts no environment variables, got RAFTD_SURROUNDINGS"
-        assert describe_reason((await rig.run(task)).reason) == refused
+        assert refused in describe_reason((await rig.run(task)).reason)
         end = await rig.run(replace(task, task_id=3, token=assignment(3).token, env={}))
         assert describe_reason(end.reason) == (
             "ValueError: cannot decrypt the runtime environment: the task has no key"

@@ -17,9 +17,7 @@ from tests.raftd.scheduler.reads.explanations import explain_task, reasons
 from tests.raftd.scheduler.world import (
     SchedulerWorld,
     graph,
-    job_resubmission,
     registration,
-    resubmission,
     submission,
 )
 
@@ -203,13 +201,11 @@ def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
         for command in (
             submission("r", one),
             graph("r", GraphTask(one)),
-            resubmission("r", 1),
-            job_resubmission("r", 1),
-            job_resubmission("r", 2),
         ):
             assert world.expect_rejection(command) == "invalid_request"
+        assert [world.retry_job(job_id).skipped_count for job_id in (1, 2)] == [2, 5]
         world.run(world.queue()[0])
-    world.accept(job_resubmission("r", 2))
+    assert world.retry_job(2).requeued_count == 5
 
 
 def test_a_limit_lasts_until_the_last_task_of_an_array_has_ended() -> None:
@@ -236,12 +232,12 @@ def test_an_owner_has_a_quarter_of_the_names_of_limits(monkeypatch: pytest.Monke
     for command in (
         submission("r", limited("sam", "e")),
         submission("r", limited("sam", "d")),  # or sam could keep the names of others in use
-        resubmission("r", 1),
     ):
         assert world.expect_rejection(command) == "invalid_request"
+    assert world.retry(1).skipped_count == 1
     world.cancel(world.accept(submission("known", limited("sam", "a"))).first_task_id)
     world.cancel_job(1)
-    world.accept(resubmission("r", 1))
+    assert world.retry(1).requeued_count == 1
 
 
 def test_a_refusal_because_of_a_limit_names_a_task_and_its_owner(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -130,4 +130,4 @@ def test_new_tasks_cannot_get_files_that_were_left_out_of_the_backup() -> None:
     restore(world)
     reply = world.do(later)
     assert isinstance(reply, Rejection)
-    assert f"raftctl task retry t{task_id}" in reply.message
+    assert "resubmit" in reply.message

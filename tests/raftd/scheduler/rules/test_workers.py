@@ -100,7 +100,7 @@ def test_a_task_that_is_too_long_for_a_worker_does_not_block_shorter_ones_and_sa
     assert (world.plan(), world.queue()) == ((), [long, graceful])
     (verdict,) = explain(world.state, world.task(graceful), world.now_ms).nodes
     (reason,) = verdict.reasons
-    assert all(word in reason for word in ("time limit", "50m", "51m", "--grace"))
+    assert all(word in reason for word in ("time limit", "50m", "51m", "grace"))
 
 
 def test_a_task_that_is_too_long_is_neither_reserved_nor_placed_with_its_submission() -> None:

@@ -58,8 +58,8 @@ async def test_only_the_age_of_a_request_id_decides_whether_it_is_refused(tmp_pa
                     (await to.stub.SubmitGraph(graph_request(f"g{name}", age_ms), timeout=30)).reply
                 )
                 item = pb.RetryItem(task_id="t1", request_id=f"r{name}", request_age_ms=age_ms)
-                replies += (await to.stub.Retry(pb.RetryRequest(items=[item]), timeout=30)).replies
-                codes.append([reply.refusal.code for reply in replies])
+                [retry] = (await to.stub.Retry(pb.RetryRequest(items=[item]), timeout=30)).replies
+                codes.append([*(reply.refusal.code for reply in replies), retry.refusal.code])
             assert codes == [["", "", "rejected"], ["request_expired"] * 3, ["request_expired"] * 3]
             # A known request id is answered, whatever age the client reports.
             (known,) = await submit(to, make_task("first", request_age_ms=HOUR_MS))
