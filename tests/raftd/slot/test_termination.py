@@ -40,6 +40,12 @@ def reactions() -> dict[str, Callable[[], object]]:
         signal.signal(signal.SIGTERM, handler)
         work()
 
+    def exits_once(*_: object) -> None:
+        # A service manager's SIGTERM arrives twice, because the slot also forwards it. A second SystemExit, raised
+        # while the first is being reported, would crash the interpreter.
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        sys.exit(143)
+
     def returns() -> str:
         received: list[int] = []
         signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
@@ -75,7 +81,7 @@ def reactions() -> dict[str, Callable[[], object]]:
         "catch": catches,
         "ignore": ignores,
         "asyncio": lambda: asyncio.new_event_loop().run_until_complete(awaits()),
-        "exit 143": partial(handles, lambda *_: sys.exit(143)),
+        "exit 143": partial(handles, exits_once),
         "exit 0": partial(handles, lambda *_: sys.exit(0)),
         "_exit": partial(handles, lambda *_: os._exit(0)),
         "raise": partial(handles, lambda *_: 1 / 0),
