@@ -151,4 +151,5 @@ def test_commands_on_a_retried_large_array_are_spread_over_entries() -> None:
             assert call(cluster, method, request).replies[0].count == 6
             tasks = call(cluster, "List", pb.ListRequest()).tasks
             assert list(Counter(task.changed_index for task in tasks).values()) == [2, 2, 2]
+        tasks = call(cluster, "List", pb.ListRequest()).tasks
         assert {(task.priority, task.state) for task in tasks} == {(3, pb.TASK_STATE_CANCELLED)}
