@@ -88,7 +88,7 @@ def lazy_imports() -> None:
             assert "requirements.txt" in executor.submit(os.listdir).result()
     with RaftExecutor(name=EXPECTED_FAILURE, mem="1M") as executor:
         error = executor.submit(time.sleep, 600).exception()
-        assert "--mem" in str(error), error
+        assert "mem=" in str(error), error
 
 
 def nested() -> None:

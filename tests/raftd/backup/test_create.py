@@ -11,13 +11,14 @@ from raftd.backup.archive import check_backup, read_backup
 from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import BlobUnreadable, DiskFull
-from raftd.scheduler.rules.submission import validate_request
+from raftd.scheduler.rules.retries import explain_skip
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, RecordBlob
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import ArraySpec, Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
 from tests.raftd.blobs.fakes import store_replica
-from tests.raftd.scheduler.world import job_resubmission, resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
 from tests.support.backups import BackupSource
 
 SMALL, LARGE = b"small", b"large" * PACKED_BLOB_BYTES
@@ -147,17 +148,18 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
         job = world.accept(submission(f"of {size}", await spec_with("old-array"), ArraySpec(0, size)))
         assert job.job_id is not None
         world.cancel_job(job.job_id)
-        retries.append(job_resubmission("again", job.job_id))
+        retries.append(job_resubmission(f"again {size}", job.job_id))
 
     await source.write(path)
     assert b"old-" not in path.read_bytes()
     assert b"needed" in path.read_bytes()
     found = check_backup(path)
     assert (found.one_machine, found.blob_count) == (True, form == "blob")
-    restored = read_state(path)
-    assert validate_request(restored, resubmission("again", sharing)) is None
+    restored = SchedulerWorld()
+    restored.machine = StateMachine(read_state(path))
+    assert restored.retry(sharing).requeued_count == 1
     for retry in retries:
-        assert validate_request(world.state, retry) is None
-        refusal = validate_request(restored, retry)
-        assert refusal is not None
-        assert refusal.hint == "submit it again"
+        assert world.complete_retry(retry).skipped_count == 0
+        result = restored.complete_retry(retry)
+        assert result.requeued_count == 0
+        assert explain_skip(restored.state, result.first_skipped_id).hint == "submit it again"

@@ -327,7 +327,8 @@ def test_a_renewal_waits_for_a_leader_that_has_stopped(
     cluster.lead("n2")
     ran = raftctl("n2", "cluster", "renew-key", "--timeout", "0.3s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
-    assert "n2.join node remove n1" in ran.err
+    assert "node remove n1" in ran.err
+    assert "--join-file n2.join" in ran.err
     cluster.start_node("n1")
     renew(raftctl, "n2")
     (keys,) = {read_join_file(name).signer for name in cluster.nodes}
