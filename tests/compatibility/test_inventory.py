@@ -14,6 +14,7 @@ from tests.compatibility.generate.inventories import write_inventories, write_mi
 from tests.compatibility.inventory import Inventory, find_violations
 from tests.compatibility.releases import RELEASES, Release, release_fixture
 
+pytestmark = pytest.mark.timeout(900)  # includes generating the inventories
 release = release_fixture(write_inventories, write_mixed_code, level=pytest.mark.ci)
 
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -356,7 +354,7 @@ def test_an_endless_device_does_not_fill_the_memory(
 def test_an_endless_input_does_not_fill_the_disk(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1_000_000))
+    monkeypatch.setattr("raftctl.commands.submit.files.MIN_FREE_BYTES", 2**63)
     code, _, err = invoke(capsys, "submit", "noop", "--stdin", "/dev/zero")
     assert code == ExitCode.USAGE
     assert "error: the disk is nearly full after 1 MiB of /dev/zero\n" in err

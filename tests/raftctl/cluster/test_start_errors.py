@@ -1,7 +1,6 @@
 """Readiness diagnostics, and hints for nodes that fail to start."""
 
 import shutil
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -109,7 +108,7 @@ def test_a_node_on_a_full_disk_cannot_write_why_it_has_ended(
     directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory.log("n2").write_text("a line of an earlier start\n")
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    monkeypatch.setattr("raftctl.cluster.start_errors._MIN_FREE_BYTES", 2**63)
     failure = early_exit_error(directory, "n2", 1)
     assert failure.message.endswith("No space left on device")
     assert (failure.log_lines, failure.hint) == ((), "free some disk space, then raftctl node start n2")

@@ -91,7 +91,8 @@ class ThreadedCluster:
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
-        assert not self._fatal, "a node has failed"
+        if self._fatal:
+            raise AssertionError("a node has failed") from self._fatal[0]
 
     def _serve(self, closing: asyncio.Event) -> None:
         async def main() -> None:

@@ -125,9 +125,10 @@ async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
 
         os.closerange(0, 1 << 20)
         Path("../closed").touch()
-        threading.Event().wait()
+        while True:  # a signal that arrives just before an unbounded wait would not interrupt it
+            threading.Event().wait(0.05)
 
-    async with rig(tmp_path) as one:
+    async with rig(tmp_path, stop_grace_ms=60_000) as one:
         end = await one.run(call(1, fails))
         assert end.outcome is AttemptOutcome.FAILED
         assert "closed" in describe_reason(end.reason)

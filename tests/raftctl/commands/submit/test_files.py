@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import io
 import os
-import shutil
 import socket
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -198,12 +196,11 @@ def test_a_small_standard_input_needs_no_disk(
     shell: Shell, cluster: ThreadedCluster, here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In many containers, the directory for temporary files has less space than a large input must leave free."""
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1_000_000))
+    monkeypatch.setattr("raftctl.commands.submit.files.MIN_FREE_BYTES", 2**63)
     (here / "small").write_bytes(b"s" * INLINE_BYTES)
     with (here / "small").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
         assert shell("submit", "noop", "--stdin", "-").err == ""
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**9))  # the node asks it, too
     assert payload(cluster, "t1") == b"s" * INLINE_BYTES
 
 
