@@ -379,7 +379,9 @@ class Attempt(Record, kw_only=True):
             it is unfinished, not a program, or the status is unknown.
         usage: resource usage. None if it is unfinished, crashed, was killed, or is a function without ``mem``.
         gpus: the names of its assigned GPUs, including shared ones.
-        silent: whether it is known to have finished without output.
+        stdout_bytes: how much it wrote to stdout, including bytes that were not retained. None if it is unfinished or
+            was lost with its node.
+        stderr_bytes: the same for stderr.
         cancelling: whether it is stopping because the task was cancelled.
         files_deleted: whether a program without `outputs` left new files in its temporary directory.
     """
@@ -402,9 +404,15 @@ class Attempt(Record, kw_only=True):
     exit_status: int | None = None
     gpus: tuple[str, ...] = ()
     usage: Usage | None = None
-    silent: bool = False
+    stdout_bytes: int | None = None
+    stderr_bytes: int | None = None
     cancelling: bool = False
     files_deleted: bool = False
+
+    @property
+    def may_have_output(self) -> bool:
+        """Whether the attempt wrote output, or its stream lengths are unknown."""
+        return self.stdout_bytes != 0 or self.stderr_bytes != 0
 
 
 class TaskResult(Record):

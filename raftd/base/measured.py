@@ -24,16 +24,23 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
     Attributes:
         exit_status: by shell convention: 128 + N for signal N, and 126 or 127 if the program could not be started. None
             if unknown or if the task is not a program.
-        silent: whether it produced no output. Empty output is not replicated, so it would otherwise look lost.
+        stdout_bytes, stderr_bytes: the length of each stream, counted before any disk write. Readers verify what they
+            receive against it. None if the attempt was lost.
         killed_after_grace: whether it was killed because it did not stop within its grace period.
         files_deleted: whether the program succeeded and created files in its temporary directory, but returned none.
     """
 
     exit_status: int | None = None
     usage: Usage | None = None
-    silent: bool = False
+    stdout_bytes: int | None = None
+    stderr_bytes: int | None = None
     killed_after_grace: bool = False
     files_deleted: bool = False
+
+    @property
+    def may_have_output(self) -> bool:
+        """Whether the attempt wrote output, or its stream lengths are unknown."""
+        return self.stdout_bytes != 0 or self.stderr_bytes != 0
 
 
 NOT_MEASURED = Measured()

@@ -304,19 +304,21 @@ class SlotPool(SlotPort):
 
     def find_dump_file(self, task_id: int) -> DumpFile | None:
         """Return the dump file of the interpreter that is running this task, if any."""
-        assignments = (attempt.assignment for attempt in self._outputs)
+        assignments = (attempt.assignment for attempt, output in self._outputs.items() if not output.ended)
         return next((self._dump_file(item) for item in assignments if item.task_id == task_id), None)
 
     def _dump_file(self, assignment: Assignment) -> DumpFile | None:
         link = self._links.get(assignment.slot)
         return next((file for file in link.dump_files if file.belongs_to(assignment)), None) if link else None
 
-    def _add_post_mortem(self, attempt: AttemptState, ended: AttemptEnded) -> AttemptEnded:
+    def _add_post_mortem(
+        self, attempt: AttemptState, ended: AttemptEnded, output: AttemptOutput
+    ) -> AttemptEnded:
         """Append an interrupted attempt's stacks to its stderr, and its location to the reason."""
         dump_file = self._dump_file(attempt.assignment)
         stacks, location = dump_file.post_mortem() if dump_file else ("", {})
         if stacks or location:
-            self._outputs[attempt].write(
+            output.write(
                 STDERR, f"raftd: the attempt ended here{format_location(location)}\n{stacks}".encode()
             )
         if not location:
@@ -374,22 +376,25 @@ class SlotPool(SlotPort):
             )
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:
-        self._outputs.pop(attempt).end()
+        self._outputs[attempt].end()
         self._uploads[attempt] = self._tasks.spawn(self._store(attempt, path))
 
     def remove_result(self, path: bytes) -> None:
         self._blobs.remove_file(path)
 
     def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
-        if attempt in self._outputs:
+        output = self._outputs.pop(attempt, None)
+        if output is not None and not output.ended:
             if ended is not None and ended.result is None and ended.outcome is not AttemptOutcome.SUCCEEDED:
-                ended = self._add_post_mortem(attempt, ended)
-            self._outputs.pop(attempt).end()
+                ended = self._add_post_mortem(attempt, ended, output)
+            output.end()
         if attempt in self._uploads:
             self._uploads.pop(attempt).cancel()
         self._idle_interpreters.on_ended(attempt)
-        if ended is not None and self._logs.is_silent(ended.task_id, ended.attempt):
-            ended = replace(ended, measured=replace(ended.measured, silent=True))
+        if ended is not None:
+            stdout_bytes, stderr_bytes = (output.length(STDOUT), output.length(STDERR)) if output else (0, 0)
+            measured = replace(ended.measured, stdout_bytes=stdout_bytes, stderr_bytes=stderr_bytes)
+            ended = replace(ended, measured=measured)
         self.health.on_ended(attempt, ended, can_defer)
 
     def report_waiting(self) -> None:

@@ -125,6 +125,10 @@ class AttemptOutput:
         """Whether nothing has been written."""
         return not self._writers or not any(writer.position for writer in self._writers.values())
 
+    def length(self, stream: str) -> int:
+        """Return a stream's length so far, including bytes that were truncated or could not be written to disk."""
+        return self._writers[stream].position if stream in self._writers else 0
+
     def pause_if_full(self, callback: Callable[[], None]) -> bool:
         """Return whether the caller must stop reading the program's pipes. See ``CompleteOutput``.
 
@@ -562,10 +566,6 @@ class OutputStore:
     def locate(self, key: AttemptKey, stream: str, start: int) -> tuple[Path, int]:
         """Return a segment's file and its offset in that file."""
         return self.path(key, stream, start), 0
-
-    def is_silent(self, task_id: int, attempt: int) -> bool:
-        """Return whether an attempt finished on this node without writing any output."""
-        return (task_id, attempt) in self._empty
 
     def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
         """Record a client's acknowledged offsets. No-op unless the output is still buffered as a ``CompleteOutput``."""

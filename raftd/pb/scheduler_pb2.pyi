@@ -796,6 +796,7 @@ class TaskEnd(_message.Message):
     INLINE_FIELD_NUMBER: _builtins.int
     BLOB_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
+    MAY_HAVE_OUTPUT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     task_id: _builtins.str
     state: Global___TaskState.ValueType
@@ -805,6 +806,8 @@ class TaskEnd(_message.Message):
     inline: _builtins.bytes
     node: _builtins.str
     """where the last attempt ran, if any"""
+    may_have_output: _builtins.bool
+    """false if no attempt wrote anything, so that there is no need to call Logs"""
     @_builtins.property
     def reason_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -821,10 +824,11 @@ class TaskEnd(_message.Message):
         inline: _builtins.bytes = ...,
         blob: Global___BlobRef | None = ...,
         node: _builtins.str = ...,
+        may_have_output: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "inline", b"inline", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "inline", b"inline", "node", b"node", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "request_id", b"request_id", "result", b"result", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "inline", b"inline", "may_have_output", b"may_have_output", "node", b"node", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "request_id", b"request_id", "result", b"result", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["inline", "blob"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
@@ -1607,9 +1611,10 @@ class Attempt(_message.Message):
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
     GPUS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
-    SILENT_FIELD_NUMBER: _builtins.int
     CANCELLING_FIELD_NUMBER: _builtins.int
     FILES_DELETED_FIELD_NUMBER: _builtins.int
+    STDOUT_BYTES_FIELD_NUMBER: _builtins.int
+    STDERR_BYTES_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     node: _builtins.str
     slot: _builtins.int
@@ -1630,12 +1635,13 @@ class Attempt(_message.Message):
     """prefetched: queued on the node until the slot is free"""
     exit_status: _builtins.int
     """Follows shell conventions: 128 + N after signal N, and 126 or 127 if the program could not be started."""
-    silent: _builtins.bool
-    """finished without output, so Logs returns nothing"""
     cancelling: _builtins.bool
     """stopping because its task was cancelled"""
     files_deleted: _builtins.bool
     """it declared no outputs, but left new files in its temporary directory"""
+    stdout_bytes: _builtins.int
+    """The length of each stream, including bytes that were not retained. Absent if the attempt is unfinished or was lost."""
+    stderr_bytes: _builtins.int
     @_builtins.property
     def fencing_token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -1673,17 +1679,27 @@ class Attempt(_message.Message):
         exit_status: _builtins.int | None = ...,
         gpus: _abc.Iterable[_builtins.str] | None = ...,
         usage: Global___Usage | None = ...,
-        silent: _builtins.bool = ...,
         cancelling: _builtins.bool = ...,
         files_deleted: _builtins.bool = ...,
+        stdout_bytes: _builtins.int | None = ...,
+        stderr_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "reserved", b"reserved", "slot", b"slot", "started_at_ms", b"started_at_ms", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
+    _WhichOneofReturnType__stderr_bytes: _TypeAlias = _typing.Literal["stderr_bytes"]  # noqa: Y015
+    _WhichOneofArgType__stderr_bytes: _TypeAlias = _typing.Literal["_stderr_bytes", b"_stderr_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__stdout_bytes: _TypeAlias = _typing.Literal["stdout_bytes"]  # noqa: Y015
+    _WhichOneofArgType__stdout_bytes: _TypeAlias = _typing.Literal["_stdout_bytes", b"_stdout_bytes"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__exit_status) -> _WhichOneofReturnType__exit_status | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stderr_bytes) -> _WhichOneofReturnType__stderr_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stdout_bytes) -> _WhichOneofReturnType__stdout_bytes | None: ...
 
 Global___Attempt: _TypeAlias = Attempt  # noqa: Y015
 
@@ -4247,13 +4263,15 @@ class Measured(_message.Message):
 
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
-    SILENT_FIELD_NUMBER: _builtins.int
     KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
     FILES_DELETED_FIELD_NUMBER: _builtins.int
+    STDOUT_BYTES_FIELD_NUMBER: _builtins.int
+    STDERR_BYTES_FIELD_NUMBER: _builtins.int
     exit_status: _builtins.int
-    silent: _builtins.bool
     killed_after_grace: _builtins.bool
     files_deleted: _builtins.bool
+    stdout_bytes: _builtins.int
+    stderr_bytes: _builtins.int
     @_builtins.property
     def usage(self) -> Global___Usage: ...
     def __init__(
@@ -4261,17 +4279,27 @@ class Measured(_message.Message):
         *,
         exit_status: _builtins.int | None = ...,
         usage: Global___Usage | None = ...,
-        silent: _builtins.bool = ...,
         killed_after_grace: _builtins.bool = ...,
         files_deleted: _builtins.bool = ...,
+        stdout_bytes: _builtins.int | None = ...,
+        stderr_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "exit_status", b"exit_status", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "files_deleted", b"files_deleted", "killed_after_grace", b"killed_after_grace", "silent", b"silent", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "exit_status", b"exit_status", "files_deleted", b"files_deleted", "killed_after_grace", b"killed_after_grace", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
+    _WhichOneofReturnType__stderr_bytes: _TypeAlias = _typing.Literal["stderr_bytes"]  # noqa: Y015
+    _WhichOneofArgType__stderr_bytes: _TypeAlias = _typing.Literal["_stderr_bytes", b"_stderr_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__stdout_bytes: _TypeAlias = _typing.Literal["stdout_bytes"]  # noqa: Y015
+    _WhichOneofArgType__stdout_bytes: _TypeAlias = _typing.Literal["_stdout_bytes", b"_stdout_bytes"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__exit_status) -> _WhichOneofReturnType__exit_status | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stderr_bytes) -> _WhichOneofReturnType__stderr_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stdout_bytes) -> _WhichOneofReturnType__stdout_bytes | None: ...
 
 Global___Measured: _TypeAlias = Measured  # noqa: Y015
 

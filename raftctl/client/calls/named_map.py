@@ -316,6 +316,7 @@ class NamedMap:
         )
         if task.attempts:
             end.node = task.attempts[-1].node
+            end.may_have_output = any(attempt.may_have_output for attempt in task.attempts)
         if task.result is not None and task.result.blob is not None:
             self._fetching.add(future)
             self._group.create_task(self._fetch(future, end, task.result.blob))

@@ -148,7 +148,7 @@ class Spool:
         if watch.outcome(number) in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
             return
         deadline_s = None
-        while (attempt := watch.attempt(number)) and not attempt.silent:
+        while (attempt := watch.attempt(number)) and attempt.may_have_output:
             try:
                 await read()
                 return

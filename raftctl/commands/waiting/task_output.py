@@ -131,7 +131,7 @@ async def _print_chunks(
 
 async def _read_output(client: AsyncClient, attempt: int, task: Task) -> tuple[list[LogChunk], str]:
     """Return a task's output and, if it cannot be read, the reason."""
-    if not task.attempts or (not attempt and task.attempts[-1].silent):
+    if not task.attempts or (not attempt and not task.attempts[-1].may_have_output):
         return [], ""
     try:
         return [chunk async for chunk in client.logs(task.task_id, attempt=attempt)], ""

@@ -11,6 +11,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from raftd.base.measured import Measured
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.blob_records import remove_holder
 from raftd.scheduler.rules.guards import MAX_TEXT_CHARS, guard_registration
@@ -148,8 +149,9 @@ def _handle_shutdown(ctx: ApplyContext, node: Node) -> Reply:
     updated = slots.to_record(ctx.index)
     ctx.change_node(NodeChange.STOPPED, updated)
     reason = Reason.of(ReasonCode.NODE_STOPPED, node=node.name)
+    no_output = Measured(stdout_bytes=0, stderr_bytes=0)
     for task_id in node.task_ids:
-        end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason)
+        end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason, measured=no_output)
     if node.temporary or node.dismissal or node.store_id in ctx.state.removed_stores:
         dismiss_worker(ctx, updated, Dismissal.AT_ONCE)
     return Lost(node.name, len(node.task_ids))

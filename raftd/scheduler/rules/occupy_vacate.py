@@ -354,6 +354,8 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         measured = replace(measured, exit_status=None)
     if measured.usage is not None and not _is_valid_usage(measured.usage):
         measured = replace(measured, usage=None)
+    if (measured.stdout_bytes or measured.stderr_bytes) and not _has_valid_lengths(measured):
+        measured = replace(measured, stdout_bytes=None, stderr_bytes=None)
     slots = ctx.node_slots(state.nodes[attempt.node])
     times_ms = None
     if command.started_at_ms:
@@ -363,7 +365,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         _add_usage(ctx, task.job_id, measured.usage)
     if isinstance(ended.result, BlobRef):
         record_holders(state, ended.result, command.blob_holders)
-    if attempt.node in state.lacking_output and command.started_at_ms and not measured.silent:
+    if attempt.node in state.lacking_output and command.started_at_ms and measured.may_have_output:
         state.lacking_output[attempt.node] += 1  # the member may be removed before its next handoff
     slots.remove(attempt.slots, task.id)
     return Vacated(task.id, ended.state)
@@ -371,6 +373,11 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
 
 def _is_valid_usage(usage: Usage) -> bool:
     return 0 <= usage.peak_memory_bytes <= MAX_MEMORY_MIB * MIB and 0 <= usage.cpu_ms <= MAX_TIME_MS
+
+
+def _has_valid_lengths(measured: Measured) -> bool:
+    lengths = (measured.stdout_bytes, measured.stderr_bytes)
+    return all(length is not None and 0 <= length < 2**63 for length in lengths)
 
 
 def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:

@@ -182,7 +182,7 @@ class LogsHandler(MemberService):
         self, task_id: int, attempt: Attempt, request: pb.LogsRequest, context: Context
     ) -> AsyncIterator[pb.LogsResponse]:
         """Stream an attempt's output from this node, or else from the first peer that has it."""
-        if attempt.measured.silent:
+        if not attempt.measured.may_have_output:
             return
         try:
             output = self._open(task_id, attempt.number)

@@ -389,3 +389,13 @@ def test_an_impossible_exit_status_or_usage_is_left_out(
     placed = world.occupy(world.submit())
     world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, measured=Measured(exit_status, usage)))
     assert world.attempt(1).measured == (Measured(exit_status, usage) if is_kept else Measured())
+
+
+@pytest.mark.parametrize(("length", "is_valid"), [(0, True), (1 << 40, True), (1 << 63, False), (-1, False)])
+def test_invalid_stream_lengths_are_recorded_as_unknown(length: int, is_valid: bool) -> None:
+    world = SchedulerWorld(["n1"])
+    placed = world.occupy(world.submit())
+    measured = Measured(stdout_bytes=0, stderr_bytes=length)
+    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, measured=measured))
+    assert world.attempt(1).measured == (measured if is_valid else Measured())
+    assert world.attempt(1).measured.may_have_output == (length != 0)
