@@ -40,13 +40,9 @@ class RemoteTraceback(Exception):
 
 
 def load_value(task_id: str, data: bytes) -> Any:
-    """Unpickle a call's return value. Raises ResultUnreadable if this process cannot load it."""
-    return _unpickle(task_id, partial(pickle.loads, data))
-
-
-def _unpickle(task_id: str, load: Callable[[], Any]) -> Any:
+    """Unpickle a call's result. Raises ResultUnreadable if this process cannot load it."""
     try:
-        return load()
+        return pickle.loads(data)
     except (Exception, SystemExit) as error:  # unpickling imports modules and runs user code
         raise ResultUnreadable(
             f"cannot unpickle the result of {task_id}: {type(error).__name__}: {error}"
@@ -72,20 +68,15 @@ def load_plain(data: bytes) -> Any:
 def load_error(task_id: str, data: bytes) -> BaseException:
     """Unpickle the exception that a call raised.
 
-    The remote traceback becomes its ``__cause__``, and the output that follows the pickle becomes an exception note.
+    The remote traceback becomes its ``__cause__``.
 
     Raises:
         ResultUnreadable: this process cannot unpickle the exception.
     """
-    stream = io.BytesIO(data)
-    match _unpickle(task_id, partial(pickle.load, stream)):
+    match load_value(task_id, data):
         case (BaseException() as error, str(text)):
-            # Avoid `raise ... from` and `add_note`: the class may forbid attribute assignment.
+            # Avoid `raise ... from`: the class may forbid attribute assignment.
             object.__setattr__(error, "__cause__", RemoteTraceback(text))
-            if output := stream.read().decode(errors="replace").rstrip():
-                title = f"output of {task_id} (full log: raftctl logs {task_id}):"
-                note = "\n    ".join((title, *output.splitlines()))
-                object.__setattr__(error, "__notes__", [*getattr(error, "__notes__", ()), note])
             return error
         case value:
             raise ResultUnreadable(f"{task_id} failed with a non-exception: {type(value).__name__}")

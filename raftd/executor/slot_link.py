@@ -335,16 +335,14 @@ class BlobTransfers:
         self._transfers: dict[asyncio.Task[None], SlotLink] = {}
 
     async def store(self, path: bytes, attempt: AttemptState) -> BlobRef | str:
-        """Upload the report's data followed by the result file, if any, which is deleted. Retry until cancelled.
+        """Upload and delete a result file, retrying transient errors until cancelled.
 
         Returns:
             The blob reference, or a one-line message on a permanent error.
         """
-        data = attempt.report.data if attempt.report else b""
         try:
-            if path:
-                file = Path(os.fsdecode(path))
-                data += await _retry(lambda: asyncio.to_thread(_read_and_remove, file), "reading a result")
+            file = Path(os.fsdecode(path))
+            data = await _retry(lambda: asyncio.to_thread(_read_and_remove, file), "reading a result")
         except OSError as error:
             attempt.disk_error = True
             return f"cannot read the result: {error}"

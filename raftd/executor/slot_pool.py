@@ -25,7 +25,7 @@ from raftd.executor.slot_states import AttemptState
 from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor import ExitCause
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.output.store import STDERR, STDOUT, STREAMS, AttemptOutput, OutputStore, last_line, last_lines
+from raftd.output.store import STDERR, STDOUT, AttemptOutput, OutputStore, last_line
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.file_names import SURROUNDINGS
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
@@ -60,8 +60,6 @@ DAEMONIZED_REASON = Reason.of(ReasonCode.TASK_ERROR, "the task called os._exit(0
 START_TIMEOUT_MS = 30_000
 """A slot without a ready process for this long makes the node unhealthy. Its attempts would otherwise wait forever."""
 
-_OUTPUT_EXCERPT_BYTES = 1024
-"""How much of a failed function's output is returned to its caller. The excerpt is stored in the task record."""
 _COALESCE_THRESHOLD = 16
 """Reports are read in batches while a slot has at least this many attempts outstanding."""
 
@@ -197,8 +195,11 @@ class SlotPool(SlotPort):
         cause = status_reason(status)
         if cause is None:
             return AttemptOutcome.FAILED, DAEMONIZED_REASON
-        died = replace(cause, text=f"{process} died: {cause.text}").wrapped(ReasonCode.PROCESS_DIED)
-        reason = self._append_stderr_line(link, died)
+        reason = replace(cause, text=f"{process} died: {cause.text}").wrapped(ReasonCode.PROCESS_DIED)
+        attempt = self.core.current(link.slot)
+        # A reason is replicated and backed up, which a call's output must never be.
+        if attempt is not None and attempt.assignment.kind != call_output.KIND:
+            reason = self._append_stderr_line(link, reason)
         return AttemptOutcome.CRASHED, self._oom.explain(reason, sigkill=is_sigkill(status))
 
     # --- slot_link.LinkHandler --------------------------------------------------------------------------------------
@@ -267,15 +268,6 @@ class SlotPool(SlotPort):
             output = self.current_output(link)
             tail = b"" if output is None else output.tail(STDOUT)
             report.result, report.data = "inline", tail[-self._config.inline_result_bytes :]
-        if report.forwarded is not None:
-            self._forward_output(link, report, report.forwarded)
-        elif report.traceback_bytes is not None and report.result == "inline":
-            output = self.current_output(link)
-            free_bytes = min(_OUTPUT_EXCERPT_BYTES, self._config.inline_result_bytes - len(report.data))
-            if output is not None and free_bytes > 0:
-                stderr = output.tail(STDERR)
-                task_stderr = stderr[: max(len(stderr) - report.traceback_bytes, 0)]
-                report.data += last_lines(output.tail(STDOUT), task_stderr, free_bytes)
         if report.reason and report.only_status:
             report.reason = self._append_stderr_line(link, report.reason)
         if report.reason and report.outcome == "failed":
@@ -283,16 +275,6 @@ class SlotPool(SlotPort):
         # Must come last, so that the reason quotes the program's final line rather than this one.
         if report.killed and (output := self.current_output(link)) is not None:
             output.write(STDERR, f"raftd: {report.killed}\n".encode())
-
-    def _forward_output(self, link: SlotLink, report: EndReport, forwarded: call_output.CallOutput) -> None:
-        """Prepend a call's output to its result."""
-        output = self.current_output(link)
-        if output is None or (output.is_empty and not forwarded.records) or report.result == "none":
-            return
-        forwarded.streams = [output.head(stream, call_output.MAX_STREAM_BYTES) for stream in STREAMS]
-        report.data = call_output.encode(forwarded) + report.data
-        if len(report.data) > self._config.reported_result_bytes:
-            report.result = "file"
 
     def _append_stderr_line(self, link: SlotLink, reason: Reason) -> Reason:
         """Append the last line of stderr, which usually explains a failure, to the reason."""
@@ -318,9 +300,10 @@ class SlotPool(SlotPort):
         dump_file = self._dump_file(attempt.assignment)
         stacks, location = dump_file.post_mortem() if dump_file else ("", {})
         if stacks or location:
-            output.write(
-                STDERR, f"raftd: the attempt ended here{format_location(location)}\n{stacks}".encode()
-            )
+            text = f"raftd: the attempt ended here{format_location(location)}\n{stacks}"
+            is_call = attempt.assignment.kind == call_output.KIND
+            data = b"".join(call_output.encode(call_output.Diagnostic(text))) if is_call else text.encode()
+            output.write(STDERR, data)
         if not location:
             return ended
         return replace(ended, reason=(ended.reason or Reason.of(ReasonCode.STOPPED)).with_fields(**location))

@@ -154,13 +154,6 @@ class AttemptOutput:
         """Return whether this stream exceeds the retention limit and is being truncated."""
         return stream in self._writers and self._writers[stream].position > self._limit
 
-    def head(self, stream: str, limit_bytes: int) -> tuple[bytes, int]:
-        """Return a stream's first bytes and its total length. After a disk error, fewer bytes may be available."""
-        size = self._writer(stream).position
-        with suppress(OSError), self._store.path(self.key, stream, 0).open("rb") as file:
-            return file.read(min(size, limit_bytes)), size
-        return b"", size
-
     def tail(self, stream: str) -> bytes:
         """Return a stream's last 4 KiB, from memory, so that disk errors do not affect it."""
         return self._tails.get(stream, b"")
@@ -674,20 +667,6 @@ def _parse_name(name: str) -> tuple[AttemptKey, str, int] | None:
         return None
     task, attempt, stream, start = match.groups()
     return (int(task), int(attempt)), stream, int(start or 0)
-
-
-def last_lines(stdout: bytes, stderr: bytes, limit: int) -> bytes:
-    """Return the last lines of stdout followed by those of stderr, at most ``limit`` bytes in total."""
-    stderr_tail = _tail_lines(stderr, limit // 2 if stdout else limit)
-    return _tail_lines(stdout, limit - len(stderr_tail)) + stderr_tail
-
-
-def _tail_lines(data: bytes, limit: int) -> bytes:
-    """Return the last whole lines that fit in ``limit``, or the tail of a single overlong line."""
-    if len(data) <= limit:
-        return data
-    end = data[len(data) - limit :]
-    return end.partition(b"\n")[2] or end
 
 
 def last_line(stderr: bytes) -> str:

@@ -25,7 +25,6 @@ from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
 from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
-from raftd.tasks.call_output import CallOutput
 
 MAGIC = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")
@@ -280,8 +279,8 @@ class EndReport(Frame, tag=21):
 
     Attributes:
         reason: why it did not succeed. The text is one line.
-        result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (``data``, then the file at
-            ``path``, if any, which raftd deletes) or ``stdout`` (the tail of the output that raftd captured).
+        result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (at ``path``, which raftd
+            deletes) or ``stdout`` (the tail of the output that raftd captured).
         started_at_ms, ended_at_ms: in ``syscalls.boottime_ms``; both 0 if the attempt never started.
         sigterm: the attempt received SIGTERM, from raftd or elsewhere.
         sigkill: the process, or the program that its shell ran, died of a SIGKILL unrelated to a limit.
@@ -289,14 +288,12 @@ class EndReport(Frame, tag=21):
         has_output: the pipes still hold output. The slot waits for ``Continue``, because nothing in a pipe marks the
             boundary between attempts.
         output_files: the ``BlobRef`` fields of each output file, by name. The blobs are already stored.
-        traceback_bytes: as in ``raftd.tasks.context.TaskFailed``.
         killed: a one-line list of the leftover processes that the slot killed. raftd appends it to stderr and to the
             reason, regardless of the outcome.
         measured: forwarded to the leader.
         interpreter: the interpreter that ran the attempt, if it has released the queue and stays alive.
         disk_error: the attempt failed because the slot's own I/O did, or because its directory was deleted.
         in_setup: the attempt failed before any task code ran.
-        forwarded: set if the caller wants the output. raftd adds the streams and prepends it to the result.
     """
 
     token: str
@@ -312,13 +309,11 @@ class EndReport(Frame, tag=21):
     only_status: bool = False
     has_output: bool = False
     output_files: dict[str, tuple[str, int, _Mode, _TimeNs]] = {}
-    traceback_bytes: int | None = None
     killed: str = ""
     measured: Measured = NOT_MEASURED
     interpreter: ProcessId | None = None
     disk_error: bool = False
     in_setup: bool = False
-    forwarded: CallOutput | None = None
 
 
 # --- between a slot and its interpreters -----------------------------------------------------------------------------

@@ -63,6 +63,7 @@ from raftd.slot.stdio import (
     redirect_to_pipes,
     restore_stdio,
     set_up_stdio,
+    stderr_backup,
 )
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
@@ -145,6 +146,8 @@ class Interpreter:
             self._channel.send(
                 OutputPipes(owner.kind, owner.program, syscalls.process_id(self._pid)), [*readers, dump_fd]
             )
+        if owner.kind == call_output.KIND:
+            call_output.WRITER.pipe = stderr_backup()
         while request is not None:
             if interpreter_owner(request) != owner:
                 self._slot.send(request)
@@ -275,7 +278,6 @@ class Interpreter:
                 missing_module = shorten(error.missing_module)
             report.reason = Reason.of(self._failure_code(), text, module=missing_module)
             self._link.diagnose(report, error if self._link.in_setup else None)
-            report.traceback_bytes = getattr(error, "traceback_bytes", None)
         else:
             report.outcome = "succeeded"
             if not all(context._call_outcomes):
@@ -284,7 +286,6 @@ class Interpreter:
                     if any(context._call_outcomes)
                     else ReasonCode.ALL_CALLS_FAILED
                 )
-        report.forwarded = call_output.active.pop() if call_output.active else None
         is_clean = self._finalize_report(report, kind.result, request, result)
         # A stop request can interrupt the task anywhere and leave its modules inconsistent. And if the task
         # will run again, this attempt's threads and children must not overlap with the next one.

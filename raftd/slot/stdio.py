@@ -66,6 +66,11 @@ def redirect_to_pipes() -> Iterator[list[int]]:
         os.close(reader)
 
 
+def stderr_backup() -> ReservedFd:
+    """Return a descriptor for stderr that is unaffected if a task redirects descriptor 2."""
+    return _backups[2]
+
+
 def open_placeholders(*fds: int) -> None:
     """Open /dev/null on the descriptors from which the slot has moved its sockets and lock.
 

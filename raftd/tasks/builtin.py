@@ -204,7 +204,6 @@ def python(ctx: TaskContext, args: Args) -> bytes:
 
     Raises:
         TaskFailed: the function raised an exception, or its result cannot be pickled. Contains the pickled exception.
-            Unless the output is forwarded, the node appends its tail.
     """
     pid = os.getpid()
     _check_python(args)
@@ -235,16 +234,13 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         ):
             # The pickle refers to a name from a newer raftd or raftctl.
             raise NotStarted(f"raftd {__version__} on this node cannot read the function: {error}") from None
-        pickled, traceback_text = describe_exception(error)
+        pickled = describe_exception(error)
         reason = f"{type(error).__name__}: {error}"
-        size = len(traceback_text.encode(errors="replace"))
-        raise TaskFailed(
-            reason, pickled, traceback_bytes=size, missing_module=missing_module(error)
-        ) from error
+        raise TaskFailed(reason, pickled, missing_module=missing_module(error)) from error
 
 
-def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str]:
-    """Print a failed call's traceback. Return the pickled exception, including `hint`, and the traceback text."""
+def describe_exception(error: BaseException, hint: str = "") -> bytes:
+    """Print a failed call's traceback. Return the pickled exception, including `hint`."""
     summary = traceback.TracebackException.from_exception(error, compact=True)
     own_files = {
         entry.f_code.co_filename
@@ -254,9 +250,8 @@ def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str
     summary.stack[:] = [entry for entry in summary.stack if entry.filename not in own_files]
     traceback_text = "".join(summary.format())
     pickled = call_warnings.add_to(_pickle_error(error, traceback_text + hint))
-    call_output.mark_echo(traceback_text)
-    _write_stderr(traceback_text)  # last, so that the node can separate it from the function's output
-    return pickled, traceback_text
+    call_output.WRITER.write(call_output.Diagnostic(traceback_text))
+    return pickled
 
 
 def _pickle_error(error: BaseException, traceback_text: str) -> bytes:
@@ -273,14 +268,10 @@ def _pickle_error(error: BaseException, traceback_text: str) -> bytes:
         if isinstance(load(data)[0], BaseException):
             return data
     except Exception as cause:  # custom pickling code can raise anything
-        _write_stderr(f"raftd: {name} cannot be pickled: {type(cause).__name__}: {cause}\n")
+        text = f"raftd: {name} cannot be pickled: {type(cause).__name__}: {cause}\n"
+        with suppress(ValueError, OSError):  # the function may have closed stderr
+            print(text, end="", file=sys.stderr)
     return dump_result((RemoteError(name, str(error)), traceback_text))
-
-
-def _write_stderr(text: str) -> None:
-    # The function may have closed stderr. The traceback is also in the result.
-    with suppress(ValueError, OSError):
-        print(text, end="", file=sys.stderr)
 
 
 KINDS: Mapping[str, TaskKind] = {kind.name: kind for kind in (noop, sleep, shell, render_tile, python)}

@@ -1,34 +1,74 @@
-"""Collects an interpreter's log records for `call_output`. A separate module, since slots do not import ``logging``."""
+"""Converts log records to and from `call_output`. A separate module, since slots do not import ``logging``."""
 
 from __future__ import annotations
 
-import json
 import logging
-import sys
 from collections.abc import Callable
 
 from raftd.tasks import call_output
 from raftd.tasks.surroundings import Forwarding, entered
 
-MAX_RECORDS_BYTES = 1024 * 1024
-"""About 2,000 records per task. The rest reach the caller as stderr text."""
+_FORMATTER = logging.Formatter()
+_STANDARD_ATTRIBUTES = frozenset(
+    {"name", "levelno", "levelname", "msg", "args", "message", "exc_info", "exc_text", "stack_info"}
+    | {"pathname", "filename", "module", "lineno", "funcName", "created", "msecs", "relativeCreated"}
+    | {"process", "processName", "thread", "threadName"}
+)
+
+
+def encode_record(record: logging.LogRecord) -> call_output.Record:
+    """Convert a log record to a message. This formats its arguments, which runs user code."""
+    _FORMATTER.format(record)  # sets `message` and `exc_text`
+    return call_output.Record(
+        name=str(record.name),
+        levelno=record.levelno,
+        levelname=record.levelname,
+        message=record.message,
+        pathname=record.pathname,
+        lineno=record.lineno,
+        function=record.funcName,
+        created=record.created,
+        process=record.process,
+        process_name=record.processName,
+        thread=record.thread,
+        thread_name=record.threadName,
+        exc_text=record.exc_text,
+        stack_info=record.stack_info,
+        extra={name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES},
+    )
+
+
+def decode_record(message: call_output.Record) -> logging.LogRecord:
+    """Convert a message to a log record, using this process's record factory."""
+    record = logging.getLogRecordFactory()(
+        message.name, message.levelno, message.pathname, message.lineno, message.message, None, None
+    )
+    vars(record).update(
+        message.extra,
+        levelname=message.levelname,
+        message=message.message,
+        funcName=message.function,
+        created=message.created,
+        msecs=message.created % 1 * 1000 // 1,
+        relativeCreated=record.relativeCreated + (message.created - record.created) * 1000,
+        process=message.process,
+        processName=message.process_name,
+        thread=message.thread,
+        threadName=message.thread_name,
+        exc_text=message.exc_text,
+        stack_info=message.stack_info,
+    )
+    return record
 
 
 class _ForwardingHandler(logging.Handler):
-    """Forwards the records that no other handler in this process takes, and echoes them to stderr."""
+    """Forwards the records that no other handler in this process takes."""
 
     def emit(self, record: logging.LogRecord) -> None:
         if _has_own_handler(record):
             return
         try:
-            text = self.format(record) + "\n"  # also sets `message` and `exc_text`
-            fields = vars(record) | {"msg": record.message, "args": None, "exc_info": None}
-            sys.stderr.write(text)
-            data = json.dumps(fields, default=str, skipkeys=True).encode() + b"\n"
-            for output in call_output.active:
-                if len(output.records) + len(data) <= MAX_RECORDS_BYTES:
-                    output.records += data
-                    call_output.mark_echo(text)
+            call_output.WRITER.write(encode_record(record))
         except Exception:  # formatting runs user code
             self.handleError(record)
 
@@ -45,21 +85,18 @@ def _has_own_handler(record: logging.LogRecord) -> bool:
 
 _PASSIVE_HANDLERS = _ForwardingHandler, logging.NullHandler
 _HANDLER = _ForwardingHandler()
-_HANDLER.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
 _LAST_RESORT = logging.lastResort
 _applied: list[Forwarding | None] = [None]  # the configuration that is in effect
 
 
 def begin_call(set_up: Callable[[], None]) -> None:
-    """Start collecting if the caller asks for it, and run `set_up`, which runs the initializer.
+    """Start forwarding if the caller asks for it, and run `set_up`, which runs the initializer.
 
     Levels are set first, so that the initializer can override them. The handler is added last, because a root handler
     would disable the initializer's ``basicConfig``.
     """
     main = entered()[1]
     forwarding = main.forwarding if main else None
-    if forwarding is not None:
-        call_output.active.append(call_output.CallOutput())
     if forwarding == _applied[0]:
         set_up()
         return

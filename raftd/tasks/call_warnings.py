@@ -65,7 +65,12 @@ def collect() -> None:
     printed: set[_Record] = set()
 
     def capture(
-        message: Any, category: type[Warning], filename: str, lineno: int, *args: Any, **kwargs: Any
+        message: Any,
+        category: type[Warning],
+        filename: str,
+        lineno: int,
+        file: Any = None,
+        line: str | None = None,
     ) -> None:
         mro = tuple((cls.__module__, cls.__name__) for cls in category.__mro__)
         record = str(message), mro, filename, lineno
@@ -75,10 +80,14 @@ def collect() -> None:
                 for frame, _ in traceback.walk_stack(sys._getframe())
             }
             _pending[record] = stack.get(filename, {}).get("__name__") or filename
-        if record not in printed:
-            printed.add(record)
-            call_output.mark_echo(warnings.formatwarning(message, category, filename, lineno))
-            show(message, category, filename, lineno, *args, **kwargs)
+        if record in printed:
+            return
+        printed.add(record)
+        if (file or sys.stderr) is sys.__stderr__:
+            text = warnings.formatwarning(message, category, filename, lineno, line)
+            call_output.WRITER.write(call_output.Diagnostic(text))
+        else:  # the call captures its own stderr
+            show(message, category, filename, lineno, file, line)
 
     warnings.showwarning = capture
 

@@ -94,7 +94,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
                     break  # the client resubmits this call at the head of a new task
                 raise
             hint = f"the output of this call and its chunk: raftctl logs {current_context().task_id}\n"
-            outcomes.append((False, describe_exception(error, hint)[0]))
+            outcomes.append((False, describe_exception(error, hint)))
         size_bytes += len(outcomes[-1][1])
         previous_s, now_s = now_s, time.monotonic()
         should_stop = (

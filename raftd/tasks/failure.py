@@ -11,22 +11,12 @@ class TaskFailed(Exception):
     Args:
         reason: a one-line message for users.
         result: the result to record.
-        traceback_bytes: if set, the node appends the tail of the task output to the result, omitting this many trailing
-            bytes of stderr. Used by the ``python`` kind.
         missing_module: the uninstalled module that kept all calls from starting. Used only by the ``python`` kind.
     """
 
-    def __init__(
-        self,
-        reason: str,
-        result: bytes = b"",
-        *,
-        traceback_bytes: int | None = None,
-        missing_module: str = "",
-    ) -> None:
+    def __init__(self, reason: str, result: bytes = b"", *, missing_module: str = "") -> None:
         super().__init__(reason)
         self.result = bytes(result)
-        self.traceback_bytes = traceback_bytes
         self.missing_module = missing_module
 
 

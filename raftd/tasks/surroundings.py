@@ -69,7 +69,7 @@ class MainProgram(Struct):
         stamps: each definition's fingerprint (``raftd.tasks.pickles.stamp``).
         authkey: the key for connecting to the program's ``multiprocessing`` managers, if any.
         setup: the executor's per-interpreter initialization.
-        forwarding: None unless the submitter asks for output (``raftd.tasks.call_output``).
+        forwarding: None unless the submitter asks for log records (``raftd.tasks.call_logging``).
     """
 
     argv: tuple[bytes, ...] = (b"",)

@@ -130,7 +130,7 @@ def main() -> None:
     report = {
         "calls": {name: data.hex() for name, data in calls.items()},
         "blobs": [data.hex() for data in blobs.values()],
-        "failure": builtin.describe_exception(errors.TaskFailed("failed", "retry"))[0].hex(),
+        "failure": builtin.describe_exception(errors.TaskFailed("failed", "retry")).hex(),
         "names": {name: sorted(facts) for name, facts in names.items() if name.startswith("raft")},
     }
     print(json.dumps(report))

@@ -1,8 +1,5 @@
 """Current code that runs in one process with a release's code, or exchanges pickles and messages with it."""
 
-import json
-import pickle
-import zlib
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
@@ -95,11 +92,8 @@ def test_encrypted_runtime_environment(release: Release, tmp_path: Path) -> None
 
 
 def test_forwarded_output(release: Release) -> None:
-    output, result = call_output.split(bytes.fromhex(release.load("messages")["output"]))
-    assert json.loads(output.records) == {"msg": "hello"}
-    assert output.streams == [(b"out", 3), (b"err", 3)]
-    assert output.echoes == [(b"err", 3, zlib.crc32(b"err"))]
-    assert pickle.loads(result) == 7
+    messages = call_output.Decoder().feed(bytes.fromhex(release.load("messages")["output"]))
+    assert call_output.plain_text(messages) == b"INFO:app:hello\n" + b"x" * 5_000
 
 
 def test_attempt_token(release: Release) -> None:

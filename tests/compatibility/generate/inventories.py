@@ -23,7 +23,7 @@ Node = TypeVar("Node", bound=ast.AST)
 
 # Whitespace-separated regular expressions for the end of an inventory name.
 STRUCTS = r"""
-    frames:(?!InterpreterOwner|Frame)\w+ cluster_record:\w+ :CallOutput :Forwarding
+    frames:(?!InterpreterOwner|Frame)\w+ cluster_record:\w+ call_output:(Diagnostic|Record) :Forwarding
     cluster.resource_split:(ResourceSplit|Share) cluster.up_options:_Settings bench.measurements:Finding
     submit.submission_file:(_RawGraph|_RawTask) dashboard.elections:(Election|Step) dashboard.logs:LogTail
     dashboard.recording:_Message discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
@@ -59,7 +59,7 @@ CONSTANTS = r"""
 """
 KEYS = r"""
     raftd.(storage|backup|monitoring).* views.(data|nodes|raft_events):[a-z].* dashboard.(feed|state|task_lists):.*
-    raftctl.commands.(?!submit|pool.engines|dashboard.command|render.scenes|bench.command:busy).* call_logging:.*
+    raftctl.commands.(?!submit|pool.engines|dashboard.command|render.scenes|bench.command:busy).*
 """
 STRINGS = r"""
     ^label.* ^text.(RAFT(D|CTL)_[A-Z_]+|raftd[-_](?!stacks)[a-z_-]+) ^text.[^*\s]+\.(lock|wal|pack|index|tmp)

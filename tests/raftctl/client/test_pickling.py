@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import pickle
 import sys
-import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from types import FunctionType, ModuleType
@@ -203,10 +202,6 @@ class Unchangeable(Exception):
 
 
 @pytest.mark.parametrize("error", [ValueError("no good"), Unchangeable()])
-def test_the_output_of_a_failed_call_is_shown_below_its_exception(error: Exception) -> None:
+def test_remote_traceback_becomes_the_cause(error: Exception) -> None:
     data = pickle.dumps((error, "Traceback ..."))
-    silent = pickling.load_error("t3", data)
-    assert isinstance(silent.__cause__, pickling.RemoteTraceback)
-    assert not hasattr(silent, "__notes__")
-    shown = traceback.format_exception_only(pickling.load_error("t3", data + b"one\n\xfftwo\n"))
-    assert "".join(shown).endswith(": raftctl logs t3):\n    one\n    \ufffdtwo\n")
+    assert isinstance(pickling.load_error("t3", data).__cause__, pickling.RemoteTraceback)

@@ -21,6 +21,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import StopReason
 from raftd.tasks.builtin import PYTHON_VERSION
+from raftd.tasks.call_output import Decoder, plain_text
 from raftd.tasks.chunks import EachRow, run_chunk
 from raftd.tasks.locations import encode_item
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
@@ -85,7 +86,7 @@ async def test_a_hung_call_is_located_while_running_and_after_a_cancel(tmp_path:
         assert not rig.output(1, "stderr")
         rig.leader.stop(token(1), StopReason.CANCELLED)
         end = await rig.leader.wait_for_end(token(1))
-        assert rig.output(1, "stderr").count(b"in buggy\n") == 1
+        assert plain_text(Decoder().feed(rig.output(1, "stderr"))).count(b"in buggy\n") == 1
         with pytest.raises(NotRunning):
             await rig.executor.stack(1)
     assert end.reason is not None

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.errors import LogsGone
-from raftd.output.store import OutputReader, OutputStore, last_line, last_lines
+from raftd.output.store import OutputReader, OutputStore, last_line
 from raftd.pb import scheduler_pb2 as pb
 from raftd.services.scheduler.local_attempts import read_output
 
@@ -228,17 +228,3 @@ def test_output_on_a_full_disk_is_dropped_and_the_task_goes_on(
 )
 def test_last_line_of_stderr_is_short_plain_text(stderr: bytes, line: str) -> None:
     assert last_line(stderr) == line
-
-
-@pytest.mark.parametrize(
-    ("stdout", "stderr", "kept"),
-    [
-        (b"a\nb\n", b"c\n", b"a\nb\nc\n"),
-        (b"1234567\n890\n", b"", b"890\n"),
-        (b"", b"1234567\n890\n", b"890\n"),
-        (b"1234567\n8\n", b"1234567\n9\n", b"8\n9\n"),
-        (b"123456789012", b"", b"56789012"),
-    ],
-)
-def test_the_last_lines_of_both_streams_fit_into_the_limit(stdout: bytes, stderr: bytes, kept: bytes) -> None:
-    assert last_lines(stdout, stderr, 8) == kept

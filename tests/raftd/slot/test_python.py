@@ -1,6 +1,10 @@
 """Python functions as tasks: arguments, results, exceptions, the task's context, and other Python versions."""
 
+import os
 import signal
+import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import cloudpickle
@@ -14,6 +18,7 @@ from raftd.scheduler.state.file_names import STDIN
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError
+from raftd.tasks.call_output import Decoder, Diagnostic
 from raftd.tasks.context import current_context
 from tests.raftd.executor.fakes import WAIT_S, assignment, token
 from tests.raftd.executor.slot_processes import keeps_first_interpreter
@@ -106,7 +111,7 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
         assert describe_reason(end.reason) == "ZeroDivisionError: division by zero"
         assert "return 1 / value" in text or "in divide" in text
         assert "pickled.py" not in text
-        assert one.output(1, "stderr").decode() == text
+        assert Decoder().feed(one.output(1, "stderr")) == [Diagnostic(text)]
         error, _ = decode_error(await one.run(call(2, exits)))
         assert isinstance(error, SystemExit)
         error, text = decode_error(await one.run(call(3, odd)))
@@ -175,3 +180,16 @@ async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
         end = await one.run(call(1, grow))
         assert "bytes of memory (task_memory_bytes)" in describe_reason(end.reason)
         assert (await one.run(call(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
+
+
+@pytest.mark.parametrize("finish", [int, sys.exit, partial(os._exit, 3)], ids=["return", "raise", "crash"])
+async def test_output_is_not_reported_to_the_leader(tmp_path: Path, finish: Callable[[], object]) -> None:
+    def leak(secret: str) -> None:
+        print(secret)
+        print(secret, file=sys.stderr)
+        finish()
+
+    async with rig(tmp_path) as node:
+        end = await node.run(call(1, leak, "hunter2"))
+        assert node.output(1, "stderr").startswith(b"hunter2\n")
+    assert "hunter2" not in repr(end)

@@ -18,8 +18,8 @@ def with_warnings(value: object, count: int) -> bytes:
 
 def test_a_result_with_warnings_is_still_a_pickle() -> None:
     assert load_plain(with_warnings([[1]] * 2, 1)) == [[1], [1]]
-    error = load_error("t1", with_warnings((KeyError(), "traceback"), 1) + b"output")
-    assert error.__notes__[0].endswith("\n    output")
+    error = load_error("t1", with_warnings((KeyError(), "traceback"), 1))
+    assert isinstance(error, KeyError)
 
 
 def test_a_call_sends_a_limited_number_and_each_block_of_the_caller_sees_them_once() -> None:

@@ -21,7 +21,6 @@ from raftd.slot.frames import EndReport, RunRequest, SlotReady, add_result, enco
 from raftd.slot.syscalls import boottime_ms
 from raftd.tasks import builtin
 from raftd.tasks.call_logging import begin_call  # noqa: F401  # a later import makes the client rescan its modules
-from raftd.tasks.call_output import CallOutput
 from raftd.tasks.context import TaskContext, set_current_context
 from tests.raftd.tasks.fake_link import FakeLink
 from tests.verification.budget.counter import ROLE
@@ -86,7 +85,6 @@ class FakeSupervisor:
 
 def _run(request: RunRequest, directory: Path) -> EndReport:
     report = EndReport(request.token, "succeeded")
-    report.forwarded = CallOutput() if request.kind == "python" else None
     report.started_at_ms = report.ended_at_ms = boottime_ms()
     if request.kind == "python":
         context = TaskContext(
