@@ -22,7 +22,6 @@ from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
 from raftd.base.explanation_codes import ExplanationCode
 from raftd.errors import RaftdError, TaskNotFound
-from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from raftd.scheduler.state.model import (
     ArraySpec,
     Backoff,
@@ -544,10 +543,11 @@ class Task(ReadResult):
 
     @property
     def stdout_tail(self) -> bytes:
-        """The inline result if it may be only the end of a program's stdout; otherwise empty."""
+        """The inline result if it is only the end of a program's stdout; otherwise empty."""
         inline = (self.result.inline if self.result else None) or b""
-        is_program = self.kind == "shell" or any(attempt.exit_status == 0 for attempt in self.attempts)
-        return inline if is_program and len(inline) == STDOUT_RESULT_BYTES else b""
+        last = self.last_attempt
+        is_partial = last is not None and last.exit_status == 0 and len(inline) < (last.stdout_bytes or 0)
+        return inline if is_partial else b""
 
     @property
     def last_attempt(self) -> Attempt | None:
@@ -829,7 +829,7 @@ class LogChunk(Record):
 
     Attributes:
         offset: its byte offset in the stream.
-        left_out_bytes: the number of bytes dropped here by truncation. If nonzero, `data` is empty.
+        left_out_bytes: the number of bytes missing here: truncated, expired or lost. If nonzero, `data` is empty.
         superseded: whether a later attempt has replaced the one that wrote this output.
     """
 

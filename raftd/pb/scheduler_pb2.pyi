@@ -3518,78 +3518,198 @@ class WatchResponse(_message.Message):
 Global___WatchResponse: _TypeAlias = WatchResponse  # noqa: Y015
 
 @_typing.final
-class LogsRequest(_message.Message):
+class LogCursor(_message.Message):
+    """A position in an attempt's output."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     TASK_ID_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
-    FOLLOW_FIELD_NUMBER: _builtins.int
-    LOCAL_ONLY_FIELD_NUMBER: _builtins.int
-    CONSUME_FIELD_NUMBER: _builtins.int
+    STDOUT_OFFSET_FIELD_NUMBER: _builtins.int
+    STDERR_OFFSET_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     """0 = the latest"""
-    follow: _builtins.bool
-    local_only: _builtins.bool
-    """between nodes only: do not proxy to another node"""
-    consume: _builtins.bool
-    """Marks this client as the consumer of Submission.complete_output. While the RPC is open, it applies backpressure to
-    the task, and must call ConfirmOutput regularly.
-    """
+    stdout_offset: _builtins.int
+    stderr_offset: _builtins.int
     def __init__(
         self,
         *,
         task_id: _builtins.str = ...,
         attempt: _builtins.int = ...,
+        stdout_offset: _builtins.int = ...,
+        stderr_offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "stderr_offset", b"stderr_offset", "stdout_offset", b"stdout_offset", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogCursor: _TypeAlias = LogCursor  # noqa: Y015
+
+@_typing.final
+class LogsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CURSORS_FIELD_NUMBER: _builtins.int
+    FOLLOW_FIELD_NUMBER: _builtins.int
+    LOCAL_ONLY_FIELD_NUMBER: _builtins.int
+    CONSUME_FIELD_NUMBER: _builtins.int
+    follow: _builtins.bool
+    """Keep streaming until the attempt finishes; requires exactly one cursor. Otherwise the RPC ends after the output that
+    exists now.
+    """
+    local_only: _builtins.bool
+    """Between nodes only: read this node's copies as they are. Updates have no status and no gap markers, and a cursor gets
+    none if the node has no copy.
+    """
+    consume: _builtins.bool
+    """Marks this client as the consumer of Submission.complete_output. While the RPC is open, it applies backpressure to
+    the task, and must call ConfirmOutput regularly.
+    """
+    @_builtins.property
+    def cursors(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogCursor]:
+        """1 to 1,000"""
+
+    def __init__(
+        self,
+        *,
+        cursors: _abc.Iterable[Global___LogCursor] | None = ...,
         follow: _builtins.bool = ...,
         local_only: _builtins.bool = ...,
         consume: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "consume", b"consume", "follow", b"follow", "local_only", b"local_only", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consume", b"consume", "cursors", b"cursors", "follow", b"follow", "local_only", b"local_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LogsRequest: _TypeAlias = LogsRequest  # noqa: Y015
 
 @_typing.final
-class LogsResponse(_message.Message):
-    """A chunk of output, or a marker for a gap: long output is truncated in the middle."""
+class LogChunk(_message.Message):
+    """A chunk of output, or a marker for a gap: a range that was truncated, has expired or was lost."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     STREAM_FIELD_NUMBER: _builtins.int
-    DATA_FIELD_NUMBER: _builtins.int
-    NODE_FIELD_NUMBER: _builtins.int
-    ATTEMPT_FIELD_NUMBER: _builtins.int
-    SUPERSEDED_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
     LEFT_OUT_BYTES_FIELD_NUMBER: _builtins.int
     stream: Global___LogStream.ValueType
-    data: _builtins.bytes
-    node: _builtins.str
-    attempt: _builtins.int
-    superseded: _builtins.bool
-    """the task has a later attempt"""
     offset: _builtins.int
     """the chunk's position in the untruncated output"""
+    data: _builtins.bytes
     left_out_bytes: _builtins.int
-    """if non-zero: this many bytes were dropped at `offset`, and `data` is empty"""
+    """if non-zero: this many bytes are missing at `offset`, and `data` is empty"""
     def __init__(
         self,
         *,
         stream: Global___LogStream.ValueType = ...,
-        data: _builtins.bytes = ...,
-        node: _builtins.str = ...,
-        attempt: _builtins.int = ...,
-        superseded: _builtins.bool = ...,
         offset: _builtins.int = ...,
+        data: _builtins.bytes = ...,
         left_out_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "data", b"data", "left_out_bytes", b"left_out_bytes", "node", b"node", "offset", b"offset", "stream", b"stream", "superseded", b"superseded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "left_out_bytes", b"left_out_bytes", "offset", b"offset", "stream", b"stream"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogChunk: _TypeAlias = LogChunk  # noqa: Y015
+
+@_typing.final
+class LogUpdate(_message.Message):
+    """A cursor's next chunks, and its attempt's status in the member's state, which may lag. Every cursor gets at least one
+    update. Only its last one can have `complete` or `error`; neither is set if the attempt is still running.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CURSOR_INDEX_FIELD_NUMBER: _builtins.int
+    CHUNKS_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    STDOUT_BYTES_FIELD_NUMBER: _builtins.int
+    STDERR_BYTES_FIELD_NUMBER: _builtins.int
+    NEXT_ATTEMPT_FIELD_NUMBER: _builtins.int
+    TASK_FINISHED_FIELD_NUMBER: _builtins.int
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    cursor_index: _builtins.int
+    """the position in LogsRequest.cursors"""
+    attempt: _builtins.int
+    node: _builtins.str
+    """the node that ran the attempt; empty if the task has no such attempt"""
+    outcome: Global___AttemptOutcome.ValueType
+    stdout_bytes: _builtins.int
+    """as in Attempt"""
+    stderr_bytes: _builtins.int
+    next_attempt: _builtins.int
+    """the next attempt that has run or is running; 0 = none"""
+    task_finished: _builtins.bool
+    complete: _builtins.bool
+    """the attempt has finished, and all its output has been sent as data or gaps"""
+    kind: _builtins.str
+    """the task's kind, which determines how its stderr is encoded"""
+    @_builtins.property
+    def chunks(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogChunk]:
+        """contiguous in each stream, starting at the cursor"""
+
+    @_builtins.property
+    def error(self) -> Global___Refusal:
+        """why the rest cannot be read; other cursors are unaffected"""
+
+    def __init__(
+        self,
+        *,
+        cursor_index: _builtins.int = ...,
+        chunks: _abc.Iterable[Global___LogChunk] | None = ...,
+        attempt: _builtins.int = ...,
+        node: _builtins.str = ...,
+        outcome: Global___AttemptOutcome.ValueType = ...,
+        stdout_bytes: _builtins.int | None = ...,
+        stderr_bytes: _builtins.int | None = ...,
+        next_attempt: _builtins.int = ...,
+        task_finished: _builtins.bool = ...,
+        complete: _builtins.bool = ...,
+        error: Global___Refusal | None = ...,
+        kind: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "error", b"error", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "attempt", b"attempt", "chunks", b"chunks", "complete", b"complete", "cursor_index", b"cursor_index", "error", b"error", "kind", b"kind", "next_attempt", b"next_attempt", "node", b"node", "outcome", b"outcome", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "task_finished", b"task_finished"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__stderr_bytes: _TypeAlias = _typing.Literal["stderr_bytes"]  # noqa: Y015
+    _WhichOneofArgType__stderr_bytes: _TypeAlias = _typing.Literal["_stderr_bytes", b"_stderr_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__stdout_bytes: _TypeAlias = _typing.Literal["stdout_bytes"]  # noqa: Y015
+    _WhichOneofArgType__stdout_bytes: _TypeAlias = _typing.Literal["_stdout_bytes", b"_stdout_bytes"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stderr_bytes) -> _WhichOneofReturnType__stderr_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stdout_bytes) -> _WhichOneofReturnType__stdout_bytes | None: ...
+
+Global___LogUpdate: _TypeAlias = LogUpdate  # noqa: Y015
+
+@_typing.final
+class LogsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UPDATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogUpdate]: ...
+    def __init__(
+        self,
+        *,
+        updates: _abc.Iterable[Global___LogUpdate] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["updates", b"updates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -321,7 +321,7 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Logs(self, request, context):
-        """Streams an attempt's captured output.
+        """Streams the captured output of one or more attempts. Any member serves it, even without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

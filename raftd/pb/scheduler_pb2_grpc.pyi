@@ -58,7 +58,7 @@ class SchedulerStub:
     Watch: _aio.UnaryStreamMultiCallable[_scheduler_pb2.WatchRequest, _scheduler_pb2.WatchResponse]
     """Streams task and node changes in log order."""
     Logs: _aio.UnaryStreamMultiCallable[_scheduler_pb2.LogsRequest, _scheduler_pb2.LogsResponse]
-    """Streams an attempt's captured output."""
+    """Streams the captured output of one or more attempts. Any member serves it, even without a leader."""
     ConfirmOutput: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ConfirmOutputRequest, _scheduler_pb2.ConfirmOutputResponse]
     """Acknowledges received output; see LogsRequest.consume."""
     Signal: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SignalRequest, _scheduler_pb2.SignalResponse]
@@ -245,7 +245,7 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         request: _scheduler_pb2.LogsRequest,
         context: _aio.ServicerContext[_scheduler_pb2.LogsRequest, _abc.AsyncIterator[_scheduler_pb2.LogsResponse]],
     ) -> _abc.AsyncIterator[_scheduler_pb2.LogsResponse]:
-        """Streams an attempt's captured output."""
+        """Streams the captured output of one or more attempts. Any member serves it, even without a leader."""
 
     @_abc_1.abstractmethod
     def ConfirmOutput(

@@ -22,10 +22,10 @@ from raftd.rpc.principal import Principal
 from raftd.services import ownership
 from raftd.services.context import ServingNode
 from raftd.services.forwarding import was_forwarded
-from raftd.services.scheduler.local_attempts import LocalAttemptMixin, serve_logs
+from raftd.services.scheduler.local_attempts import LocalAttemptMixin
+from raftd.services.scheduler.output_reads.local import read_local
 from raftd.transport.channels import hex_id
 from raftd.transport.leader_discovery import LeaderDiscovery
-from raftd.wire.proto_mapper import parse_id
 
 
 @rpc_handler
@@ -92,13 +92,11 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
 
     @rpc_handler
     async def Logs(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
-        """Stream a local attempt's output. The request must specify the attempt number."""
+        """Stream local output to a member. Clients are redirected, because only members can verify it."""
         self._reject_if_restricted()
-        if not request.attempt:
-            # Only members know which attempt is the latest.
+        if not request.local_only:
             raise self._redirect_error()
-        output = self._node.executor.logs.open(parse_id(request.task_id, "t"), request.attempt)
-        async for response in serve_logs(output, self._node.local.name, request.attempt, request):
+        async for response in read_local(self._node.executor.logs.open, request):
             yield response
             del response  # see ``raftd.rpc.stream_limits``
 

@@ -1,20 +1,23 @@
-"""Streams task output, with failover."""
+"""Reads task output: one poll of many attempts, or one attempt with failover."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterable, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 
 from msgspec.structs import replace
 
 from raftctl.base.hints import prog
+from raftctl.base.record import Record
 from raftctl.client import errors, wire
-from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
+from raftctl.client.models import AttemptOutcome, LogChunk, OutputStream, Task, TaskState
+from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
+from raftd.wire.proto_mapper import ProtoMapper
 
 CONFIRM_BYTES = 4 * 1024 * 1024
 """A consuming reader confirms output after this many bytes, which lets the node delete it."""
@@ -26,6 +29,9 @@ CONFIRM_TIMEOUT_S = 10.0
 
 IDLE_WAKEUP_S = 60.0
 """How often a non-consuming reader wakes up on an idle stream."""
+
+POLL_IDLE_S = 0.5
+"""Probe a member after this long without a response to a poll. It may be frozen, or just waiting for a peer."""
 
 BACKOFF_RANGE_S = (0.5, 1.0)
 """The initial and maximum delay between failover rounds, long enough for a node to restart."""
@@ -40,6 +46,52 @@ REPORT_AFTER_FAILURES = 2
 """Report an interruption after this many consecutive failures. Failover usually hides a single one."""
 
 
+class LogCursor(Record):
+    """A position in an attempt's output. Attempt 0 is the latest."""
+
+    task_id: str
+    attempt: int = 0
+    stdout_offset: int = 0
+    stderr_offset: int = 0
+
+    @property
+    def total_bytes(self) -> int:
+        """The number of bytes before this position, in both streams."""
+        return self.stdout_offset + self.stderr_offset
+
+    def after(self, chunk: LogChunk) -> LogCursor:
+        """Return the position after the next chunk."""
+        end = chunk.offset + (chunk.left_out_bytes or len(chunk.data))
+        if chunk.stream is OutputStream.STDOUT:
+            return replace(self, stdout_offset=end)
+        return replace(self, stderr_offset=end)
+
+
+class LogUpdate(Record):
+    """A cursor's next chunks and its attempt's status; see scheduler.proto. `cursor` points past the chunks."""
+
+    cursor: LogCursor
+    chunks: tuple[LogChunk, ...] = ()
+    kind: str = ""
+    node: str = ""
+    outcome: AttemptOutcome = AttemptOutcome.RUNNING
+    stdout_bytes: int | None = None
+    stderr_bytes: int | None = None
+    next_attempt: int = 0
+    task_finished: bool = False
+    complete: bool = False
+    error: errors.RaftdError | None = None
+
+
+_CURSOR = ProtoMapper(LogCursor, pb.LogCursor)
+_UPDATE = ProtoMapper(
+    LogUpdate,
+    pb.LogUpdate,
+    only_record=["cursor", "chunks", "error"],
+    only_message=["cursor_index", "attempt", "chunks", "error"],
+)
+
+
 def inline_stdout(task: Task) -> bytes | None:
     """Return a shell task's complete stdout if it is stored in the task record, which survives the node's loss."""
     if task.kind != "shell" or task.state is not TaskState.SUCCEEDED or task.hidden:
@@ -48,13 +100,16 @@ def inline_stdout(task: Task) -> bytes | None:
     return stdout if stdout is not None and len(stdout) < STDOUT_RESULT_BYTES else None
 
 
-async def join_stdout(task: Task, logs: AsyncIterable[LogChunk]) -> bytes:
+async def join_stdout(task: Task, logs: AsyncGenerator[LogChunk, None]) -> bytes:
     """Return a program's complete stdout from its logs. Raises LogsGone if any of it is missing."""
+    stdout = bytearray()
     with contextlib.suppress(errors.LogsGone):
-        chunks = [chunk async for chunk in logs if chunk.stream is OutputStream.STDOUT]
-        stdout = b"".join(chunk.data for chunk in chunks)
-        if stdout.endswith(task.stdout_tail) and not any(chunk.left_out_bytes for chunk in chunks):
-            return stdout
+        async with contextlib.aclosing(logs):
+            async for chunk in logs:
+                if chunk.stream is OutputStream.STDOUT:
+                    stdout += chunk.data
+                if len(stdout) == task.attempts[-1].stdout_bytes:
+                    return bytes(stdout)
     hint = f"{prog()} logs {task.task_id} for what remains; rerun it with a stdout file to keep everything"
     raise errors.LogsGone(
         f"the cluster has only part of the stdout of {task.task_id}",
@@ -86,26 +141,95 @@ class OutputCursor:
         )
 
 
-async def read_output(
-    router: Router, request: pb.LogsRequest, on_interruption: Callable[[str], None] | None
-) -> AsyncGenerator[LogChunk, None]:
-    """Yield an attempt's output. See `AsyncClient.logs`.
+async def poll_output(
+    router: Router, address: str, cursors: Sequence[LogCursor], *, consume: bool = False
+) -> AsyncGenerator[list[LogUpdate], None]:
+    """Read the existing output after each cursor from one member, and yield the updates in each response.
+
+    Args:
+        cursors: at most `MAX_LOG_CURSORS`.
+        consume: register as the consumer of `complete_output`. The caller must call `confirm_output`.
 
     Raises:
-        TaskNotFound, LogsGone: the output does not exist.
-        Unavailable: no node can serve it.
+        Unavailable: the member is down or frozen.
     """
-    cursor, failures = OutputCursor(), 0
-    rounds = CONSUME_ROUNDS if request.consume else FAILOVER_ROUNDS
+    responses = _stream(router, address, cursors, POLL_IDLE_S, follow=False, consume=consume)
+    async with contextlib.aclosing(responses):
+        async for updates in responses:
+            if updates:
+                yield updates
+            else:
+                await _check_responsive(router, address)
+
+
+async def _check_responsive(router: Router, address: str) -> None:
+    """Raise Unavailable if a member is frozen and another one could take over."""
+    has_alternative = len(router.nodes.addresses) > 1
+    await router.probe(address, timeouts.CLUSTER_PROBE_S if has_alternative else timeouts.MAX_RPC_S)
+
+
+async def _stream(
+    router: Router, address: str, cursors: Sequence[LogCursor], idle_s: float, *, follow: bool, consume: bool
+) -> AsyncGenerator[list[LogUpdate], None]:
+    """Send one request. Yield each response's updates, and an empty list after `idle_s` without a response."""
+    positions = list(cursors)
+    request = pb.LogsRequest(cursors=map(_CURSOR.to_message, cursors), follow=follow, consume=consume)
+    responses = router.stream(
+        address, lambda s: s.output.Logs if consume else s.scheduler.Logs, request, idle_s
+    )
+    async with contextlib.aclosing(responses):
+        async for response in responses:
+            updates = []
+            for message in () if response is None else response.updates:
+                update = _decode_update(message, positions[message.cursor_index])
+                positions[message.cursor_index] = update.cursor
+                updates.append(update)
+            yield updates
+
+
+def _decode_update(message: pb.LogUpdate, cursor: LogCursor) -> LogUpdate:
+    cursor = replace(cursor, attempt=cursor.attempt or message.attempt)
+    chunks = tuple(
+        wire.LOG_CHUNK.from_message(
+            chunk, node=message.node, attempt=cursor.attempt, superseded=bool(message.next_attempt)
+        )
+        for chunk in message.chunks
+    )
+    for chunk in chunks:
+        cursor = cursor.after(chunk)
+    error = wire.decode_refusal(message.error) if message.HasField("error") else None
+    return _UPDATE.from_message(message, cursor=cursor, chunks=chunks, error=error)
+
+
+async def read_output(
+    router: Router,
+    cursor: LogCursor,
+    *,
+    follow: bool = False,
+    consume: bool = False,
+    on_interruption: Callable[[str], None] | None = None,
+) -> AsyncGenerator[LogChunk, None]:
+    """Yield an attempt's output after a cursor, resuming on another member after a failure. See `AsyncClient.logs`.
+
+    Raises:
+        TaskNotFound, LogsGone: the attempt does not exist, or was lost without a trace.
+        Unavailable: no node can serve the rest.
+    """
+    failures = 0
+    rounds = CONSUME_ROUNDS if consume else FAILOVER_ROUNDS
     failover = Failover(router, rounds=rounds, backoff=ExponentialBackoff(*BACKOFF_RANGE_S))
     while True:
         try:
-            chunks = _read_from(router, await failover.next(), request, cursor)
-            async with contextlib.aclosing(chunks):
-                async for chunk in chunks:
-                    failures = 0
-                    failover.restart()
-                    yield chunk
+            updates = _read_from(router, await failover.next(), cursor, follow=follow, consume=consume)
+            async with contextlib.aclosing(updates):
+                async for update in updates:
+                    cursor = update.cursor
+                    for chunk in update.chunks:
+                        failures = 0
+                        failover.restart()
+                        yield chunk
+                    if update.error is not None:
+                        raise update.error
             return
         except errors.Unavailable as error:
             failures += 1
@@ -115,34 +239,32 @@ async def read_output(
 
 
 async def _read_from(
-    router: Router, address: str, request: pb.LogsRequest, cursor: OutputCursor
-) -> AsyncGenerator[LogChunk, None]:
-    """Yield undelivered output from one node, confirming it if ``request.consume`` is set."""
+    router: Router, address: str, cursor: LogCursor, *, follow: bool, consume: bool
+) -> AsyncGenerator[LogUpdate, None]:
+    """Yield one cursor's updates from one member. With `consume`, confirm them once the caller has processed them."""
     confirmed_bytes = 0
-    idle_s = CONFIRM_IDLE_S if request.consume else IDLE_WAKEUP_S
-    responses = router.stream(
-        address, lambda s: s.output.Logs if request.consume else s.scheduler.Logs, request, idle_s
-    )
+    idle_s = CONFIRM_IDLE_S if consume else IDLE_WAKEUP_S
+    responses = _stream(router, address, [cursor], idle_s, follow=follow, consume=consume)
     async with contextlib.aclosing(responses):
-        async for message in responses:
-            if message is not None:
-                request.attempt = message.attempt  # read the same attempt after a reconnect
-                if (chunk := cursor.advance(wire.LOG_CHUNK.from_message(message))) is not None:
-                    yield chunk
-            read_bytes = sum(cursor.offsets())
-            if request.consume and read_bytes - confirmed_bytes >= (1 if message is None else CONFIRM_BYTES):
-                await _confirm(router, address, request, cursor)
-                confirmed_bytes = read_bytes
-    if request.consume and sum(cursor.offsets()) > confirmed_bytes:
+        async for updates in responses:
+            for update in updates:
+                yield update
+                cursor = update.cursor
+            if consume and cursor.total_bytes - confirmed_bytes >= (CONFIRM_BYTES if updates else 1):
+                await confirm_output(router, address, cursor)
+                confirmed_bytes = cursor.total_bytes
+    if consume and cursor.total_bytes > confirmed_bytes:
         # Best effort: the caller already has all output, and the node eventually times out.
         with contextlib.suppress(errors.RaftdError):
-            await _confirm(router, address, request, cursor)
+            await confirm_output(router, address, cursor)
 
 
-async def _confirm(router: Router, address: str, request: pb.LogsRequest, cursor: OutputCursor) -> None:
-    """Confirm the delivered offsets to the node that runs the attempt."""
-    stdout_bytes, stderr_bytes = cursor.offsets()
+async def confirm_output(router: Router, address: str, cursor: LogCursor) -> None:
+    """Confirm everything before a cursor to the node that runs the attempt, which may then delete it."""
     confirmation = pb.ConfirmOutputRequest(
-        task_id=request.task_id, attempt=request.attempt, stdout_bytes=stdout_bytes, stderr_bytes=stderr_bytes
+        task_id=cursor.task_id,
+        attempt=cursor.attempt,
+        stdout_bytes=cursor.stdout_offset,
+        stderr_bytes=cursor.stderr_offset,
     )
     await router.call_node(address, lambda s: s.scheduler.ConfirmOutput, confirmation, CONFIRM_TIMEOUT_S)

@@ -11,6 +11,9 @@ INLINE_BYTES = 256 * 1024
 STDOUT_RESULT_BYTES = 4_096
 """A program's result is the tail of its stdout, up to this size."""
 
+MAX_LOG_CURSORS = 1_000
+"""Maximum number of attempts whose output one ``Logs`` request reads."""
+
 STDIN = "-"
 """The input file that holds a task's stdin when it is too large to inline."""
 

@@ -7,62 +7,14 @@ signals a task's process. ``ConfirmOutput`` acknowledges the output that a clien
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import AsyncIterator
-from contextlib import nullcontext
-from functools import partial
 
 from raftd.errors import InvalidRequest
-from raftd.output.store import OutputReader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, rpc_handler
 from raftd.rpc.principal import current_principal
 from raftd.services.context import ServingNode
 from raftd.wire.proto_mapper import parse_id
-
-CHUNK_BYTES = 256 * 1024
-
-STREAMS = (("stdout", pb.LOG_STREAM_STDOUT), ("stderr", pb.LOG_STREAM_STDERR))
-
-
-async def serve_logs(
-    output: OutputReader, node: str, attempt: int, request: pb.LogsRequest
-) -> AsyncIterator[pb.LogsResponse]:
-    """Stream the requested output. With ``consume``, the client is registered as a reader for the duration."""
-    with output.reading() if request.consume else nullcontext():
-        async for response in read_output(output, node, attempt, request.follow):
-            yield response
-            del response  # see ``raftd.rpc.stream_limits``
-
-
-async def read_output(
-    output: OutputReader, node: str, attempt: int, follow: bool
-) -> AsyncIterator[pb.LogsResponse]:
-    """Stream the output so far and, with ``follow``, new output until the attempt finishes."""
-    offsets = {name: 0 for name, _ in STREAMS}
-    # Without `follow`, stop at the current end: a task may write faster than the client reads.
-    ends = {name: math.inf if follow else output.end(name) for name, _ in STREAMS}
-    while True:
-        finished = output.ended
-        has_more = False
-        # Interleave stdout and stderr so that neither starves the other.
-        for name, stream in STREAMS:
-            offset = offsets[name]
-            if offset >= ends[name]:
-                continue
-            start, data = output.read(name, offset, CHUNK_BYTES)
-            offsets[name] = start + len(data)
-            has_more = has_more or offsets[name] > offset
-            chunk = partial(pb.LogsResponse, stream=stream, node=node, attempt=attempt)
-            if start > offset:
-                yield chunk(offset=offset, left_out_bytes=start - offset)
-            if data:
-                yield chunk(offset=start, data=data)
-        if has_more:
-            continue  # more output may have arrived while the last chunk was being sent
-        if finished or not follow:
-            return
-        await output.changed()
 
 
 class LocalAttemptMixin:

@@ -522,7 +522,11 @@ def test_output_is_fetched_together_printed_in_order_and_not_requested_if_there_
 
     monkeypatch.setattr(AsyncClient, "logs", last_first)
     assert shell("logs", "j1").out == "1\n3\n4\n"
-    assert {request.task_id for request in cluster.requests("Logs")} == {"t1", "t3", "t4"}
+    assert {cursor.task_id for request in cluster.requests("Logs") for cursor in request.cursors} == {
+        "t1",
+        "t3",
+        "t4",
+    }
 
 
 def test_following_a_task_says_only_once_why_it_waits(shell: Shell, cluster: ThreadedCluster) -> None:

@@ -35,6 +35,7 @@ from raftd.transport.peer_client import RpcFailed
 from tests.raftd.app.members import bootstrap_config, fatal, running
 from tests.raftd.services.servers import channel_to, rpc_failure
 from tests.support.certificates import TOKEN, write_join_file
+from tests.support.logs_rpc import logs_request, read_data
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
@@ -108,8 +109,8 @@ async def run_task(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
 
 
 async def read_output(stub: SchedulerStub, task_id: str, attempt: int) -> bytes:
-    call = stub.Logs(pb.LogsRequest(task_id=task_id, attempt=attempt), timeout=20)
-    return b"".join([response.data async for response in call])
+    call = stub.Logs(logs_request(task_id, attempt=attempt), timeout=20)
+    return await read_data(call)
 
 
 async def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from raftd.errors import LogsGone
 from raftd.output.store import OutputReader, OutputStore, last_line
-from raftd.pb import scheduler_pb2 as pb
-from raftd.services.scheduler.local_attempts import read_output
+from raftd.services.scheduler.output_reads.local import read_local
+from tests.support.logs_rpc import logs_request
 
 LIMIT = 2048
 
@@ -116,29 +116,11 @@ def test_reads_return_what_was_written_at_that_position(parts: list[bytes], data
             assert kept == ({0: text} if text else {})
 
 
-async def test_reader_gets_the_size_of_the_gap(tmp_path: Path) -> None:
-    async def read(follow: bool) -> list[pb.LogsResponse]:
-        return [piece async for piece in read_output(store.open(1, 1), "n1", 1, follow)]
-
-    store = log_store(tmp_path)
-    output = store.begin(1, 1)
-    text = b"".join(b"%d\n" % number for number in range(3000))
-    output.write("stdout", text)
-    running = await read(follow=False)
-    output.end()
-    assert running == await read(follow=True)
-    first, gap, *last = running
-    assert text.startswith(first.data)
-    assert (gap.offset, gap.data) == (len(first.data), b"")
-    assert gap.offset + gap.left_out_bytes == last[0].offset
-    assert text.endswith(b"".join(piece.data for piece in last))
-
-
 async def test_reader_without_follow_ends_while_the_task_writes(tmp_path: Path) -> None:
     async def read() -> bytes:
         seen = b""
-        async for piece in read_output(store.open(1, 1), "n1", 1, follow=False):
-            seen += piece.data
+        async for response in read_local(store.open, logs_request("t1", 1)):
+            seen += b"".join(chunk.data for update in response.updates for chunk in update.chunks)
             output.write("stdout", b"more\n")
             output.write("stderr", b"more\n")
         return seen

@@ -19,6 +19,7 @@ from raftd.security.tls import cluster_name
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
 from tests.support.certificates import get_signer
+from tests.support.logs_rpc import logs_request
 from tests.support.waiting import eventually
 
 LARGE = 200_000
@@ -80,7 +81,7 @@ async def stream_opener(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Ca
     async with grpc.aio.secure_channel(cluster.nodes["n1"].address, credentials, options) as channel:
         calls: dict[str, tuple[Any, Any]] = {
             "events": (SchedulerStub(channel).Watch, pb.WatchRequest(from_index=1)),
-            "output": (SchedulerStub(channel).Logs, pb.LogsRequest(task_id="t1", follow=True)),
+            "output": (SchedulerStub(channel).Logs, logs_request("t1", follow=True)),
             "file": (BlobsStub(channel).Get, blobs_pb2.GetBlobRequest(digest=digest)),
         }
         method, request = calls[kind]

@@ -13,6 +13,7 @@ from typing import TypeVar
 from msgspec import structs
 
 from raftd.base.formats import FORMAT
+from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.reasons import Reason
 from raftd.scheduler.planning import planner
 from raftd.scheduler.planning.fair_share import PlannerState
@@ -277,6 +278,7 @@ class SchedulerWorld:
         holders: tuple[str, ...] = (),
         started_at_ms: int = 0,
         output_files: tuple[tuple[str, BlobRef], ...] = (),
+        measured: Measured = NOT_MEASURED,
     ) -> Reply:
         """Finish the task's current attempt."""
         attempt = self.attempt(task_id)
@@ -292,6 +294,7 @@ class SchedulerWorld:
                 started_at_ms=started_at_ms,
                 ended_at_ms=self.now_ms,
                 output_files=output_files,
+                measured=measured,
             )
         )
 

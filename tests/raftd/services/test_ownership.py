@@ -22,6 +22,7 @@ from raftd.security.tls import store_name
 from raftd.services.scheduler.submissions import SubmissionHandler
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
+from tests.support.logs_rpc import logs_request, read_data, read_error_code
 
 Connect: TypeAlias = Callable[..., Any]
 """Returns a stub with the token of anna or bob (submitters), vera (viewer), olga (operator), or with another token."""
@@ -157,17 +158,17 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
                 stub.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
                 stub.Stack(pb.StackRequest(task_id="t1")),
                 stub.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
-                read_all(stub.Logs(pb.LogsRequest(task_id="t1"))),
-                read_all(stub.Logs(pb.LogsRequest(task_id="t1", attempt=1, local_only=True))),
             ):
                 assert await error_code(call) == "refused"
+            for request in (logs_request("t1"), logs_request("t1", attempt=1, local_only=True)):
+                assert await read_error_code(stub.Logs(request)) == "refused"
             stream = stub.Run()
             await stream.write(pb.RunRequest(wait_for=["t1"]))
             assert await error_code(stream.read()) == "refused"
         assert [cluster.tasks[name] for name in ("t1", "t2")] == [before["t1"], before["t2"]]
 
         for who in ("anna", "vera", "olga", attempt_token(cluster, "t1")):
-            assert (await read_all(connect(who).Logs(pb.LogsRequest(task_id="t1"))))[0].data == b"output"
+            assert await read_data(connect(who).Logs(logs_request("t1"))) == b"output"
         anna = connect("anna")
         assert (await submit(connect("bob"), after=[pb.Dependency(id="t1")])).HasField("accepted")
         assert (await submit(anna, inputs=["j1:model"])).HasField("accepted")
@@ -189,20 +190,20 @@ async def test_output_is_not_found_beside_the_check(cluster: ThreadedCluster) ->
         cluster.write("t1", b"output")
         at_worker = connect(attempt_token(cluster, "t2", "w1"), "w1")
         for call in (
-            read_all(at_worker.Logs(pb.LogsRequest(task_id="t1", attempt=1))),
+            read_all(at_worker.Logs(logs_request("t1", attempt=1, local_only=True))),
             at_worker.EndInterpreters(pb.EndInterpretersRequest(program="p")),
             at_worker.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
             at_worker.Stack(pb.StackRequest(task_id="t1")),
             at_worker.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
         ):
             assert await error_code(call) == "not_leader"
-        assert (await read_all(connect("anna").Logs(pb.LogsRequest(task_id="t1"))))[0].data == b"output"
+        assert await read_data(connect("anna").Logs(logs_request("t1"))) == b"output"
 
         cluster.write("t3", b"output")
         cluster.end("t3")
         cluster.propose(commands.Purge((3,)))
-        of_deleted = pb.LogsRequest(task_id="t3", attempt=1, local_only=True)
-        assert await error_code(read_all(connect("bob", "n1").Logs(of_deleted))) == "task_not_found"
+        of_deleted = logs_request("t3", attempt=1, local_only=True)
+        assert await read_error_code(connect("bob", "n1").Logs(of_deleted)) == "task_not_found"
 
 
 async def test_an_id_is_refused_before_another_owner_gets_it(cluster: ThreadedCluster) -> None:

@@ -18,6 +18,7 @@ from tests.raftd.services.members import served_cluster
 from tests.raftd.services.scheduler.requests import make_task, submit
 from tests.raftd.services.servers import rpc_failure
 from tests.support.certificates import worker_node
+from tests.support.logs_rpc import logs_request
 from tests.support.waiting import eventually
 
 
@@ -61,10 +62,10 @@ async def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp
     await server.start()
     for consume in (True, False):
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-            request = pb.LogsRequest(task_id="t1", attempt=1, follow=True, consume=consume)
+            request = logs_request("t1", attempt=1, follow=True, local_only=True, consume=consume)
             call = SchedulerStub(channel).Logs(request)
             async for response in call:
-                assert response.data == b"hello"
+                assert response.updates[0].chunks[0].data == b"hello"
                 break
             assert output.has_reader == consume
         await eventually(

@@ -12,6 +12,7 @@ from raftd.pb import scheduler_pb2 as pb
 from tests.raftd.services.members import served_cluster
 from tests.raftd.services.scheduler.requests import STALE, make_array, make_task, ready, submit
 from tests.raftd.services.servers import rpc_failure
+from tests.support.logs_rpc import logs_request, read_error_code
 from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
@@ -33,8 +34,8 @@ async def test_a_follower_answers_linearizable_reads_itself(tmp_path: Path) -> N
         page = await follower.stub.List(pb.ListRequest(job_id=reply.accepted.job_id), timeout=30)
         assert (job.read.answered_by, page.read.answered_by, len(page.tasks)) == (me, me, 3)
         assert job.job.title.split()[0] == page.tasks[0].kind
-        logs = follower.stub.Logs(pb.LogsRequest(task_id="t999"), timeout=30)
-        assert (await rpc_failure(logs.read()))[1]["raftd-error"] == "task_not_found"
+        logs = follower.stub.Logs(logs_request("t999"), timeout=30)
+        assert await read_error_code(logs) == "task_not_found"
 
 
 async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -> None:
@@ -49,14 +50,14 @@ async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -
         read = asyncio.ensure_future(
             follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
         )
-        logs = follower.stub.Logs(pb.LogsRequest(task_id=reply.accepted.task_id), timeout=30)
-        logs_read = asyncio.ensure_future(rpc_failure(logs.read()))
+        logs = follower.stub.Logs(logs_request(reply.accepted.task_id), timeout=30)
+        logs_read = asyncio.ensure_future(read_error_code(logs))
         stale = follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id, options=STALE), timeout=30)
         assert (await rpc_failure(stale))[1]["raftd-error"] == "task_not_found"
         wire.heal()
         got = await read
         assert got.read.answered_by == follower.member.name
-        assert (await logs_read)[1]["raftd-error"] in ("logs_gone", "no_leader", "not_leader"), (
+        assert await logs_read in ("logs_gone", "no_leader", "not_leader"), (
             "the task is there; it has no attempt yet"
         )
 

@@ -12,22 +12,24 @@ from typing import Any, cast
 
 import pytest
 
+from raftd.base.measured import Measured
 from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
 from raftd.node.member_directory import MemberDirectory, MemberView
 from raftd.output.replicas import Outbox, ReplicaStore
 from raftd.output.replicator import STORE_LOGS, OutputReplicator, choose_targets
 from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
-from raftd.rpc.grpc_status import LocalContext, status_code, trailing_metadata
+from raftd.rpc.grpc_status import status_code, trailing_metadata
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.services.scheduler import logs as logs_module
 from raftd.services.scheduler.logs import LogsHandler
+from raftd.services.scheduler.output_reads import handler
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.host_faults import exhausted_descriptors
+from tests.support.logs_rpc import logs_request, read_data, read_updates
 from tests.support.waiting import eventually
 
 
@@ -62,7 +64,9 @@ class LogNetwork:
         output = self.nodes[node].own.begin(task_id, 1)
         output.write("stderr", stderr)
         output.end()
-        self.world.end(task_id, AttemptOutcome.FAILED)
+        self.world.end(
+            task_id, AttemptOutcome.FAILED, measured=Measured(stdout_bytes=0, stderr_bytes=len(stderr))
+        )
         return task_id
 
     async def read_barrier(self, **_: float) -> None:
@@ -111,9 +115,7 @@ class FakePeerClient:
     ) -> AsyncGenerator[bytes, None]:
         control = await self._net.reach(remote.name)
         try:
-            async for piece in control.read(
-                pb.LogsRequest.FromString(request), cast("Any", LocalContext(20))
-            ):
+            async for piece in control.read(pb.LogsRequest.FromString(request)):
                 yield piece.SerializeToString()
         except RaftdError as error:
             raise RpcFailed(status_code(error), error.message, trailing_metadata(error)) from None
@@ -161,10 +163,14 @@ class LogNode:
 
     async def read(self, task_id: int, *, follow: bool = False) -> bytes:
         """Read a task's output from this node as a client would."""
-        asked = pb.LogsRequest(task_id=f"t{task_id}", follow=follow)
-        return b"".join(
-            [piece.data async for piece in self.control.read(asked, cast("Any", LocalContext(20)))]
-        )
+        return await read_data(self.control.read(logs_request(f"t{task_id}", follow=follow)))
+
+    async def gaps(self, task_id: int) -> list[tuple[int, int]]:
+        """Read a task's output to its end, and return each gap's offset and size."""
+        updates = await read_updates(self.control.read(logs_request(f"t{task_id}")))
+        assert updates[-1].complete
+        chunks = [chunk for update in updates for chunk in update.chunks]
+        return [(chunk.offset, chunk.left_out_bytes) for chunk in chunks if chunk.left_out_bytes]
 
 
 @asynccontextmanager
@@ -246,6 +252,7 @@ async def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(
     await net.nodes["n3"].copier.flush()
     assert not net.nodes["n1"].has_replica(next_id)
     net.down.add("n3")
+    net.world.lose("n3")
     assert await net.nodes["n1"].read(own_id) == b"own\n"
 
 
@@ -274,7 +281,7 @@ async def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -
 async def test_a_node_that_does_not_answer_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logs_module, "FIRST_RESPONSE_S", 0.01)
+    monkeypatch.setattr(handler, "FIRST_RESPONSE_S", 0.01)
     net = LogNetwork(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"why\n")
     await net.nodes["n2"].copier.flush()
@@ -294,9 +301,7 @@ async def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_pa
         await net.nodes["n1"].read(task_id)
     assert caught.value.hint.startswith("raftctl node start n2;")
     net.remove("n2")
-    with pytest.raises(LogsGone, match="no node has the output") as gone:
-        await net.nodes["n1"].read(task_id)
-    assert gone.value.hint == f"raftctl task info t{task_id}"
+    assert await net.nodes["n1"].gaps(task_id) == [(0, 11)]
 
 
 async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) -> None:
@@ -305,9 +310,9 @@ async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) 
     net.world.occupy(running, "n2")
     net.down.add("n2")
     net.world.state.removed_stores |= {2}
-    for task_id, problem in ((ended, "no node has the output"), (running, "n2 was removed")):
-        with pytest.raises(LogsGone, match=problem):
-            await net.nodes["n1"].read(task_id)
+    assert await net.nodes["n1"].gaps(ended) == [(0, 11)]
+    with pytest.raises(LogsGone, match="n2 was removed"):
+        await net.nodes["n1"].read(running)
 
 
 async def test_only_a_departing_member_hands_over_and_it_sends_nothing_twice(tmp_path: Path) -> None:
