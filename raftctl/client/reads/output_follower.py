@@ -1,0 +1,237 @@
+"""Reads the output of many tasks, across their attempts, over a bounded number of streams.
+
+Tasks are polled in batches rather than streamed. Each task is in one batch or waits in one queue, so its events stay in
+order. After a poll, a task that is not done moves to one of these queues:
+
+- *idle*, if it is running, until the next tick moves it to *ready*;
+- *ready*, if it has finished or is writing quickly;
+- *failed*, if its output was unavailable. This queue has its own readers, so that a frozen node delays no other node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from contextlib import aclosing
+from itertools import islice
+
+from raftctl.client import errors
+from raftctl.client.reads.output_events import Done, OutputEvent, TaskReader
+from raftctl.client.reads.task_output import LogCursor, LogUpdate, poll_output
+from raftctl.client.routing.failover import Failover
+from raftctl.client.routing.router import Router
+from raftd.base.cancellation import cancel_and_wait
+from raftd.scheduler.state.file_names import MAX_LOG_CURSORS
+
+POLL_INTERVAL_S = 1.0
+
+BATCH_INTERVAL_S = 0.02
+"""While tasks finish in quick succession, wait this long between reads, so that they share an RPC."""
+
+RETRY_INTERVAL_S = 0.2
+
+READERS_PER_QUEUE = 4
+
+MAX_PROBE_S = 2.0
+"""Caps `Failover.probe_s`, which would otherwise outgrow the follower's timeout during a long outage."""
+
+
+class _Queue:
+    """An ordered set of tasks, consumed in batches."""
+
+    def __init__(self) -> None:
+        self._tasks: dict[TaskReader, None] = {}
+        self._added = asyncio.Event()
+        self._lock = asyncio.Lock()
+        self._next_batch_at_s = 0.0
+
+    def add(self, task: TaskReader) -> None:
+        self._tasks[task] = None
+        self._added.set()
+
+    async def take_batch(self) -> list[TaskReader]:
+        """Wait for a batch. A full one, or one that follows a single task, is not delayed."""
+        async with self._lock:
+            if len(self._tasks) < MAX_LOG_CURSORS:
+                await asyncio.sleep(self._next_batch_at_s - time.monotonic())
+            while not self._tasks:
+                self._added.clear()
+                await self._added.wait()
+            batch = list(islice(self._tasks, MAX_LOG_CURSORS))
+            for task in batch:
+                del self._tasks[task]
+            if batch[0].has_failed:
+                self._next_batch_at_s = time.monotonic() + RETRY_INTERVAL_S
+            elif len(batch) > 1:
+                self._next_batch_at_s = time.monotonic() + BATCH_INTERVAL_S
+            return batch
+
+
+class OutputFollower:
+    """Delivers the output of a changing set of tasks, each byte at most once. Use it on one event loop.
+
+    Args:
+        sink: receives each response's events, never concurrently. Reads wait for it, which bounds memory use.
+        timeout_s: how long to retry a finished task whose output is unavailable.
+        consume: register as the consumer of `complete_output` tasks. The sink must confirm what it receives.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        sink: Callable[[list[OutputEvent]], Awaitable[None]],
+        timeout_s: float,
+        *,
+        consume: bool = False,
+    ) -> None:
+        self._router = router
+        self._sink = sink
+        self._sink_lock = asyncio.Lock()
+        self._timeout_s = timeout_s
+        self._consume = consume
+        self._tasks: dict[str, TaskReader] = {}
+        self._idle: dict[str, TaskReader] = {}
+        self._has_idle = asyncio.Event()
+        self._progressed = asyncio.Event()
+        self._ready, self._failed = _Queue(), _Queue()
+        self._last_failure: dict[
+            str, int
+        ] = {}  # retries avoid this member, which may be stale or partitioned
+
+    def follow(self, task_id: str, first_attempt: int = 1, offsets: tuple[int, int] = (0, 0)) -> None:
+        """Poll a task from the next tick on, unless it is already followed.
+
+        Args:
+            first_attempt: the attempt to start with; 0 for the latest.
+            offsets: where to start in that attempt's stdout and stderr.
+        """
+        if task_id not in self._tasks:
+            self._tasks[task_id] = task = TaskReader(
+                LogCursor(task_id, first_attempt, *offsets), self._timeout_s
+            )
+            self._enqueue(task)
+
+    def finish(self, task_id: str, last_attempt: int | None = None, first_attempt: int = 1) -> None:
+        """Fetch the rest of a finished task's output now, then emit `Done`.
+
+        Args:
+            last_attempt: the last attempt to read, which excludes a later retry.
+            first_attempt: as for `follow`, if the task is not followed yet.
+        """
+        self.follow(task_id, first_attempt)
+        task = self._tasks[task_id]
+        task.is_finished, task.last_attempt = True, last_attempt
+        if self._idle.pop(task_id, None):
+            self._enqueue(task)
+
+    def fetch(self, task_id: str, attempt: int) -> None:
+        """Fetch one attempt's output so far, even if it is still running, then emit `Done`."""
+        self.finish(task_id, attempt, attempt)
+        self._tasks[task_id].is_snapshot = True
+
+    def discard(self, task_id: str) -> None:
+        """Stop following a task, without any further event."""
+        self._idle.pop(task_id, None)
+        if task := self._tasks.pop(task_id, None):
+            task.is_done = True
+            self._progressed.set()
+
+    async def run(self) -> None:
+        """Read until cancelled. Raises whatever the sink raises."""
+        readers = [self._read(queue) for queue in (self._ready, self._failed) * READERS_PER_QUEUE]
+        loops = [asyncio.create_task(loop) for loop in (self._tick(), *readers)]
+        try:
+            await asyncio.gather(*loops)
+        finally:
+            await cancel_and_wait(*loops)
+
+    async def join(self) -> None:
+        """Wait until every task is discarded, or the sink has handled its `Done`."""
+        while self._tasks or self._sink_lock.locked():
+            self._progressed.clear()
+            await self._progressed.wait()
+
+    def _enqueue(self, task: TaskReader) -> None:
+        if task.has_failed:
+            self._failed.add(task)
+        elif task.is_finished or task.is_urgent:
+            self._ready.add(task)
+        else:
+            self._idle[task.cursor.task_id] = task
+            self._has_idle.set()
+
+    async def _tick(self) -> None:
+        while True:
+            await self._has_idle.wait()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            for task in self._idle.values():
+                self._ready.add(task)
+            self._idle.clear()
+            self._has_idle.clear()
+
+    async def _read(self, queue: _Queue) -> None:
+        """Poll a queue's tasks, one batch at a time."""
+        failover = Failover(self._router, avoid=self._last_failure if queue is self._failed else None)
+        while True:
+            batch = {task.cursor.task_id: task for task in await queue.take_batch() if not task.is_done}
+            if not batch:
+                continue
+            async with aclosing(self._poll(failover, batch)) as responses:
+                async for events in responses:
+                    await self._emit(events)
+
+    async def _poll(
+        self, failover: Failover, batch: dict[str, TaskReader]
+    ) -> AsyncGenerator[Iterator[OutputEvent], None]:
+        """Send one RPC, and yield each response's events."""
+        cursors = [task.begin_poll() for task in batch.values()]
+        failover.probe_s = min(failover.probe_s, MAX_PROBE_S)
+        try:
+            address = await failover.next()
+            async with aclosing(
+                poll_output(self._router, address, cursors, consume=self._consume)
+            ) as responses:
+                async for updates in responses:
+                    yield self._apply(address, batch, updates)
+        except errors.RaftdError as error:
+            for task in batch.values():
+                task.has_failed = True
+            yield self._end_poll(failover.address, batch.values(), error)
+            await failover.on_failure(error)
+        else:
+            yield self._end_poll(address, batch.values(), None)
+            failover.restart()
+
+    def _apply(
+        self, address: str, batch: dict[str, TaskReader], updates: list[LogUpdate]
+    ) -> Iterator[OutputEvent]:
+        """Apply a response. A task leaves the batch with its last update, since the RPC may wait for a frozen node."""
+        for update in updates:
+            task = batch[update.cursor.task_id]
+            if not task.is_done:
+                yield from task.on_update(update, time.monotonic())
+            if update.complete or update.error is not None:
+                yield from self._end_poll(address, [batch.pop(update.cursor.task_id)], update.error)
+
+    def _end_poll(
+        self, address: str, tasks: Iterable[TaskReader], error: errors.RaftdError | None
+    ) -> Iterator[OutputEvent]:
+        for task in tasks:
+            yield from task.end_poll(error, time.monotonic())
+            if task.has_failed:
+                self._last_failure.clear()
+                self._last_failure[address] = 1
+            if not task.is_done:
+                self._enqueue(task)
+
+    async def _emit(self, pending: Iterator[OutputEvent]) -> None:
+        """Generate events only once the sink is free, so that none follows `discard` or overtakes another."""
+        async with self._sink_lock:
+            events = list(pending)
+            for event in events:
+                if isinstance(event, Done):
+                    del self._tasks[event.task_id]
+            if events:
+                await self._sink(events)
+        self._progressed.set()
