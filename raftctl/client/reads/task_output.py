@@ -10,13 +10,12 @@ from msgspec.structs import replace
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.client import errors, wire
-from raftctl.client.models import AttemptOutcome, LogChunk, OutputStream, Task, TaskState
+from raftctl.client.models import AttemptOutcome, LogChunk, OutputStream, Task
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from raftd.wire.proto_mapper import ProtoMapper
 
 CONFIRM_BYTES = 4 * 1024 * 1024
@@ -90,14 +89,6 @@ _UPDATE = ProtoMapper(
     only_record=["cursor", "chunks", "error"],
     only_message=["cursor_index", "attempt", "chunks", "error"],
 )
-
-
-def inline_stdout(task: Task) -> bytes | None:
-    """Return a shell task's complete stdout if it is stored in the task record, which survives the node's loss."""
-    if task.kind != "shell" or task.state is not TaskState.SUCCEEDED or task.hidden:
-        return None
-    stdout = b"" if task.result is None else task.result.inline
-    return stdout if stdout is not None and len(stdout) < STDOUT_RESULT_BYTES else None
 
 
 async def join_stdout(task: Task, logs: AsyncGenerator[LogChunk, None]) -> bytes:

@@ -24,8 +24,9 @@ from raftctl.commands.task import listing
 from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused, show_requeued
 from raftctl.commands.task.results import print_results, save_image, save_outputs, wants_image
 from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_each, read_tasks
-from raftctl.commands.waiting.follow import follow_tasks
-from raftctl.commands.waiting.task_output import print_output, print_outputs, resolve_last_runs
+from raftctl.commands.waiting.follow import follow_logs
+from raftctl.commands.waiting.job_logs import LiveLogs, print_outputs
+from raftctl.commands.waiting.task_output import print_output, resolve_last_runs
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_selectors
 from raftctl.errors import CliError, UsageError
 
@@ -267,7 +268,7 @@ async def logs(
     options: GlobalOptions,
     client: AsyncClient,
     ids: OptionalIds = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream until the task finishes.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream until the tasks finish.")] = False,
     attempt: Annotated[
         int, typer.Option("--attempt", metavar="N", min=0, help="Attempt number; 0 for the latest.")
     ] = 0,
@@ -278,7 +279,8 @@ async def logs(
 ) -> None:
     """Print the stdout and stderr of tasks and jobs.
 
-    ID defaults to your last submission. A schedule selects its latest run.
+    ID defaults to your last submission. A schedule selects its latest run. With -f, a job or several tasks are
+    followed concurrently, and each line starts with its task id.
 
     Examples:
       raftctl logs -f last
@@ -289,10 +291,12 @@ async def logs(
     async with stop_when_stdout_closes():
         targets = await resolve_ids(client, ids or [LAST], runs=True)
         targets = await resolve_last_runs(client, targets)
-        if follow:
-            task_ids = await resolve_ids(client, targets, IdKind.TASKS)
-            await follow_tasks(options, client, task_ids, attempt, tail)
-        elif failed or len(targets) > 1 or is_job(targets[0]):
+        is_single = len(targets) == 1 and not is_job(targets[0])
+        if follow and is_single:
+            await follow_logs(options, client, targets[0], attempt, tail)
+        elif follow:
+            await LiveLogs(options, client, attempt).run(targets, tail)
+        elif failed or not is_single:
             await print_outputs(options, client, targets, attempt, tail, failed_only=failed)
         else:
             await print_output(options, client, targets[0], attempt, tail=tail)

@@ -12,7 +12,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState
-from raftctl.client.reads.task_output import inline_stdout
+from raftctl.client.reads.output_text import decode_chunks
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.spool import Spool
 from raftctl.commands.waiting.task_output import is_repeated, print_task
@@ -66,27 +66,28 @@ class ArrayPrinter:
         for task_id in order:  # these are behind a task that has no record
             if task_id in held:
                 await self._print(spool, held[task_id])
-        spool.close()
+        await spool.close()
 
     async def _print(self, spool: Spool, task: Task) -> None:
-        spooled = await spool.take(task.task_id)
+        spooled = await spool.take(task)
         if is_repeated(task, self._reasons):  # the final summary reports the counts
             return
         tag = b""
         if self.tag:
             label = " ".join(value.text for value in task.values) if task.values else str(task.array_index)
             tag = os.fsencode(from_utf8(label)) + b"\t"
-        stdout = b"" if task.stdout else inline_stdout(task)
-        is_complete = await print_task(self.options, task, spooled.consume(), spooled.error, stdout, tag)
-        if not is_complete and task.state is TaskState.SUCCEEDED:
+        chunks = decode_chunks(task.kind, spooled.consume())
+        is_complete = await print_task(self.options, task, chunks, spooled.error, tag)
+        # With --stdout, nodes do not buffer for this client, so a long stderr is truncated by design.
+        if not is_complete and task.state is TaskState.SUCCEEDED and not task.stdout:
             self._incomplete_ids.append(task.task_id)
 
     def check_complete(self) -> None:
-        """Raise CliError if part of a successful task's stdout was not printed."""
+        """Raise CliError if part of a successful task's output was not printed."""
         if task_ids := self._incomplete_ids:
             names, rest = ", ".join(task_ids[:MAX_NAMED_TASKS]), task_ids[MAX_NAMED_TASKS:]
             others = f" and {pluralize(len(rest), 'other task')}" if rest else ""
             raise CliError(
-                f"the stdout of {names}{others} is incomplete",
+                f"the output of {names}{others} is incomplete",
                 "run it again, or write the output to files: --stdout 'logs/{}.log'",
             )

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import aclosing, asynccontextmanager, closing
 from contextvars import copy_context
 from functools import partial
@@ -17,6 +17,7 @@ from raftctl.cli.runner import background_task
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
+from raftctl.client.reads.output_events import describe_rerun
 from raftctl.client.reads.task_output import OutputCursor
 from raftctl.client.wire import reject_hidden
 from raftctl.commands.waiting.messages import report_pending
@@ -159,20 +160,17 @@ def open_transcript(options: GlobalOptions, task_id: str) -> closing[Transcript]
     return closing(Transcript(task_id, partial(notify, options), is_terminal=sys.stdout.isatty()))
 
 
-async def follow_tasks(
-    options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], attempt: int, tail: int | None
+async def follow_logs(
+    options: GlobalOptions, client: AsyncClient, task_id: str, attempt: int, tail: int | None
 ) -> None:
-    """Follow each task's output in turn until it finishes. See `print_output` for the arguments."""
-    for task_id in task_ids:
-        if len(task_ids) > 1:
-            notify(options, f"==> {task_id} <==")
-        async with watch_task(options, client, task_id) as watch:
-            reject_hidden(watch.task)
-            if attempt:
-                printing = _print_attempt(options, client, watch, attempt, tail, Printer(None))
-                await watch.run_until_lost(attempt, printing)
-            else:
-                await follow_task(options, client, watch, tail=tail)
+    """Follow a task's output until it finishes. See `print_output` for the arguments."""
+    async with watch_task(options, client, task_id) as watch:
+        reject_hidden(watch.task)
+        if attempt:
+            printing = _print_attempt(options, client, watch, attempt, tail, Printer(None))
+            await watch.run_until_lost(attempt, printing)
+        else:
+            await follow_task(options, client, watch, tail=tail)
 
 
 async def follow_task(
@@ -211,7 +209,9 @@ async def follow_task(
         if input_unreadable and not reported_unreadable:
             notify(options, f"{task.task_id} is waiting for an unreadable input; try: {prog()} doctor")
         reported_unreadable = input_unreadable
-        if notice := _describe_rerun(previous, attempt):
+        if previous and (
+            notice := describe_rerun(previous.number, previous.node, previous.outcome, attempt.node)
+        ):
             notify(options, f"{task.task_id}: {notice}")
         if transcript is not None:
             # The output thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
@@ -239,15 +239,6 @@ async def release_output(client: AsyncClient, task_id: str, attempt: int) -> Non
 def next_attempt(task: Task, last_printed: int) -> Attempt | None:
     started = (attempt for attempt in task.attempts if not attempt.reserved)
     return next((attempt for attempt in started if attempt.number > last_printed), None)
-
-
-def _describe_rerun(previous: Attempt | None, attempt: Attempt) -> str:
-    """Explain why and where a task is rerun, or return an empty string if no earlier attempt ran."""
-    if previous is None or previous.outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
-        return ""
-    if previous.outcome is AttemptOutcome.LOST:
-        return f"lost the connection to {previous.node}; restarting on {attempt.node}"
-    return f"attempt {previous.number} {previous.outcome}; restarting on {attempt.node}"
 
 
 async def _wait_for_attempt(

@@ -1,35 +1,34 @@
-"""Drains the output of many tasks to the client's disk, regardless of when it is printed.
-
-Running attempts are polled rather than streamed, so that a few concurrent reads can serve any number of tasks.
-"""
+"""Drains the output of many tasks to the client's disk, regardless of when it is printed."""
 
 import asyncio
 import errno
 import os
 import shutil
 import tempfile
-import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
 from typing import IO
 
 from msgspec.structs import replace
 
 from raftctl.cli.input_files import MIN_FREE_BYTES
-from raftctl.client.async_client import MAX_CONCURRENT_READS, AsyncClient
-from raftctl.client.errors import RaftdError, Unavailable
-from raftctl.client.models import AttemptOutcome, LogChunk, OutputStream, Task
-from raftctl.client.reads.task_output import OutputCursor, inline_stdout
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
+from raftctl.client.errors import RaftdError
+from raftctl.client.models import LogChunk, Task, TaskState
+from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent
+from raftctl.client.reads.output_follower import OutputFollower
+from raftctl.client.reads.task_output import LogCursor, confirm_output
 from raftctl.commands.waiting import follow
 from raftctl.commands.waiting.transcript import redirected_streams
-from raftd.base.backoff import ExponentialBackoff
 
-POLL_RANGE_S = (1.0, 15.0)
-"""The first and the longest delay between reads. The latter must stay well below the node's ``ARRAY_STALL_S``."""
+MAX_CONFIRMS_PER_NODE = 4
 
-BUSY_BYTES = 32 * 1024
-"""A read that returns this much is repeated immediately, since the task may be blocked on a full pipe."""
+CONFIRM_RETRY_S = 1.0
+
+CLOSE_TIMEOUT_S = 2.0
+"""How long to wait for the last confirmations. Without one, a node buffers the output until it times out."""
 
 
 class SpoolFile:
@@ -58,9 +57,10 @@ class SpoolFile:
 
 
 class SpooledOutput:
-    """One attempt's output. If the rest of it is missing, `error` gives the reason."""
+    """One attempt's output up to `cursor`. If the rest of it is missing, `error` gives the reason."""
 
-    def __init__(self, file: SpoolFile) -> None:
+    def __init__(self, file: SpoolFile, cursor: LogCursor) -> None:
+        self.cursor = cursor
         self.error = ""
         self._file = file
         self._chunks: list[tuple[LogChunk, int, int]] = []  # each with its data's file offset and size
@@ -79,88 +79,125 @@ class SpooledOutput:
             yield replace(chunk, data=self._file.pop(offset, size))
 
 
+@dataclass
+class _Drain:
+    """A followed task's latest record, and its latest attempt's output."""
+
+    task: Task
+    output: SpooledOutput
+    done: asyncio.Event = field(default_factory=asyncio.Event)
+
+
 class Spool:
-    """Drains the output of each task that is passed to `update`, in the background on `group`."""
+    """Drains the output of each task that is passed to `update`, in the background on `group`.
+
+    Every attempt is drained, since nodes buffer unread output, but only the last is kept.
+    """
 
     def __init__(self, client: AsyncClient, file: IO[bytes], group: asyncio.TaskGroup) -> None:
         self._client = client
+        self._router = get_connection(client).router
         self._file = SpoolFile(file)
         self._group = group
-        self._read_limit = asyncio.Semaphore(MAX_CONCURRENT_READS)
-        self._watches: dict[str, follow.TaskWatch] = {}
-        self._drains: dict[str, asyncio.Task[SpooledOutput]] = {}
+        self._drains: dict[str, _Drain] = {}
+        self._confirmations: dict[SpooledOutput, asyncio.Task[None]] = {}
+        # Limits are per node, so that a frozen node does not block tasks on the others.
+        self._confirm_limits = defaultdict[str, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(MAX_CONFIRMS_PER_NODE)
+        )
+        self._follower = OutputFollower(self._router, self._store, follow.LOST_NODE_TIMEOUT_S, consume=True)
+        self._reader = group.create_task(self._read())
 
     def update(self, task: Task) -> None:
         """Record a task's latest state."""
-        if task.task_id in self._watches:
-            self._watches[task.task_id].update(task)
-        elif task.attempts and redirected_streams(task) != set(OutputStream):
-            self._watches[task.task_id] = watch = follow.TaskWatch(task)
-            self._drains[task.task_id] = self._group.create_task(self._drain_task(watch))
-
-    async def take(self, task_id: str) -> SpooledOutput:
-        """Wait until a finished task is drained, and return its final attempt's output."""
-        if self._watches.pop(task_id, None) is None:
-            return SpooledOutput(self._file)
-        return await self._drains.pop(task_id)
-
-    def close(self) -> None:
-        """Stop draining. A task that was evicted during an outage is never reported as finished."""
-        for drain in self._drains.values():
-            drain.cancel()
-
-    async def _drain_task(self, watch: follow.TaskWatch) -> SpooledOutput:
-        """Drain every attempt, since nodes buffer unread output, but keep only the last."""
-        number, spooled = 0, SpooledOutput(self._file)
-        while attempt := follow.next_attempt(await watch.wait_for_attempt(number), number):
-            for _ in spooled.consume():
-                pass
-            number, spooled = attempt.number, SpooledOutput(self._file)
-            try:
-                await watch.run_until_lost(number, self._drain_attempt(watch, number, spooled))
-            except asyncio.CancelledError:
-                if not watch.task.state.terminal:
-                    await follow.release_output(self._client, watch.task.task_id, number)
-                raise
-        return spooled
-
-    async def _drain_attempt(self, watch: follow.TaskWatch, number: int, spooled: SpooledOutput) -> None:
-        cursor, backoff = OutputCursor(), ExponentialBackoff(*POLL_RANGE_S)
-
-        async def read() -> int:
-            """Spool the output so far, and return the number of new bytes."""
-            start, skipped = sum(cursor.offsets()), redirected_streams(watch.task)
-            logs = self._client.logs(watch.task.task_id, attempt=number, consume=True, on_interruption=_abort)
-            async with self._read_limit, aclosing(logs) as chunks:
-                async for chunk in chunks:
-                    if (unseen := cursor.advance(chunk)) is not None and chunk.stream not in skipped:
-                        spooled.append(unseen)
-            return sum(cursor.offsets()) - start
-
-        while watch.outcome(number) is AttemptOutcome.RUNNING:
-            try:
-                async with asyncio.timeout(None if watch.task.stdout else backoff.next_delay()):
-                    await watch.wait_finished(number)
-            except TimeoutError:
-                with suppress(RaftdError):  # only the final read must succeed
-                    while await read() >= BUSY_BYTES:
-                        pass
-        if watch.outcome(number) in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
+        if not _has_output_to_drain(task):
+            self._follower.discard(task.task_id)
+            self._drains.pop(task.task_id, None)
             return
-        deadline_s = None
-        while (attempt := watch.attempt(number)) and attempt.may_have_output:
+        if task.task_id not in self._drains:
+            self._drains[task.task_id] = _Drain(task, SpooledOutput(self._file, LogCursor(task.task_id)))
+            self._follower.follow(task.task_id, task.attempts[0].number)
+        self._drains[task.task_id].task = task
+        if task.state.terminal:
+            self._follower.finish(task.task_id, task.attempts[-1].number)
+
+    async def take(self, task: Task) -> SpooledOutput:
+        """Wait until a finished task is drained, and return its final attempt's output."""
+        if (drain := self._drains.get(task.task_id)) is None:
+            return SpooledOutput(self._file, LogCursor(task.task_id))
+        await drain.done.wait()
+        del self._drains[task.task_id]
+        attempt, last_error = task.attempts[-1], drain.output.error
+        output = self._switch_attempt(drain, attempt.number)
+        if output.cursor.total_bytes < (attempt.stdout_bytes or 0) + (attempt.stderr_bytes or 0):
+            output.error = last_error or f"no node returned all of attempt {attempt.number}"
+        return output
+
+    async def close(self) -> None:
+        """Stop draining. A task that was evicted during an outage is never reported as finished."""
+        self._reader.cancel()
+        if self._confirmations:
+            await asyncio.wait(self._confirmations.values(), timeout=CLOSE_TIMEOUT_S)
+        for confirmation in self._confirmations.values():
+            confirmation.cancel()
+
+    async def _read(self) -> None:
+        """Run the follower. When it stops, unblock the job's tasks, which takes one release per node."""
+        try:
+            await self._follower.run()
+        finally:
+            tasks = (drain.task for drain in self._drains.values() if drain.task.state is TaskState.RUNNING)
+            by_node = {task.attempts[-1].node: (task.task_id, task.attempts[-1].number) for task in tasks}
+            await asyncio.gather(*(follow.release_output(self._client, *key) for key in by_node.values()))
+
+    async def _store(self, events: list[OutputEvent]) -> None:
+        for event in events:
+            drain = self._drains[event.task_id]
+            if isinstance(event, Output):
+                self._store_chunk(drain, event.chunk)
+            elif isinstance(event, Missing):
+                self._switch_attempt(drain, event.attempt).error = event.reason
+            elif isinstance(event, Done):
+                drain.done.set()
+
+    def _store_chunk(self, drain: _Drain, chunk: LogChunk) -> None:
+        output = self._switch_attempt(drain, chunk.attempt)
+        output.cursor = output.cursor.after(chunk)
+        if chunk.stream not in redirected_streams(drain.task):
+            output.append(chunk)
+        if output not in self._confirmations:
+            self._confirmations[output] = self._group.create_task(self._confirm(drain, output, chunk.node))
+
+    def _switch_attempt(self, drain: _Drain, attempt: int) -> SpooledOutput:
+        """Return an attempt's output, and free that of any other attempt."""
+        if drain.output.cursor.attempt != attempt:
+            for _ in drain.output.consume():
+                pass
+            drain.output = SpooledOutput(self._file, LogCursor(drain.task.task_id, attempt))
+        return drain.output
+
+    async def _confirm(self, drain: _Drain, output: SpooledOutput, node: str) -> None:
+        """Confirm spooled output until none is left. Failures matter only while the attempt may be blocked."""
+        confirmed = None
+        while confirmed != output.cursor:
             try:
-                await read()
-                return
-            except RaftdError as error:
-                deadline_s = deadline_s or time.monotonic() + follow.LOST_NODE_TIMEOUT_S
-                is_needed = attempt.outcome is AttemptOutcome.SUCCEEDED and inline_stdout(watch.task) is None
-                if not (is_needed and isinstance(error, Unavailable) and time.monotonic() < deadline_s):
-                    spooled.error = error.message
-                    return
-            await asyncio.sleep(backoff.next_delay())  # the node may be restarting
+                async with self._confirm_limits[node]:
+                    confirmed = output.cursor
+                    await confirm_output(self._router, self._router.nodes.best, confirmed)
+            except RaftdError:
+                if drain.output is not output or drain.task.state.terminal:
+                    break
+                confirmed = None
+                await asyncio.sleep(CONFIRM_RETRY_S)
+        del self._confirmations[output]
 
 
-def _abort(reason: str) -> None:
-    """Abort a failing read, so that an unreachable node does not hold up reads from the others."""
-    raise Unavailable(reason)
+def _has_output_to_drain(task: Task) -> bool:
+    if task.stdout:  # nodes do not buffer for this client, so only the final stderr is of interest
+        return (
+            task.state.terminal
+            and not task.stderr
+            and bool(task.attempts)
+            and task.attempts[-1].stderr_bytes != 0
+        )
+    return any(attempt.may_have_output for attempt in task.attempts)

@@ -8,25 +8,17 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from itertools import chain
 
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
-from raftctl.base.text import format_size, pluralize, sanitize
+from raftctl.base.text import format_size, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.selectors import last_run_id
-from raftctl.client.reads.task_output import inline_stdout
-from raftctl.client.wire import reject_hidden
-from raftctl.commands.waiting.bulk_read import read_each
-from raftctl.commands.waiting.messages import warn_evicted
-from raftd.errors import RaftdError
 
 OUTPUT_THREAD = ThreadPoolExecutor(1, "output")
 """A single thread keeps attempts in order, even while a lost attempt's output is blocked on a slow reader."""
@@ -112,14 +104,14 @@ async def print_output(
 async def _print_chunks(
     options: GlobalOptions, chunks: Iterable[LogChunk], heading: str = "", tag: bytes = b""
 ) -> bool:
-    """Print chunks, under an optional heading on stderr. Return whether stdout was complete."""
+    """Print chunks, under an optional heading on stderr. Return whether they had no gap."""
     writer, is_complete, superseded = LogWriter(tag), True, 0
     with output.suspend_progress():
         for position, chunk in enumerate(chunks):
             if heading and position == 0:
                 output.notify(options, heading)
             await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, writer.write, chunk)
-            if chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT:
+            if chunk.left_out_bytes:
                 is_complete = False
             if chunk.superseded:
                 superseded = chunk.attempt
@@ -127,49 +119,6 @@ async def _print_chunks(
     if superseded:
         output.notify(options, f"note: attempt {superseded} was superseded: the task has restarted")
     return is_complete
-
-
-async def _read_output(client: AsyncClient, attempt: int, task: Task) -> tuple[list[LogChunk], str]:
-    """Return a task's output and, if it cannot be read, the reason."""
-    if not task.attempts or (not attempt and not task.attempts[-1].may_have_output):
-        return [], ""
-    try:
-        return [chunk async for chunk in client.logs(task.task_id, attempt=attempt)], ""
-    except RaftdError as error:
-        return [], error.message
-
-
-async def print_outputs(
-    options: GlobalOptions,
-    client: AsyncClient,
-    ids: Sequence[str],
-    attempt: int,
-    tail: int | None,
-    *,
-    failed_only: bool,
-) -> None:
-    """Print the output of tasks and jobs, with a heading per task. See `print_output` for the arguments."""
-    states = [TaskState.FAILED] if failed_only else []
-    is_empty = True
-    for ident in ids:
-        if is_job(ident):
-            tasks = [task async for task in client.tasks(states=states, job_id=ident, missing_ok=True)]
-            warn_evicted(await client.job(ident))
-        else:
-            tasks = [await client.task(ident)]
-        reject_hidden(*tasks)
-        reasons = Counter[tuple[TaskState, str]]()
-        matches = (task for task in tasks if not failed_only or task.state is TaskState.FAILED)
-        distinct = [task for task in matches if not is_repeated(task, reasons)]
-        async for task, (chunks, error) in read_each(distinct, partial(_read_output, client, attempt)):
-            is_empty = False
-            stdout = None if attempt or tail is not None else inline_stdout(task)
-            await print_task(options, task, last_lines(chunks, tail), error, stdout)
-        if omitted := reasons.total() - len(reasons):
-            text = f"{pluralize(omitted, 'more task')} finished the same way without running"
-            output.notify(options, f"{text}; to see all: {prog()} task list --job {ident}")
-    if is_empty and failed_only:
-        output.notify(options, "no failed tasks")
 
 
 def is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
@@ -188,29 +137,25 @@ async def print_task(
     task: Task,
     chunks: Iterable[LogChunk],
     error: str,
-    stdout: bytes | None,
     tag: bytes = b"",
 ) -> bool:
-    """Print a task's heading, output and failure reason. Return whether stdout was complete.
+    """Print a task's heading, output and failure reason. Return whether the output was complete.
 
     Args:
         error: why `chunks` is incomplete, if it is.
-        stdout: the complete stdout to fall back on after an error, if known.
         tag: a line prefix, which replaces the heading.
     """
-    if error and stdout:
-        stderr = (chunk for chunk in chunks if chunk.stream is OutputStream.STDERR)
-        chunks = chain([LogChunk(OutputStream.STDOUT, stdout, node="", attempt=0, offset=0)], stderr)
     # With stdout redirected, the terminal would show nothing but headings.
     omit_heading = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
     heading = "" if tag or omit_heading else f"==> {task.task_id} {sanitize(task.title)} <=="
     is_complete = await _print_chunks(options, chunks, heading, tag)
-    # A task that was cancelled between assignment and start has no output to miss.
-    has_started = any(run.started_at_ms is not None for run in task.attempts)
-    if error and (has_started or task.state is not TaskState.CANCELLED):
-        is_complete = stdout is not None
-        missing = "stderr" if is_complete else "output"
-        output.notify(options, f"cannot read the {missing} of {task.task_id}: {error}")
+    if error:
+        output.print_error(describe_incomplete(task.task_id, error))
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
         output.notify(options, views.tasks.format_outcome(task))
-    return is_complete
+    return is_complete and not error
+
+
+def describe_incomplete(task_id: str, reason: str) -> str:
+    """Report that the end of a task's output may be missing."""
+    return f"cannot read the remaining output of {task_id}: {reason}"

@@ -407,8 +407,8 @@ class ThreadedCluster:
     # --- tasks ------------------------------------------------------------------------------------------------------
 
     def submit(self, count: int = 1, array: ArraySpec | None = None, **fields: Any) -> None:
-        """Submit ``noop`` tasks with these ``TaskSpec`` fields, bypassing the client."""
-        spec = TaskSpec("noop", **fields)
+        """Submit tasks (``noop`` by default) with these ``TaskSpec`` fields, bypassing the client."""
+        spec = TaskSpec(fields.pop("kind", "noop"), **fields)
         self.propose(*(commands.Submit(f"{self.index}-{n}", bytes(16), 0, spec, array) for n in range(count)))
 
     def hold(self, *, held: bool = True) -> None:

@@ -61,6 +61,13 @@ MUTANTS = (
         tests=("tests/raftd/backup/test_create.py",),
     ),
     Mutant(
+        "stop reading output at a stale member's last attempt",
+        "the final attempt's output is delivered",
+        (Edit("raftctl/client/reads/output_events.py", " and (is_last or _is_final(update))", ""),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/reads/test_output_events.py",),
+    ),
+    Mutant(
         "send a cancelled chunk again",
         "calls whose task was cancelled do not run",
         (

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftctl.client.reads import task_output
+from raftctl.client.reads import output_follower
 from raftctl.commands.task import bulk
 from raftctl.commands.waiting import follow, spool
 from raftd.errors import ExitCode
@@ -36,7 +36,7 @@ def start_command(shell: Shell, cluster: ThreadedCluster, *words: str) -> Backgr
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_run_fails_if_a_part_of_either_stream_is_missing(shell: Shell, cluster: ThreadedCluster) -> None:
     """A detached array does not buffer its output, even if a foreground command later attaches to it."""
     args = ("--request-id", "r", "--array", "1-2", "cat", "{}")
     shell("run", "-d", *args)
@@ -47,22 +47,38 @@ def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: Threade
     cluster.end("t2")
     ran = running.result()
     assert (ran.code, ran.out.replace("x", "")) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
-    assert "error: the stdout of t2 is incomplete\n" in ran.err
+    assert "error: the output of t1, t2 is incomplete\n" in ran.err
 
 
-@pytest.mark.parametrize("size", [0, STDOUT_RESULT_BYTES - 1, STDOUT_RESULT_BYTES])
+@pytest.mark.cluster(size=3)
+@pytest.mark.parametrize("size", [STDOUT_RESULT_BYTES, STDOUT_RESULT_BYTES + 1])
 def test_a_short_stdout_survives_the_loss_of_its_node(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
-    """The result of a program is the end of its stdout. If it has the full size, there may have been more."""
-    monkeypatch.setattr(task_output, "BACKOFF_RANGE_S", (0.0, 0.0))
+    """A program's result is the tail of its stdout."""
+    monkeypatch.setattr(follow, "LOST_NODE_TIMEOUT_S", 0.0)
+    args = ("--request-id", "r", "--array", "1-1", "cat", "{}")
+    shell("run", "-d", *args)
+    cluster.start("t1", on="n3")
+    cluster.write("t1", b"x" * size)
+    cluster.end("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
+    cluster.stop("n3")
+    ran = shell("run", *args)
+    assert ran.code == (0 if ran.out == "x" * size else ExitCode.NOT_RUN)
+    assert (
+        ran.code == 0 or size > STDOUT_RESULT_BYTES
+    )  # the longer one survives only if it was replicated in time
+
+
+def test_run_fails_if_no_node_serves_the_output(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(follow, "LOST_NODE_TIMEOUT_S", 0.0)
     cluster.fail_rpcs("Logs", Failure("peer_unreachable"))
     running = start_command(shell, cluster, "run", "--array", "1-1", "cat", "{}")
-    cluster.write("t1", b"x" * size)
-    cluster.end("t1", inline=b"x" * size)
-    ran = running.result()
-    assert (ran.code, ran.out) == ((0, "x" * size) if size < STDOUT_RESULT_BYTES else (ExitCode.NOT_RUN, ""))
+    cluster.write("t1", b"x")
+    cluster.end("t1")
+    assert running.result().code == ExitCode.NOT_RUN
 
 
 def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: ThreadedCluster) -> None:
@@ -153,7 +169,7 @@ def test_cancel_all_cancels_what_runs_last(
 def test_running_tasks_are_drained_and_only_the_final_attempt_is_printed(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spool, "POLL_RANGE_S", (0.01, 0.05))
+    monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 0.01)
     running = start_command(
         shell,
         cluster,
@@ -211,7 +227,7 @@ def test_the_spool_file_reuses_freed_blocks(tmp_path: Path) -> None:
 def test_short_silent_tasks_cost_no_output_rpcs(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spool, "POLL_RANGE_S", (600.0, 600.0))
+    monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 600.0)
     args = ("--request-id", "r", "--array", "1-2", "true", "{}")
     running = start_command(shell, cluster, "run", *args)
     cluster.end("t1")

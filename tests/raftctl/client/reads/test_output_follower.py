@@ -1,0 +1,138 @@
+"""`OutputFollower` against real nodes."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftctl.cli.runner import background_task
+from raftctl.client.connection import get_connection
+from raftctl.client.reads import output_follower
+from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent
+from raftctl.client.reads.output_follower import OutputFollower
+from tests.raftctl.harness.clients import make_client
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.faults import Failure
+from tests.support.waiting import eventually
+
+
+class Sink:
+    """Records events, and blocks while `is_open` is clear."""
+
+    def __init__(self) -> None:
+        self.events: list[OutputEvent] = []
+        self.is_open = asyncio.Event()
+        self.is_open.set()
+
+    async def __call__(self, events: list[OutputEvent]) -> None:
+        self.events += events
+        await self.is_open.wait()
+
+    @property
+    def data(self) -> bytes:
+        return b"".join(event.chunk.data for event in self.events if isinstance(event, Output))
+
+    def types(self, task_id: str) -> list[type]:
+        return [type(event) for event in self.events if event.task_id == task_id]
+
+
+@pytest.fixture(autouse=True)
+def _fast_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 0.02)
+
+
+@asynccontextmanager
+async def following(
+    cluster: ThreadedCluster, timeout_s: float = 600.0
+) -> AsyncIterator[tuple[OutputFollower, Sink]]:
+    async with make_client(cluster) as client:
+        follower = OutputFollower(get_connection(client).router, sink := Sink(), timeout_s)
+        async with background_task(follower.run()):
+            yield follower, sink
+
+
+def run_tasks(cluster: ThreadedCluster, count: int) -> list[str]:
+    cluster.submit(count)
+    for task_id in cluster.tasks:
+        cluster.write(task_id, b"x")
+        cluster.end(task_id)
+    return list(cluster.tasks)
+
+
+async def test_finished_tasks_share_one_rpc(cluster: ThreadedCluster) -> None:
+    async with following(cluster) as (follower, sink):
+        for task_id in run_tasks(cluster, 5):
+            follower.finish(task_id)
+        await follower.join()
+    assert (sink.data, cluster.rpc_count("Logs")) == (b"xxxxx", 1)
+
+
+async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(output_follower, "MAX_LOG_CURSORS", 1)
+    task_ids = run_tasks(cluster, 2 * output_follower.READERS_PER_QUEUE)
+    async with following(cluster) as (follower, sink):
+        sink.is_open.clear()
+        for task_id in task_ids:
+            follower.finish(task_id)
+        await eventually(
+            lambda: sink.events and cluster.rpc_count("Logs") >= output_follower.READERS_PER_QUEUE,
+            30,
+            "all readers are blocked",
+        )
+        for task_id in task_ids:
+            follower.discard(task_id)
+        sink.is_open.set()
+        await follower.join()
+    assert (sink.data, cluster.rpc_count("Logs")) == (b"x", output_follower.READERS_PER_QUEUE)
+
+
+@pytest.mark.ci
+@pytest.mark.cluster(size=3)
+async def test_reads_resume_on_another_member_when_one_freezes(cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.start("t1", on="n2")
+    cluster.write("t1", b"one\n")
+    async with following(cluster) as (follower, sink):
+        follower.follow("t1")
+        await eventually(lambda: sink.data, 30, "the first line arrives")
+        cluster.pause(cluster.leader)
+        cluster.write("t1", b"two\n")
+        await eventually(lambda: b"two" in sink.data, 30, "the second line arrives")
+    assert sink.data == b"one\ntwo\n"
+
+
+@pytest.mark.cluster(size=3)
+async def test_dead_node_does_not_block_other_tasks(cluster: ThreadedCluster) -> None:
+    cluster.submit(2)
+    cluster.start("t1", on="n3")
+    cluster.start("t2", on="n2")
+    cluster.write("t2", b"x")
+    cluster.end("t2")
+    cluster.stop("n3")
+    async with following(cluster) as (follower, sink):
+        follower.fetch("t1", 1)
+        follower.finish("t2")
+        await eventually(lambda: Done("t2") in sink.events, 30, "t2 is done")
+    assert (sink.types("t1"), sink.types("t2")) == ([], [Output, Done])
+
+
+async def test_outage_gives_up_only_on_finished_tasks(cluster: ThreadedCluster) -> None:
+    run_tasks(cluster, 2)
+    cluster.fail_rpcs("Logs", Failure("unavailable"))
+    async with following(cluster, timeout_s=0.0) as (follower, sink):
+        follower.finish("t1")
+        follower.follow("t2")
+        await eventually(lambda: sink.events and cluster.rpc_count("Logs") > 2, 30, "both reads fail")
+        cluster.fail_rpcs("Logs", None)
+        await eventually(lambda: sink.data, 30, "t2 is read")
+    assert (sink.types("t1"), sink.types("t2")) == ([Missing, Done], [Output])
+
+
+async def test_evicted_task_is_not_retried(cluster: ThreadedCluster) -> None:
+    async with following(cluster) as (follower, sink):
+        follower.finish("t9")
+        await follower.join()
+    assert sink.types("t9") == [Missing, Done]
