@@ -26,7 +26,6 @@ from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatcher
 from raftd.executor.executor import SHUTDOWN_MARGIN_MS, Executor
 from raftd.executor.health import probe_directories
 from raftd.node.member_directory import MemberView
-from raftd.output.replicas import Outbox
 from raftd.output.replicator import OutputReplicator
 from raftd.raft.types import LostEntries
 from raftd.rpc.server import RpcServer
@@ -158,11 +157,11 @@ class NodeComponents:
     async def serve(
         self, server: RpcServer, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
     ) -> OutputReplicator:
-        """Start serving RPCs and replicating task output to the voters."""
+        """Start serving RPCs and syncing and replicating task output."""
         self.exit_stack.push_async_callback(server.stop, SERVER_GRACE_S)
         await server.start()
         replicator = OutputReplicator(
-            Outbox(executor.logs),
+            executor.logs,
             lambda: [RemoteNode(peer.name, peer.store_id, peer.address) for peer in members() if peer.voter],
             self.client,
         )

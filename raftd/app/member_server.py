@@ -168,7 +168,9 @@ class MemberServer:
             raft_events=self._raft_events,
             change_feed=ChangeFeed(),
             awaited=TaskNotifier(member.applier),
-            output_replicas=ReplicaStore(config.data_dir / "copies"),
+            output_replicas=ReplicaStore(
+                config.data_dir / "copies", config.output_retention_attempts, config.output_retention_bytes
+            ),
             signing_keys=SigningKeys(member, join_file),
         )
 

@@ -43,6 +43,9 @@ _MEMBER = re.compile(rf"(?P<name>{NAME})=(?P<store>[0-9a-fA-F]{{1,16}})@(?P<addr
 
 _KIB, _MIB, _GIB = 1 << 10, 1 << 20, 1 << 30
 
+OUTPUT_RETENTION_ATTEMPTS = 10_000
+OUTPUT_RETENTION_BYTES = 256 * _MIB
+
 _BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
 """Accepted in addition to true, false, 1 and 0."""
 
@@ -164,6 +167,12 @@ class NodeConfig(msgspec.Struct, frozen=True):
     output_limit_bytes: Annotated[
         int, Meta(ge=_KIB, le=_GIB, description="Output kept per stream (head and tail).")
     ] = _MIB
+    output_retention_attempts: Annotated[
+        int, Meta(ge=1, le=10_000_000, description="Finished attempts whose output is retained.")
+    ] = OUTPUT_RETENTION_ATTEMPTS
+    output_retention_bytes: Annotated[
+        int, Meta(ge=4 * _MIB, le=1 << 50, description="Total size of retained output.")
+    ] = OUTPUT_RETENTION_BYTES
     unread_output_bytes: Annotated[
         int, Meta(ge=_KIB, le=1 << 40, description="Output unread by `raftctl run` before a task blocks.")
     ] = 256 * _MIB

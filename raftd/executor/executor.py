@@ -75,6 +75,8 @@ class Executor:
         self.logs = OutputStore(
             config.node.data_dir / "attempts",
             config.node.output_limit_bytes,
+            config.node.output_retention_attempts,
+            config.node.output_retention_bytes,
             unread_limit_bytes=config.node.unread_output_bytes,
         )
         oom = OomMonitor(boottime_ms)

@@ -3,5 +3,5 @@
 Task results and files are blobs and live in ``raftd.blobs``. ``raftd.services.scheduler.logs`` serves output to
 clients.
 
-Start with ``store``, then ``replicas``, ``replicator`` and ``handoff``.
+Start with ``store``, then ``batches``, ``replicas``, ``replicator`` and ``handoff``.
 """

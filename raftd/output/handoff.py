@@ -7,9 +7,11 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 
 from raftd.errors import RaftdError
-from raftd.output.replicas import ReplicaStore, local_outputs, make_batches
+from raftd.output.batches import make_batches
+from raftd.output.replicas import ReplicaStore
 from raftd.output.replicator import STORE_LOGS, STORE_TIMEOUT_S
-from raftd.output.store import AttemptKey, OutputStore
+from raftd.output.segments import AttemptKey
+from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed
@@ -30,10 +32,13 @@ class OutputHandoff:
         self, voters: Sequence[RemoteNode], replica_count: int
     ) -> AsyncIterator[pb.HandOverLogsResponse]:
         """Send output to successive voters until it has enough replicas. Yield keepalives, then the result."""
-        unread_count = len(self._logs.unread)  # not yet eligible for replication
+        await self._logs.sync()
+        unbatched_count = self._logs.unbatched_count
         # Newest tasks first, in case the receivers run out of capacity.
         pending = sorted(
-            (*local_outputs(self._logs), *self._replicas.outputs()), key=lambda item: item.key, reverse=True
+            (*self._logs.batches.outputs(), *self._replicas.outputs()),
+            key=lambda item: item.key,
+            reverse=True,
         )
         results = [self._results.setdefault(voter, {}) for voter in voters]
 
@@ -44,7 +49,7 @@ class OutputHandoff:
             pending = [output for output in pending if needs_replica(output.key)]
             for batch in make_batches(output for output in pending if output.key not in is_stored):
                 yield pb.HandOverLogsResponse()
-                keys = {(piece.task_id, piece.attempt) for piece, _, _ in batch.pieces}
+                keys = {piece.key for piece, _, _ in batch.pieces}
                 for key in keys:  # if an output spans batches and this one fails, the next run must resend it
                     is_stored.pop(key, None)
                 try:
@@ -53,7 +58,7 @@ class OutputHandoff:
                     log.warning("cannot hand off task output to %s: %s", voter.name, error)
                     break
                 is_stored.update({key: key not in incomplete for key in keys})
-        lacking_count = unread_count + sum(needs_replica(output.key) for output in pending)
+        lacking_count = unbatched_count + sum(needs_replica(output.key) for output in pending)
         yield pb.HandOverLogsResponse(lacking_count=lacking_count)
 
     async def _send(self, voter: RemoteNode, batch: bytes) -> set[AttemptKey]:

@@ -1,4 +1,4 @@
-"""Asynchronous replication of task output, shortly after each attempt finishes.
+"""Syncs and replicates task output in the background, shortly after each attempt finishes.
 
 Like results, output ends up on a majority of the voters. Unlike results, it is replicated *after* the attempt is
 reported, so it is lost if the node is lost within that window.
@@ -15,7 +15,8 @@ from contextlib import suppress
 
 from raftd.base.backoff import until_next_multiple_s
 from raftd.errors import PeerUnreachable, RaftdError
-from raftd.output.replicas import Outbox
+from raftd.output.replicas import Watermarks
+from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed
@@ -25,7 +26,7 @@ log = logging.getLogger(__name__)
 STORE_LOGS = "/raftd.v2.Scheduler/StoreLogs"
 
 POLL_INTERVAL_S = 1.0
-"""How often to poll for new output, which is then sent in batches."""
+"""How often to sync newly finished output and send the resulting batches."""
 
 STORE_TIMEOUT_S = 10.0
 """The timeout for a peer to store one batch (1 MiB)."""
@@ -53,27 +54,27 @@ def choose_targets(name: str, voters: Sequence[str]) -> list[str]:
 
 
 class OutputReplicator:
-    """Replicates this node's task output to its target voters.
+    """Syncs this node's task output, and replicates it to its target voters.
 
     A target that is down catches up later; no other node substitutes for it. Even so, at least one node with the output
     survives as long as a majority of the voters is up.
 
     Args:
-        outbox: tracks each peer's progress.
         voters: returns the current voters.
         poll_interval_s, retry_delay_s: see ``POLL_INTERVAL_S`` and ``RETRY_DELAY_S``.
     """
 
     def __init__(
         self,
-        outbox: Outbox,
+        logs: OutputStore,
         voters: Callable[[], Sequence[RemoteNode]],
         client: PeerClient,
         *,
         poll_interval_s: float = POLL_INTERVAL_S,
         retry_delay_s: float = RETRY_DELAY_S,
     ) -> None:
-        self._outbox = outbox
+        self._logs = logs
+        self._watermarks = Watermarks(logs.directory)
         self._voters = voters
         self._client = client
         self._poll_interval_s = poll_interval_s
@@ -83,19 +84,21 @@ class OutputReplicator:
         self._failures: dict[int, str] = {}
 
     async def run(self) -> None:
-        """Replicate to lagging targets until cancelled."""
+        """Sync, and replicate to lagging targets, until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
-                for watermark_ns, nodes in self._find_lagging():
-                    group.create_task(self._send(watermark_ns, nodes))
+                await self._logs.sync()
+                for watermark, nodes in self._find_lagging():
+                    group.create_task(self._send(watermark, nodes))
                 await asyncio.sleep(until_next_multiple_s(self._poll_interval_s))
 
     async def flush(self) -> None:
-        """Flush pending output at shutdown, for at most ``FLUSH_TIMEOUT_S``."""
+        """Sync all output at shutdown, then replicate it for at most ``FLUSH_TIMEOUT_S``."""
+        await self._logs.sync(final=True)
         with suppress(TimeoutError):
             async with asyncio.timeout(FLUSH_TIMEOUT_S):
                 await asyncio.gather(
-                    *(self._send(watermark_ns, nodes) for watermark_ns, nodes in self._find_lagging())
+                    *(self._send(watermark, nodes) for watermark, nodes in self._find_lagging())
                 )
 
     async def replicate_to_quorum(self) -> None:
@@ -103,14 +106,18 @@ class OutputReplicator:
 
         A worker that leaves permanently cannot retry later, so if one target fails, it falls back to all voters.
         """
-        while not self._outbox.is_empty:
+        await self._logs.sync()
+        while self._logs.batches.newest_id:
             voters = self._voters()
-            if sum(self._outbox.watermark_ns(voter.store_id) is None for voter in voters) > len(voters) // 2:
+            if sum(self._is_caught_up(voter.store_id) for voter in voters) > len(voters) // 2:
                 return
             now_s = asyncio.get_running_loop().time()
             lagging = self._find_lagging(all_voters=any(now_s < at_s for at_s in self._retry_at_s.values()))
-            await asyncio.gather(*(self._send(watermark_ns, nodes) for watermark_ns, nodes in lagging))
+            await asyncio.gather(*(self._send(watermark, nodes) for watermark, nodes in lagging))
             await asyncio.sleep(0 if lagging else self._poll_interval_s / 10)
+
+    def _is_caught_up(self, store_id: int) -> bool:
+        return self._watermarks.get(store_id) >= self._logs.batches.newest_id
 
     def _find_lagging(self, *, all_voters: bool = False) -> list[tuple[int, list[RemoteNode]]]:
         """Return the lagging peers that are ready for a transfer, grouped by watermark so that they share batches.
@@ -118,31 +125,30 @@ class OutputReplicator:
         Args:
             all_voters: consider every voter, not just those from ``choose_targets``.
         """
-        if self._outbox.is_empty:
+        if not self._logs.batches.newest_id:
             return []
         voters = {voter.name: voter for voter in self._voters()}
         now_s = asyncio.get_running_loop().time()
         groups: dict[int, list[RemoteNode]] = {}
         for name in voters if all_voters else choose_targets(self._client.local.name, list(voters)):
             store_id = voters[name].store_id
-            watermark_ns = self._outbox.watermark_ns(store_id)
             is_ready = store_id not in self._inflight and now_s >= self._retry_at_s.get(store_id, 0.0)
-            if watermark_ns is not None and is_ready:
-                groups.setdefault(watermark_ns, []).append(voters[name])
+            if is_ready and not self._is_caught_up(store_id):
+                groups.setdefault(self._watermarks.get(store_id), []).append(voters[name])
         return list(groups.items())
 
-    async def _send(self, watermark_ns: int, nodes: list[RemoteNode]) -> None:
+    async def _send(self, watermark: int, nodes: list[RemoteNode]) -> None:
         """Send all output after the watermark to these peers. A peer that fails is skipped for this round."""
         store_ids = {node.store_id for node in nodes}
         self._inflight |= store_ids
         try:
-            for batch in self._outbox.batches(watermark_ns):
-                if data := await asyncio.to_thread(batch.read):
+            for batch_id in self._logs.batches.ids_after(watermark):
+                if data := await asyncio.to_thread(self._logs.batches.read, batch_id):
                     request = pb.StoreLogsRequest(batch=data).SerializeToString()
                     stored = await asyncio.gather(*(self._store(node, request) for node in nodes))
                     nodes = [node for node, is_stored in zip(nodes, stored, strict=True) if is_stored]
                 for node in nodes:
-                    self._outbox.advance(node.store_id, batch)
+                    self._watermarks.advance(node.store_id, batch_id)
                 if not nodes:
                     return
         except OSError as error:  # for example too many open files

@@ -4,9 +4,10 @@ import errno
 import logging
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 log = logging.getLogger(__name__)
 
@@ -20,7 +21,7 @@ class Segment:
 
     Attributes:
         start: the offset in the stream.
-        size: the length in bytes; 0 only for the end-of-stream marker that follows a failed final write.
+        size: the length in bytes.
     """
 
     start: int
@@ -34,6 +35,39 @@ class Segment:
 
 SegmentPath = Callable[[int], Path]
 """Maps a segment's start offset to its file."""
+
+
+AttemptKey = tuple[int, int]
+"""Task id and attempt number."""
+
+SegmentMap = Mapping[str, list[Segment]]
+"""The on-disk segments by stream name."""
+
+
+class StoredOutput(NamedTuple):
+    """The location of an attempt's output on the local disk.
+
+    Attributes:
+        locate: maps (stream, segment start) to (file, offset in the file).
+    """
+
+    key: AttemptKey
+    segments: SegmentMap
+    locate: Callable[[str, int], tuple[Path, int]]
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of both streams, excluding gaps."""
+        return sum(segment.size for segments in self.segments.values() for segment in segments)
+
+    @property
+    def paths(self) -> list[Path]:
+        """Each segment's file."""
+        return [
+            self.locate(stream, segment.start)[0]
+            for stream, segments in self.segments.items()
+            for segment in segments
+        ]
 
 
 class SegmentWriter:
@@ -75,27 +109,13 @@ class SegmentWriter:
                 size, is_full = self._append(data, start)
             except OSError:
                 self.position += len(data) - start
-                self._close_segment()
+                self.close()
                 raise
             self.position += size
             start += size
             if is_full:
-                self._close_segment()
+                self.close()
             self._rotate()
-
-    def close(self) -> None:
-        """Close the stream.
-
-        If the last write failed, the files are shorter than the stream. An empty marker segment then records the true
-        length in its file name.
-
-        Raises:
-            OSError: the marker cannot be created.
-        """
-        self._close_segment()
-        if self.position > (self.segments[-1].end if self.segments else 0):
-            self._path(self.position).touch(0o600)
-            self.segments.append(Segment(self.position))
 
     def _rotate(self) -> None:
         while len(self.segments) > 1 + TAIL_SEGMENTS and self.segments[1].end <= self._retain_from:
@@ -114,14 +134,14 @@ class SegmentWriter:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return size, is_full
 
-    def _close_segment(self) -> None:
-        """Close the current segment, deleting it if it is empty."""
+    def close(self) -> None:
+        """Close the current segment, deleting it if it is empty. A later write starts a new one."""
         if self._fd < 0:
             return
         os.close(self._fd)
         self._fd = -1
         if not self.segments[-1].size:
-            self._path(self.segments.pop().start).unlink(missing_ok=True)
+            remove_or_warn(self._path(self.segments.pop().start))
 
     def _split(self, data: bytes, start: int) -> tuple[int, bool]:
         """Return how many bytes fit in the current segment, and whether they fill it.
@@ -139,6 +159,15 @@ class SegmentWriter:
             if index >= 0:
                 return index + 1 - start, True
         return min(high, len(data)) - start, high <= len(data)
+
+
+def read_range(path: Path, offset: int, size: int) -> bytes:
+    """Read up to ``size`` bytes of a file."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        return os.pread(fd, size, offset)
+    finally:
+        os.close(fd)
 
 
 def remove_or_warn(path: Path) -> None:

@@ -1,20 +1,11 @@
 """Local storage for task output: the head and tail of stdout and stderr, in files under ``<data>/attempts``.
 
-Each stream is split into segment files. Rotation retains the first segment and the newest two, so long output is
-truncated in the middle. An attempt with no output has no files.
+A running attempt writes each stream to segment files, which are named after their stream offset
+(``t17.2.stdout.524288``). Rotation retains the first segment and the newest two, so long output is truncated in the
+middle. An attempt with no output has no files.
 
-There is no index file, which would cost an extra write per attempt and could be inconsistent after a crash. All
-persistent state is encoded in file metadata instead, and ``OutputStore.load`` recovers it by scanning the directory:
-
-    state                            encoding
-    -------------------------------  ----------------------------------------------------------------
-    a segment's stream offset        the file name: ``t17.2.stdout.524288`` (``OutputStore.path``)
-    the attempt has finished         each stream's last file is read-only (``OutputStore._add``)
-    completion order                 those files' strictly increasing mtimes (``FinishedOutput``)
-    a client still needs all output  a stream has more than three segments, and no file is read-only
-    a peer's replication progress    the mtime of ``copied-to-STORE_ID`` (``replicas.Outbox``)
-
-Attempts that were still running at a crash are marked finished at the next startup.
+Segment files survive a crash of raftd, but not a power failure. ``OutputStore.sync`` therefore moves finished output
+into shared batch files (group commit). There is no index file: ``OutputStore.load`` scans the directory.
 """
 
 from __future__ import annotations
@@ -25,19 +16,27 @@ import math
 import os
 import re
 import shutil
-import time
-from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from itertools import takewhile
 from pathlib import Path
 from types import MappingProxyType
-from typing import NamedTuple
 
+from raftd.base.config import OUTPUT_RETENTION_ATTEMPTS, OUTPUT_RETENTION_BYTES
+from raftd.base.durability import sync_directory, sync_file
 from raftd.errors import LogsGone
-from raftd.output.segments import TAIL_SEGMENTS, Segment, SegmentWriter, remove_or_warn
+from raftd.output.batches import BatchStore, make_batches
+from raftd.output.reader import OutputReader
+from raftd.output.segments import (
+    TAIL_SEGMENTS,
+    AttemptKey,
+    Segment,
+    SegmentMap,
+    SegmentWriter,
+    StoredOutput,
+    remove_or_warn,
+)
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 
 log = logging.getLogger(__name__)
@@ -49,8 +48,6 @@ STREAMS = (STDOUT, STDERR)
 _ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|.)?")
 _MAX_LINE = 200
 _RECHECK_S = 0.25  # how often a blocked ArrayOutput checks its job's backlog and stall timeout
-MAX_ATTEMPTS = 10_000
-MAX_BYTES = 256 * 1024 * 1024
 CLIENT_TIMEOUT_S = 600.0
 """How long a disconnected client of a ``CompleteOutput`` may block the program.
 
@@ -69,26 +66,6 @@ RESERVED_BYTES = 1024 * 1024 * 1024
 """Free disk space that ``CompleteOutput`` buffers must leave untouched."""
 
 _NAME = re.compile(r"t([0-9]+)\.([0-9]+)\.(stdout|stderr)(?:\.([0-9]+))?")
-
-AttemptKey = tuple[int, int]
-"""Task id and attempt number."""
-
-
-SegmentMap = Mapping[str, list[Segment]]
-"""The on-disk segments by stream name."""
-
-
-class FinishedOutput(NamedTuple):
-    """A finished attempt's output.
-
-    Attributes:
-        segments: the segments, which are now immutable.
-        finished_ns: the files' latest mtime, in nanoseconds since the epoch. Strictly increasing in completion order,
-            even if the clock steps backwards.
-    """
-
-    segments: SegmentMap
-    finished_ns: int
 
 
 class AttemptOutput:
@@ -122,8 +99,8 @@ class AttemptOutput:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing has been written."""
-        return not self._writers or not any(writer.position for writer in self._writers.values())
+        """Whether nothing is stored on disk."""
+        return not self._writers or not any(writer.segments for writer in self._writers.values())
 
     def length(self, stream: str) -> int:
         """Return a stream's length so far, including bytes that were truncated or could not be written to disk."""
@@ -395,73 +372,6 @@ class ArrayOutput(CompleteOutput):
         super().release()
 
 
-Locator = Callable[[str, int], tuple[Path, int]]
-"""Maps (stream, segment start) to (file, offset in the file)."""
-
-
-class OutputReader:
-    """Reads a running or finished attempt's output. Created by ``OutputStore.open`` and ``ReplicaStore.open``."""
-
-    def __init__(
-        self, key: AttemptKey, segment_map: SegmentMap, locate: Locator, output: AttemptOutput | None
-    ) -> None:
-        self._key = key
-        self._segments = segment_map
-        self._locate = locate
-        self._output = output
-
-    @property
-    def ended(self) -> bool:
-        """Whether the attempt has finished, so that no more output will arrive."""
-        return self._output is None or self._output.ended
-
-    def end(self, stream: str) -> int:
-        """Return the end offset of a stream's data on disk."""
-        segments = self._segments.get(stream)
-        return segments[-1].end if segments else 0
-
-    def read(self, stream: str, offset: int, limit_bytes: int = 65_536) -> tuple[int, bytes]:
-        """Read ``stdout`` or ``stderr`` from ``offset``.
-
-        Returns:
-            (actual offset, data). The actual offset is greater than ``offset`` if output was dropped in between. The
-                data is empty at the current end of the stream.
-
-        Raises:
-            LogsGone: the output has been evicted.
-        """
-        segments = self._segments.get(stream, ())
-        # A CompleteOutput can have thousands of segments. Count an empty marker as one byte so that bisection finds it.
-        index = bisect_right(segments, offset, key=lambda item: item.start + max(item.size, 1))
-        if index == len(segments):
-            return offset, b""
-        segment = segments[index]
-        start = max(offset, segment.start)
-        size = min(limit_bytes, segment.end - start)
-        return start, self._read_file(stream, segment.start, start - segment.start, size)
-
-    def _read_file(self, stream: str, start: int, offset: int, size: int) -> bytes:
-        path, file_offset = self._locate(stream, start)
-        try:
-            with path.open("rb", buffering=0) as file:
-                return os.pread(file.fileno(), size, file_offset + offset)
-        except FileNotFoundError:
-            raise LogsGone(f"the output of t{self._key[0]}, attempt {self._key[1]}, was deleted") from None
-
-    def reading(self) -> AbstractContextManager[None]:
-        """Register as the consumer of lossless output. See ``CompleteOutput.reading``."""
-        return nullcontext() if self._output is None else self._output.reading()
-
-    async def changed(self) -> None:
-        """Wait until more output arrives or the attempt finishes.
-
-        This is edge-triggered. To avoid a lost wakeup, read until no data is left, check ``ended``, and call this
-        method with no ``await`` in between.
-        """
-        if self._output is not None:
-            await self._output.changed()
-
-
 class OutputStore:
     """Stores the output of this node's attempts in one directory.
 
@@ -471,20 +381,24 @@ class OutputStore:
         unread_limit_bytes: how much a ``CompleteOutput`` buffers before it blocks the program.
         client_timeout_s: see ``CLIENT_TIMEOUT_S``.
         free_bytes: returns the free disk space.
+
+    Attributes:
+        batches: the finished output that has been synced.
     """
 
     def __init__(
         self,
         directory: Path,
         limit_bytes: int,
-        max_attempts: int = MAX_ATTEMPTS,
-        max_bytes: int = MAX_BYTES,
+        max_attempts: int = OUTPUT_RETENTION_ATTEMPTS,
+        max_bytes: int = OUTPUT_RETENTION_BYTES,
         *,
-        unread_limit_bytes: int = MAX_BYTES,
+        unread_limit_bytes: int = OUTPUT_RETENTION_BYTES,
         client_timeout_s: float = CLIENT_TIMEOUT_S,
         free_bytes: Callable[[Path], int] = lambda path: shutil.disk_usage(path).free,
     ) -> None:
         self.directory = directory
+        self.batches = BatchStore(directory, max_attempts, max_bytes)
         self.unread_limit_bytes = unread_limit_bytes
         self.client_timeout_s = client_timeout_s
         self.stall_deadlines: dict[int, float] = {}  # by job id, in event loop time; see ArrayOutput
@@ -493,45 +407,42 @@ class OutputStore:
         self._max_attempts = max_attempts
         self._max_bytes = max_bytes
         self._running: dict[AttemptKey, AttemptOutput] = {}
-        self._finished: OrderedDict[AttemptKey, FinishedOutput] = OrderedDict()  # sorted by `finished_ns`
-        self._empty: OrderedDict[AttemptKey, None] = OrderedDict()  # finished attempts with no output
-        self._total_bytes = 0
-        self._latest_ns = 0  # the highest mtime of any file
+        self._unsynced: OrderedDict[AttemptKey, StoredOutput] = OrderedDict()  # finished, oldest first
+        self._unsynced_bytes = 0
+        self._unread_is_synced: dict[CompleteOutput, bool] = {}  # as of the last sync
+        self._sync_lock = asyncio.Lock()
+        self._sync_failed = False
 
     def load(self) -> None:
-        """Rebuild the index from disk. Attempts that were running when the node stopped are marked finished now."""
-        self.directory.mkdir(0o700, parents=True, exist_ok=True)
+        """Rebuild the index from disk. Attempts that were running when the node stopped count as finished."""
+        self.batches.load()
         recovered: dict[AttemptKey, dict[str, list[Segment]]] = {}
-        mtimes: dict[AttemptKey, int] = {}
-        finished: set[AttemptKey] = set()
         for entry in os.scandir(self.directory):
             parsed = _parse_name(entry.name)
-            if parsed is not None:
-                key, stream, start = parsed
-                stat = entry.stat(follow_symlinks=False)
-                mtimes[key] = max(mtimes.get(key, 0), stat.st_mtime_ns)
-                if not stat.st_mode & 0o200:
-                    finished.add(key)
-                recovered.setdefault(key, {}).setdefault(stream, []).append(Segment(start, stat.st_size))
-        self._latest_ns = max(mtimes.values(), default=0)
-        for key in sorted(recovered, key=lambda key: (key not in finished, mtimes[key])):
-            for segments in recovered[key].values():
+            if parsed is None:
+                continue
+            key, stream, start = parsed
+            size = entry.stat(follow_symlinks=False).st_size
+            if size and self.batches.get(key) is None:
+                recovered.setdefault(key, {}).setdefault(stream, []).append(Segment(start, size))
+            else:  # emptied by a power failure, or already moved into a batch
+                remove_or_warn(Path(entry.path))
+        for key, streams in sorted(recovered.items()):
+            for segments in streams.values():
                 segments.sort(key=lambda segment: segment.start)
-            if key in finished:
-                self._finished[key] = FinishedOutput(recovered[key], mtimes[key])
-                self._total_bytes += _total_size(recovered[key])
-            elif any(len(segments) > 1 + TAIL_SEGMENTS for segments in recovered[key].values()):
-                self._running[key] = CompleteOutput(self, key, self._limit, recovered[key])
+            # Rotation would have deleted the extra segments, unless a client still needed them.
+            if any(len(segments) > 1 + TAIL_SEGMENTS for segments in streams.values()):
+                self._running[key] = CompleteOutput(self, key, self._limit, streams)
             else:
-                self._add(key, recovered[key])
-        self._evict_oldest()
+                self._add_unsynced(key, streams)
 
     def begin(
         self, task_id: int, attempt: int, *, complete: bool = False, job_id: int | None = None
     ) -> AttemptOutput:
         """Create the output sink for an attempt that is about to start."""
         key = (task_id, attempt)
-        self._remove(key)
+        if key in self._unsynced:
+            _remove_files(self._pop_unsynced(key).paths)
         if complete and job_id is not None:
             self._running[key] = ArrayOutput(self, key, self._limit, job_id)
         else:
@@ -545,20 +456,16 @@ class OutputStore:
             LogsGone: this node has no output for the attempt.
         """
         key = (task_id, attempt)
-        running = self._running.get(key)
-        if running is not None:
-            segments = running.segments
-        elif key in self._empty:
-            segments = {}
-        elif key in self._finished:
-            segments = self._finished[key].segments
-        else:
+        stored = self.get(key)
+        if stored is None:
             raise LogsGone(f"this node has no output of t{task_id}, attempt {attempt}")
-        return OutputReader(key, segments, partial(self.locate, key), running)
+        return OutputReader(lambda: self.get(key) or stored, self._running.get(key))
 
-    def locate(self, key: AttemptKey, stream: str, start: int) -> tuple[Path, int]:
-        """Return a segment's file and its offset in that file."""
-        return self.path(key, stream, start), 0
+    def get(self, key: AttemptKey) -> StoredOutput | None:
+        """Return the current location of an attempt's output, if this node has any."""
+        if key in self._running:
+            return self._in_segment_files(key, self._running[key].segments)
+        return self._unsynced.get(key) or self.batches.get(key)
 
     def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
         """Record a client's acknowledged offsets. No-op unless the output is still buffered as a ``CompleteOutput``."""
@@ -602,62 +509,91 @@ class OutputStore:
     def on_finished(self, output: AttemptOutput) -> None:
         """Move a finished attempt's output to normal retention. Called by ``AttemptOutput.end``."""
         self._running.pop(output.key, None)
-        if output.is_empty:  # tracked separately, so that thousands of silent attempts evict no real output
-            self._empty[output.key] = None
-            if len(self._empty) > self._max_attempts:
-                self._empty.popitem(last=False)
-            return
-        self._add(output.key, {stream: segments for stream, segments in output.segments.items() if segments})
-
-    def _add(self, key: AttemptKey, segment_map: SegmentMap) -> None:
-        """Index a finished output, and mark it on disk by making each stream's last file read-only.
-
-        Those files get a strictly increasing mtime, even if the clock steps backwards. ``load`` sorts by it, so the
-        eviction order survives restarts.
-        """
-        self._latest_ns = max(self._latest_ns + 1, time.time_ns())
-        for stream, segments in segment_map.items():
-            path = self.path(key, stream, segments[-1].start)
-            with suppress(OSError):
-                os.utime(path, ns=(self._latest_ns, self._latest_ns))
-                os.chmod(path, 0o400)
-        self._finished[key] = FinishedOutput(segment_map, self._latest_ns)
-        self._total_bytes += _total_size(segment_map)
-        self._evict_oldest()
+        if not output.is_empty:
+            self._add_unsynced(output.key, output.segments)
 
     @property
-    def last_finished_ns(self) -> int:
-        """The highest ``finished_ns``; 0 if there is no finished output."""
-        return self._finished[next(reversed(self._finished))].finished_ns if self._finished else 0
+    def unbatched_count(self) -> int:
+        """The number of finished outputs that are not in a batch yet, and so cannot be replicated."""
+        return len(self._unsynced) + len(self.unread)
 
-    def finished_after(self, finished_ns: int) -> list[tuple[AttemptKey, FinishedOutput]]:
-        """Return the outputs that finished after ``finished_ns``, oldest first."""
-        newer = takewhile(lambda item: item[1].finished_ns > finished_ns, reversed(self._finished.items()))
-        return list(newer)[::-1]
+    async def sync(self, *, final: bool = False) -> None:
+        """Make finished output durable. After a disk error, which is logged, it stays readable for the next try.
+
+        Args:
+            final: include output that a client is probably about to read, because no later sync will.
+        """
+        await asyncio.shield(self._sync(final))  # the lock must be held until the threads have finished
+
+    async def _sync(self, final: bool) -> None:
+        async with self._sync_lock:
+            try:
+                await self._move_to_batches()
+                await self._sync_unread(final)
+            except OSError as error:
+                if not self._sync_failed:
+                    log.warning("cannot sync task output, so it is neither durable nor replicated: %s", error)
+                self._sync_failed = True
+            else:
+                self._sync_failed = False
+
+    async def _move_to_batches(self) -> None:
+        for batch in make_batches(list(self._unsynced.values())):
+            if data := await asyncio.to_thread(batch.read):
+                await self.batches.add(data)
+            moved = [self._pop_unsynced(key) for key in batch.completed if key in self._unsynced]
+            await asyncio.to_thread(_remove_files, [path for output in moved for path in output.paths])
+
+    async def _sync_unread(self, final: bool) -> None:
+        """Sync buffers that await a client in place, because they may be too large to copy.
+
+        Most are consumed within moments and then join a batch, so skip those that are new since the last sync.
+        """
+        previous = self._unread_is_synced
+        self._unread_is_synced = {output: previous.get(output, False) for output in self.unread}
+        due = [
+            output
+            for output, is_synced in self._unread_is_synced.items()
+            if not is_synced and (final or output in previous)
+        ]
+        if due:
+            paths = [
+                path for output in due for path in self._in_segment_files(output.key, output.segments).paths
+            ]
+            await asyncio.to_thread(_sync_files, paths, self.directory)
+            self._unread_is_synced.update(dict.fromkeys(due, True))
 
     def path(self, key: AttemptKey, stream: str, start: int) -> Path:
         """Return a segment's path: ``t17.2.stdout`` for the first segment, ``t17.2.stdout.524288`` for a later one."""
         name = f"t{key[0]}.{key[1]}.{stream}"
         return self.directory / (f"{name}.{start}" if start else name)
 
-    def _evict_oldest(self) -> None:
-        while self._finished and (
-            len(self._finished) > self._max_attempts or self._total_bytes > self._max_bytes
-        ):
-            self._remove(next(iter(self._finished)))
+    def _in_segment_files(self, key: AttemptKey, segments: SegmentMap) -> StoredOutput:
+        return StoredOutput(key, segments, lambda stream, start: (self.path(key, stream, start), 0))
 
-    def _remove(self, key: AttemptKey) -> None:
-        output = self._finished.pop(key, None)
-        if output is None:
-            return
-        self._total_bytes -= _total_size(output.segments)
-        for stream, segments in output.segments.items():
-            for segment in segments:
-                remove_or_warn(self.path(key, stream, segment.start))
+    def _add_unsynced(self, key: AttemptKey, segments: SegmentMap) -> None:
+        """Queue output for the next sync. The retention limits bound the queue if syncing fails or falls behind."""
+        output = self._unsynced[key] = self._in_segment_files(key, segments)
+        self._unsynced_bytes += output.size_bytes
+        while len(self._unsynced) > self._max_attempts or self._unsynced_bytes > self._max_bytes:
+            _remove_files(self._pop_unsynced(next(iter(self._unsynced))).paths)
+
+    def _pop_unsynced(self, key: AttemptKey) -> StoredOutput:
+        output = self._unsynced.pop(key)
+        self._unsynced_bytes -= output.size_bytes
+        return output
 
 
-def _total_size(segment_map: SegmentMap) -> int:
-    return sum(segment.size for segments in segment_map.values() for segment in segments)
+def _remove_files(paths: list[Path]) -> None:
+    for path in paths:
+        remove_or_warn(path)
+
+
+def _sync_files(paths: list[Path], directory: Path) -> None:
+    for path in paths:
+        with suppress(FileNotFoundError), path.open("rb") as file:  # the client may have consumed it since
+            sync_file(file.fileno(), path)
+    sync_directory(directory)
 
 
 def _parse_name(name: str) -> tuple[AttemptKey, str, int] | None:

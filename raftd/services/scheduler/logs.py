@@ -16,9 +16,10 @@ from raftd.errors import (
     Refused,
     StorageError,
 )
+from raftd.output.batches import filter_batch, parse_batch
 from raftd.output.handoff import OutputHandoff
-from raftd.output.replicas import batch_attempts, filter_batch
-from raftd.output.store import AttemptKey, OutputReader
+from raftd.output.reader import OutputReader
+from raftd.output.segments import AttemptKey
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.scheduler.state.model import Attempt
@@ -59,7 +60,10 @@ class LogsHandler(MemberService):
             RaftdError: an attempt is unknown, and the read barrier failed.
         """
         select = self._filter_handoff if request.is_handed_over else self._filter_by_sender
-        attempts = await select(batch_attempts(request.batch), sender)
+        pieces, _ = parse_batch(request.batch)
+        offered_bytes = {piece.key: piece.total_bytes for piece in pieces}
+        permitted = await select(set(offered_bytes), sender)
+        attempts = {key for key in permitted if self._needs_copy(key, offered_bytes[key])}
         try:
             await self._member.output_replicas.store(
                 filter_batch(request.batch, attempts), is_handed_over=request.is_handed_over
@@ -69,8 +73,9 @@ class LogsHandler(MemberService):
             raise cls(f"{self._member.local.name} cannot store output replicas: {error.strerror}") from None
         response = pb.StoreLogsResponse()
         if request.is_handed_over:
-            for task_id, number in filter(self._is_missing, attempts):
-                response.incomplete.add(task_id=task_id, number=number)
+            for key in attempts:
+                if self._needs_copy(key, offered_bytes[key]):
+                    response.incomplete.add(task_id=key[0], number=key[1])
         return response
 
     async def _filter_handoff(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
@@ -82,17 +87,21 @@ class LogsHandler(MemberService):
         # The outcome of the sender's own attempts may not be committed yet.
         return {
             key
-            for key in filter(self._is_missing, attempts)
+            for key in attempts
             if (attempt := self._get_attempt(*key))
             and (attempt.outcome is not None or attempt.node == member.name)
         }
 
-    def _is_missing(self, key: AttemptKey) -> bool:
-        try:
-            self._open(*key)
-        except LogsGone:
-            return True
-        return False
+    def _needs_copy(self, key: AttemptKey, offered_bytes: int) -> bool:
+        """Return whether this node's best copy is shorter than both the offered one and the recorded lengths."""
+        copies = (self._member.executor.logs.get(key), self._member.output_replicas.get(key))
+        stored_bytes = max(copy.size_bytes if copy else 0 for copy in copies)
+        attempt = self._get_attempt(*key)
+        if attempt is None or attempt.measured.stdout_bytes is None or attempt.measured.stderr_bytes is None:
+            return stored_bytes < offered_bytes
+        return stored_bytes < min(
+            offered_bytes, attempt.measured.stdout_bytes + attempt.measured.stderr_bytes
+        )
 
     async def _filter_by_sender(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
         """Select the attempts that the sender ran. Raises ``Refused`` if one ran on a different node."""

@@ -382,6 +382,8 @@ class Rig(AbstractAsyncContextManager["Rig"]):
 
     def output(self, counter: int, stream: str = "stdout") -> bytes:
         """Return an attempt's output so far."""
+        if self.executor.logs.get((counter, 1)) is None:
+            return b""
         logs = self.executor.logs.open(counter, 1)
         kept, offset = b"", 0
         while (piece := logs.read(stream, offset)) != (offset, b""):

@@ -267,6 +267,18 @@ async def test_output_is_limited_without_an_error_in_the_task(tmp_path: Path) ->
         assert len(end.result) == 4096
 
 
+@pytest.mark.parametrize(
+    ("command", "lengths"), [("true", (0, 0)), ("seq 20000; echo why >&2", (108_894, 4))]
+)
+async def test_report_has_stream_lengths_despite_disk_errors(
+    tmp_path: Path, command: str, lengths: tuple[int, int]
+) -> None:
+    async with Rig(tmp_path) as rig:
+        rig.executor.logs.path((1, 1), "stdout", 0).mkdir()  # creating the file fails
+        measured = (await rig.run(assignment(1, "shell", "sh", "-c", command))).measured
+        assert (measured.stdout_bytes, measured.stderr_bytes) == lengths
+
+
 async def test_output_is_complete_and_separate_for_each_attempt(
     tmp_path: Path,
 ) -> None:

@@ -44,7 +44,7 @@ def test_cleanup_survives_a_broken_directory(tmp_path: Path) -> None:
     assert store.disk_is_nearly_full()
     store.directory.touch()
     output.end()
-    assert not store.finished_after(0)
+    assert store.get((1, 1)) is None
     BlobTransfers(FakeStore(tmp_path), 0).remove_file(bytes(store.directory / "result"))
 
 

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from raftd.base.reason_messages import describe_reason
 from raftd.errors import InvalidRequest, NotRunning
 from raftd.output import store as logs_module
-from raftd.output.store import AttemptOutput, OutputReader, OutputStore
+from raftd.output.reader import OutputReader
+from raftd.output.store import AttemptOutput, OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import Rig, assignment, token
 from tests.support.waiting import eventually
@@ -189,7 +190,8 @@ async def test_the_rest_is_kept_after_the_end_and_across_a_restart(disk: Disk) -
     output.write("stdout", 100 * LINE)
     assert disk.must_wait(output) is False
     output.end()
-    assert store.last_finished_ns == 0, "other nodes get no copy of an output that is still needed"
+    await store.sync()
+    assert not store.batches.newest_id, "other nodes get no copy of an output that is still needed"
     other = store.begin(2, 1)
     other.write("stdout", LINE)
     other.end()
@@ -198,7 +200,8 @@ async def test_the_rest_is_kept_after_the_end_and_across_a_restart(disk: Disk) -
         assert one.open(1, 1).ended
     confirm(one, 10_000)
     assert disk.used_bytes <= LIMIT
-    assert one.last_finished_ns > 0
+    await one.sync()
+    assert one.batches.get((1, 1))
 
 
 async def test_the_end_of_an_attempt_frees_its_slot_although_the_client_has_not_read(disk: Disk) -> None:
@@ -227,7 +230,8 @@ async def test_unread_output_of_ended_attempts_is_limited(
         assert kept == {1: True, 2: False, 3: False, 4: True, 5: True, 6: True, 7: True}
         monkeypatch.setattr(logs_module, "MAX_UNREAD_OUTPUTS", 2)
         run(8, 100)
-        assert store.last_finished_ns > 0
+        await store.sync()
+        assert store.batches.newest_id
         assert [bool(read(store.open(task_id, 1))[1]) for task_id in (6, 7, 8)] == [True, False, False]
 
 
@@ -330,4 +334,5 @@ async def test_short_array_output_is_replicated_without_waiting_for_the_client(d
     store = disk.store()
     begin_array_task(store, 1, 10).end()
     begin_array_task(store, 2, 2 * LIMIT).end()
-    assert [key for key, _ in store.finished_after(0)] == [(1, 1)]
+    await store.sync()
+    assert [output.key for output in store.batches.outputs()] == [(1, 1)]

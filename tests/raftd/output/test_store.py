@@ -1,9 +1,7 @@
 """Tests for stored task output: its head, its tail and the gap between them."""
 
-import os
 import resource
 import tempfile
-import time
 from pathlib import Path
 
 import pytest
@@ -11,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.errors import LogsGone
-from raftd.output.store import OutputReader, OutputStore, last_line
+from raftd.output.reader import OutputReader
+from raftd.output.store import OutputStore, last_line
 from raftd.services.scheduler.output_reads.local import read_local
 from tests.support.logs_rpc import logs_request
 
@@ -52,18 +51,6 @@ def test_short_output_is_kept_completely(tmp_path: Path) -> None:
     assert logs.read("stdout", 7) == (7, b"")
     assert logs.read("stderr", 0) == (0, b"")
     assert file_sizes(tmp_path) == {"t1.1.stdout": 7}
-
-
-def test_oldest_output_is_removed_first_after_the_clock_was_set_back(tmp_path: Path) -> None:
-    for task_id in (1, 2):
-        output = log_store(tmp_path).begin(task_id, 1)
-        output.write("stdout", b"x")
-        output.end()
-        if task_id == 1:
-            later_s = time.time() + 7_200
-            os.utime(tmp_path / "t1.1.stdout", (later_s, later_s))
-    log_store(tmp_path, count=1)
-    assert file_sizes(tmp_path) == {"t2.1.stdout": 1}
 
 
 def test_long_output_keeps_its_first_and_last_lines(tmp_path: Path) -> None:
@@ -147,7 +134,6 @@ def test_oldest_output_is_removed_first_but_never_that_of_a_running_attempt(tmp_
     for silent in (4, 5, 6):  # attempts without output need no space, so no older output is removed
         store.begin(silent, 1).end()
     assert reader.read("stdout", 0, 1) == (0, b"x")
-    assert store.open(6, 1).read("stdout", 0) == (0, b"")
     output = store.begin(7, 1)
     output.write("stdout", b"x")
     output.end()
@@ -192,7 +178,8 @@ def test_output_on_a_full_disk_is_dropped_and_the_task_goes_on(
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     for logs in (store.open(1, 1), log_store(tmp_path).open(1, 1)):
-        assert read_chunks(logs) == {0: b"01234", 10: b"abc", 25: b""}
+        assert read_chunks(logs) == {0: b"01234", 10: b"abc"}
+    assert output.length("stdout") == 25
     assert len(caplog.records) == 1, "one warning for all dropped output"
 
 

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.base.formats import FORMAT
+from raftd.base.measured import Measured
 from raftd.base.reasons import Reason
 from raftd.codec.entries import decode_batch, decode_conf_change, encode_batch, encode_conf_change, to_core
 from raftd.raft.membership import InvalidConfChange, next_configuration
@@ -494,6 +495,9 @@ class Historian:
                     (("a", BlobRef("ab" * 32, 7, 0o600, -1)), ("b/", BlobRef("cd" * 32, 1))),
                     (("", _NO_BLOB),),
                 )
+            ),
+            Measured(
+                stdout_bytes=random.choice((None, 0, 7, _U64)), stderr_bytes=random.choice((None, 0, 7))
             ),
         )
 

@@ -14,8 +14,6 @@ from functools import partial
 from raftd.app import member_server
 from raftd.base.config import NodeConfig
 from raftd.node.change_feed import ChangeFeed
-from raftd.output import replicas
-from raftd.output import store as streams
 from raftd.scheduler.state import tables
 from tests.verification.budget import single_thread, workloads
 
@@ -38,13 +36,11 @@ class SteadyLoad(workloads.Workloads):
 if __name__ == "__main__":
     single_thread.replace(single_thread, TIMEOUT_S=86_400)
     single_thread.replace(tables, _MAX_DECODED_PENDING=20)
-    single_thread.replace(workloads, NodeConfig=partial(NodeConfig, snapshot_entries=20, kept_entries=5))
+    single_thread.replace(
+        workloads,
+        NodeConfig=partial(NodeConfig, snapshot_entries=20, kept_entries=5, output_retention_attempts=20),
+    )
     single_thread.replace(member_server, ChangeFeed=partial(ChangeFeed, 20))
-    for store in (streams.OutputStore, replicas.ReplicaStore):
-        defaults = store.__init__.__defaults__ or ()
-        store.__init__.__defaults__ = tuple(
-            20 if default == streams.MAX_ATTEMPTS else default for default in defaults
-        )
     load = SteadyLoad()
     load.run(int(sys.argv[1]))
     os._exit(0)  # the fakes do not support shutdown

@@ -1,4 +1,4 @@
-"""Mutants for ``raftd.storage``: the WAL, snapshots and node identity."""
+"""Mutants for storage: the WAL, snapshots, node identity and task output."""
 
 from __future__ import annotations
 
@@ -343,5 +343,25 @@ MUTANTS = (
         ),
         checks=DEFAULT_CHECKS,
         tests=SNAPSHOT_TESTS,
+    ),
+    Mutant(
+        "do not sync output batches",
+        "finished output survives a power failure",
+        (
+            Edit(
+                "raftd/output/batches.py",
+                "replacing(path, mode=0o600)",
+                "replacing(path, mode=0o600, durable=False)",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/output/test_sync.py",),
+    ),
+    Mutant(
+        "keep a short output replica",
+        "a short copy never hides a longer one",
+        (Edit("raftd/output/batches.py", "return piece.total_bytes > entry.total_bytes", "return False"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/output/test_replicas.py",),
     ),
 )

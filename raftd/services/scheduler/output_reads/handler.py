@@ -15,7 +15,7 @@ from raftd.base.cancellation import cancel_and_wait
 from raftd.codec.api import task_name
 from raftd.errors import LogsGone, PeerUnreachable, RaftdError, TaskNotFound
 from raftd.node.member_directory import MemberView
-from raftd.output.store import OutputReader
+from raftd.output.reader import OutputReader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc import permissions
 from raftd.rpc.principal import current_principal

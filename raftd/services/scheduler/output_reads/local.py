@@ -7,7 +7,8 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 
 from raftd.errors import InvalidRequest, LogsGone, StorageError
-from raftd.output.store import STDERR, STDOUT, OutputReader
+from raftd.output.reader import OutputReader
+from raftd.output.store import STDERR, STDOUT
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import MAX_LOG_CURSORS
 from raftd.wire.proto_mapper import parse_id

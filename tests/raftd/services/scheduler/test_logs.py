@@ -15,13 +15,13 @@ import pytest
 from raftd.base.measured import Measured
 from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
 from raftd.node.member_directory import MemberDirectory, MemberView
-from raftd.output.replicas import Outbox, ReplicaStore
+from raftd.output.replicas import ReplicaStore
 from raftd.output.replicator import STORE_LOGS, OutputReplicator, choose_targets
 from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import status_code, trailing_metadata
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
+from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting, Vacate
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler.logs import LogsHandler
 from raftd.services.scheduler.output_reads import handler
@@ -141,7 +141,7 @@ class LogNode:
         )
         self.control = LogsHandler(cast("Any", member))
         self.copier = OutputReplicator(
-            Outbox(self.own),
+            self.own,
             lambda: [one.remote for one in members.all() if one.voter],
             caller,
             poll_interval_s=0.01,
@@ -231,9 +231,9 @@ async def test_a_reader_waits_until_the_attempt_begins(tmp_path: Path) -> None:
 async def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> None:
     net = LogNetwork(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"true\n")
-    outbox = Outbox(net.nodes["n2"].own)
-    (batch,) = outbox.batches(outbox.watermark_ns(1) or 0)
-    request = pb.StoreLogsRequest(batch=batch.read())
+    store = net.nodes["n2"].own
+    await store.sync()
+    request = pb.StoreLogsRequest(batch=store.batches.read(store.batches.newest_id))
     with pytest.raises(Refused, match="n2 ran attempt 1"):
         await net.nodes["n1"].control.store(request, 3)
     assert not net.nodes["n1"].has_replica(task_id)
@@ -344,6 +344,31 @@ async def test_a_departing_member_cannot_invent_output_that_is_still_to_come(tmp
     net.world.do(SetDeparting("n2", True))
     await net.nodes["n2"].hand_off("n1", "n3")
     assert not list(net.nodes["n1"].copies.outputs())
+
+
+def stderr_batch(task_id: int, data: bytes) -> bytes:
+    return b'[[%d,1,"stderr",0,%d,%d]]\n%s' % (task_id, len(data), len(data), data)
+
+
+async def test_handoff_replaces_a_short_copy(tmp_path: Path) -> None:
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
+    task_id = net.run("n2", b"complete\n")
+    await net.nodes["n1"].copies.store(stderr_batch(task_id, b"comp"))
+    net.world.do(SetDeparting("n2", True))
+    assert await net.nodes["n2"].hand_off("n1", "n3") == 0
+    assert net.nodes["n1"].copies.open(task_id, 1).read("stderr", 0) == (0, b"complete\n")
+
+
+async def test_complete_replica_cannot_be_rewritten(tmp_path: Path) -> None:
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
+    task_id = net.world.submit()
+    token = net.world.occupy(task_id, "n2").token
+    net.world.do(
+        Vacate(task_id, 1, token, AttemptOutcome.FAILED, measured=Measured(stdout_bytes=0, stderr_bytes=4))
+    )
+    for data in (b"true", b"forged"):
+        await net.nodes["n1"].control.store(pb.StoreLogsRequest(batch=stderr_batch(task_id, data)), 2)
+    assert net.nodes["n1"].copies.open(task_id, 1).read("stderr", 0) == (0, b"true")
 
 
 async def test_the_oldest_output_is_reported_if_not_all_fits(tmp_path: Path) -> None:

@@ -1,0 +1,86 @@
+"""Reads one copy of an attempt's output, from segment files or batch files."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Protocol
+
+from raftd.errors import LogsGone
+from raftd.output.segments import StoredOutput, read_range
+
+
+class LiveOutput(Protocol):
+    """The subset of ``store.AttemptOutput`` that a reader uses."""
+
+    ended: bool
+
+    def reading(self) -> AbstractContextManager[None]:
+        """Register a reader for the duration of the block."""
+
+    async def changed(self) -> None:
+        """Wait until more output arrives or the attempt finishes."""
+
+
+class OutputReader:
+    """Reads a running or finished attempt's output. Created by ``OutputStore.open`` and ``ReplicaStore.open``.
+
+    Disk errors and power failures can leave a copy short. Compare it with the lengths in the task record.
+
+    Args:
+        find: returns the output's current location, which changes when it is moved into a batch.
+        output: the sink, while the attempt is running or its output is buffered for a client.
+    """
+
+    def __init__(self, find: Callable[[], StoredOutput], output: LiveOutput | None = None) -> None:
+        self._find = find
+        self._output = output
+
+    @property
+    def ended(self) -> bool:
+        """Whether the attempt has finished, so that no more output will arrive."""
+        return self._output is None or self._output.ended
+
+    def end(self, stream: str) -> int:
+        """Return the end offset of a stream's data on disk."""
+        segments = self._find().segments.get(stream)
+        return segments[-1].end if segments else 0
+
+    def read(self, stream: str, offset: int, limit_bytes: int = 65_536) -> tuple[int, bytes]:
+        """Read ``stdout`` or ``stderr`` from ``offset``.
+
+        Returns:
+            (actual offset, data). The actual offset is greater than ``offset`` if output was dropped in between. The
+                data is empty at the current end of the stream.
+
+        Raises:
+            LogsGone: the output has been evicted.
+        """
+        stored = self._find()
+        segments = stored.segments.get(stream, ())
+        index = bisect_right(segments, offset, key=lambda segment: segment.end)  # there can be thousands
+        if index == len(segments):
+            return offset, b""
+        segment = segments[index]
+        start = max(offset, segment.start)
+        size = min(limit_bytes, segment.end - start)
+        path, file_offset = stored.locate(stream, segment.start)
+        try:
+            return start, read_range(path, file_offset + start - segment.start, size)
+        except FileNotFoundError:
+            task_id, attempt = stored.key
+            raise LogsGone(f"the output of t{task_id}, attempt {attempt}, was deleted") from None
+
+    def reading(self) -> AbstractContextManager[None]:
+        """Register as the consumer of lossless output. See ``CompleteOutput.reading``."""
+        return nullcontext() if self._output is None else self._output.reading()
+
+    async def changed(self) -> None:
+        """Wait until more output arrives or the attempt finishes.
+
+        This is edge-triggered. To avoid a lost wakeup, read until no data is left, check ``ended``, and call this
+        method with no ``await`` in between.
+        """
+        if self._output is not None:
+            await self._output.changed()

@@ -1,0 +1,143 @@
+"""Tests for the group commit of finished task output."""
+
+import asyncio
+import errno
+import time
+from pathlib import Path
+
+import pytest
+
+from raftd.errors import LogsGone
+from raftd.output.batches import BATCH_BYTES
+from raftd.output.store import OutputStore
+from tests.support.syncs import SyncRecorder
+
+
+@pytest.fixture
+def syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SyncRecorder:
+    return SyncRecorder(tmp_path, monkeypatch)
+
+
+def open_store(directory: Path, max_attempts: int = 1000, max_bytes: int = 1 << 30) -> OutputStore:
+    store = OutputStore(directory, 4 * BATCH_BYTES, max_attempts, max_bytes)
+    store.load()
+    return store
+
+
+def finish(store: OutputStore, task_id: int, stdout: bytes = b"text", *, complete: bool = False) -> None:
+    output = store.begin(task_id, 1, complete=complete)
+    output.write("stdout", stdout)
+    output.end()
+
+
+def read(store: OutputStore, task_id: int) -> bytes:
+    return store.open(task_id, 1).read("stdout", 0)[1]
+
+
+def cut_power(syncs: SyncRecorder) -> None:
+    """Empty every unsynced file."""
+    for path in syncs.unsynced():
+        if path.is_file():
+            path.write_bytes(b"")
+
+
+async def test_one_sync_makes_many_outputs_durable(tmp_path: Path, syncs: SyncRecorder) -> None:
+    store = open_store(tmp_path)
+    for task_id in range(100):
+        finish(store, task_id)
+    assert not syncs.calls
+    await asyncio.gather(store.sync(), store.sync())
+    assert len(syncs.calls) == 2, "the batch and its directory"
+    assert len(list(tmp_path.iterdir())) == 1
+    cut_power(syncs)
+    store = open_store(tmp_path)
+    assert {read(store, task_id) for task_id in range(100)} == {b"text"}
+
+
+async def test_silent_attempts_cause_no_disk_writes(tmp_path: Path, syncs: SyncRecorder) -> None:
+    store = open_store(tmp_path)
+    store.begin(1, 1).end()
+    await store.sync(final=True)
+    assert not syncs.calls
+    assert not list(tmp_path.iterdir())
+
+
+def test_file_emptied_by_power_failure_is_not_a_copy(tmp_path: Path, syncs: SyncRecorder) -> None:
+    finish(open_store(tmp_path), 1)
+    cut_power(syncs)
+    with pytest.raises(LogsGone):
+        read(open_store(tmp_path), 1)
+
+
+async def test_leftover_segment_does_not_hide_its_batch(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    finish(store, 1)
+    await store.sync()
+    store.path((1, 1), "stdout", 0).write_bytes(b"te")  # its deletion was not durable
+    assert read(open_store(tmp_path), 1) == b"text"
+    assert len(list(tmp_path.iterdir())) == 1
+
+
+async def test_reader_follows_output_into_batches(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    text = bytes(range(251)) * (BATCH_BYTES // 100)
+    output = store.begin(1, 1)
+    reader = store.open(1, 1)
+    output.write("stdout", text)
+    output.end()
+    received = reader.read("stdout", 0, 7)[1]
+    await store.sync()
+    while data := reader.read("stdout", len(received))[1]:
+        received += data
+    assert received == text
+
+
+async def test_failed_sync_keeps_output_and_is_retried(
+    tmp_path: Path, syncs: SyncRecorder, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = open_store(tmp_path)
+    finish(store, 1)
+    syncs.errno = errno.EIO
+    for _ in range(2):
+        await store.sync()
+    assert (read(store, 1), store.unbatched_count, store.batches.newest_id) == (b"text", 1, 0)
+    assert len(caplog.records) == 1
+    syncs.errno = 0
+    await store.sync()
+    cut_power(syncs)
+    assert read(open_store(tmp_path), 1) == b"text"
+
+
+@pytest.mark.parametrize("is_shutdown", [False, True])
+async def test_unread_output_is_synced_once(tmp_path: Path, syncs: SyncRecorder, is_shutdown: bool) -> None:
+    store = open_store(tmp_path)
+    finish(store, 1, complete=True)
+    if not is_shutdown:
+        await store.sync()
+        assert not syncs.calls, "the client usually reads it before the next sync"
+    await store.sync(final=is_shutdown)
+    assert not syncs.unsynced()
+    syncs.calls.clear()
+    await store.sync()
+    assert not syncs.calls
+
+
+async def test_retention_evicts_part_of_a_batch(tmp_path: Path) -> None:
+    store = open_store(tmp_path, max_attempts=3)
+    for task_ids in ((1, 2, 3), (4,)):
+        for task_id in task_ids:
+            finish(store, task_id)
+        await store.sync()
+    for batches in (store.batches, open_store(tmp_path, max_attempts=3).batches):
+        assert [output.key[0] for output in batches.outputs()] == [2, 3, 4]
+
+
+async def test_size_limit_evicts_oldest_despite_clock_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for task_id, now_ns in ((1, 300), (2, 200), (3, 100)):
+        monkeypatch.setattr(time, "time_ns", lambda now_ns=now_ns: now_ns)
+        store = open_store(tmp_path, max_bytes=2500)
+        finish(store, task_id, bytes(1000))
+        await store.sync()
+    assert [output.key[0] for output in open_store(tmp_path).batches.outputs()] == [2, 3]
