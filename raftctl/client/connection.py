@@ -13,7 +13,9 @@ A function call passes through these threads and queues (in brackets)::
            ^            |        |                                         |
            |            +---[work queue]-----------------------------------+
            |            |        v    result thread ("raftctl-futures")    |
-           +------------+--- unpickles other types                         |
+           +------------+--- prints output, unpickles other types          |
+
+A call that has output completes through the `OutputForwarder`, which first reads it with Logs RPCs.
 
 Named maps bypass the core: they submit a job array and watch it. The other `Client` methods run a coroutine on the
 event loop and block until it returns. An `AsyncClient` uses its caller's event loop instead of starting a thread.

@@ -17,12 +17,14 @@ from raftctl.client import errors, parts, pickling
 from raftctl.client.calls.chunk_core import ChunkCore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
-from raftctl.client.calls.futures import Future, add_inline_callback
+from raftctl.client.calls.futures import Future, add_inline_callback, output_context
+from raftd.base.reasons import ReasonCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.chunks import run_chunk, run_single
 from raftd.tasks.locations import encode_item
 
 _CONNECTION_ERRORS = errors.ClusterLost, errors.ClientClosed
+_LIMIT_REASONS = ReasonCode.RESULT_TOO_LARGE, ReasonCode.MEMORY_LIMIT_EXCEEDED, ReasonCode.OUT_OF_MEMORY
 
 
 class ChunkedFuture(Future[Any]):
@@ -120,7 +122,8 @@ class ChunkDriver:
 
     def _start(self, futures: list[ChunkedFuture]) -> None:
         items = [future.index for future in futures]
-        task = self._last_task = self._context.run(Future[Any], self._driver, items)
+        forward_output = output_context(self._function.future) is not None
+        task = self._last_task = self._context.run(Future[Any], self._driver, items, forward_output)
         for future in futures:
             future.task = task
         add_inline_callback(
@@ -164,6 +167,9 @@ class ChunkDriver:
                 _set_unless_cancelled(future.set_exception, error)
         else:
             remaining = futures  # the chunk may have exceeded a limit that individual calls would not
+            if task.reason_code in _LIMIT_REASONS:
+                text = f"{task.task_id} exceeded a limit; rerunning its {len(futures)} calls"
+                self._driver.output.announce_rerun(task, text)
         self._core.on_finished(ran_count, elapsed_s, remaining)
         self._wake()
 

@@ -24,6 +24,7 @@ from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
+from raftctl.client.calls.forwarding import OutputForwarder
 from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.calls.run_stream import RunStream
 from raftctl.client.models import Accepted
@@ -33,7 +34,7 @@ from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.base.explanation_codes import ExplanationCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks import call_output, call_warnings
+from raftd.tasks import call_warnings
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -46,7 +47,6 @@ CANCEL_BATCH_SIZE = 10_000  # the server's limit
 MIN_EXPIRY_INTERVAL_S = 0.02  # between scans for timed-out requests
 HEALTH_POLL_S = 10.0
 FLUSH_TIMEOUT_S = 5.0  # how long `close` waits for outstanding cancellations
-_PREFIX_MARKS = call_output.MARK, call_warnings.MARK
 
 
 class CallDriver:
@@ -83,6 +83,7 @@ class CallDriver:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.thread_id = 0  # of the thread that runs `loop`
         self._completer = Completer()
+        self.output = OutputForwarder(sender.router, self._completer.run, self.call_soon)
         self._inbox: deque[Call] = deque()  # calls from any thread, not yet passed to the core
         self._wakeup_pending = False  # whether `_process_inbox` is scheduled
         self._tasks: set[asyncio.Task[None]] = set()
@@ -111,7 +112,7 @@ class CallDriver:
     @property
     def pending_count(self) -> int:
         """The number of unfinished calls."""
-        return len(self._inbox) + len(self._core.calls)
+        return len(self._inbox) + len(self._core.calls) + self.output.pending_count
 
     def __str__(self) -> str:
         state = "closed" if self._closed else f"{pluralize(self.pending_count, 'call')} in flight"
@@ -230,6 +231,7 @@ class CallDriver:
             with contextlib.suppress(TimeoutError):  # the cluster is unreachable
                 async with asyncio.timeout(FLUSH_TIMEOUT_S):
                     await self._flush_cancels()
+            await self.output.drain()
         finally:  # every future must complete, even after Ctrl-C
             self._fail_all(_closed_error)
             stopped = self._stop()
@@ -416,6 +418,8 @@ class CallDriver:
             futures.mark_running(action.call.future)
         else:
             self.check_python_version(action.call.future.task_id or "", action.call.template)
+        if action.call.future.running():  # a follower may report the start before the task id
+            self.output.follow(action.call.future)
         # Inside a task, notify the node that the task is blocked, so that it can run another one, possibly this call.
         # Notifying before the call is accepted could start an unrelated task instead. Short calls finish without being
         # reported, and need no notification.
@@ -467,9 +471,13 @@ class CallDriver:
             self.complete(action.call.future, action.end, action.end.inline)
 
     def complete(self, future: Future[Any], end: pb.TaskEnd, data: bytes) -> None:
-        """Complete a future with a pickled result or exception. Call this on the event loop."""
+        """Complete a future with a pickled result or exception, after its output. Call this on the event loop."""
         future.node = end.node
-        if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(_PREFIX_MARKS):
+        if end.may_have_output:
+            self.output.finish(end.task_id, future, partial(futures.set_outcome, future, end, data))
+            return
+        self.output.discard(end.task_id)
+        if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(call_warnings.MARK):
             # Fast path for built-in types. `load_plain` rejects anything that could run user code, which falls through
             # to the result thread.
             with contextlib.suppress(Exception):
@@ -517,7 +525,7 @@ class CallDriver:
         ]
         for task in stopped:
             task.cancel()
-        return [*stopped, *self._stream.stop()]
+        return [*stopped, *self._stream.stop(), *self.output.stop()]
 
     async def _flush_cancels(self) -> None:
         """Wait until the cluster has acknowledged all local cancellations."""

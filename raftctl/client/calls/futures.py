@@ -22,11 +22,10 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.base.arguments import Duration, to_s
 from raftctl.client import errors, pickling
-from raftctl.client.calls import forwarding
 from raftctl.client.reasons import failure_error, int_field
 from raftd.base.reasons import ReasonCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks import call_output, call_warnings
+from raftd.tasks import call_warnings
 from raftd.tasks.locations import ITEM_ATTRIBUTE
 from raftd.tasks.surroundings import own_modules
 
@@ -67,14 +66,16 @@ class Future(concurrent.futures.Future[T]):
     node = ""
     reason_code: str | None = None
 
-    def __init__(self, owner: FutureOwner | None = None, items: Sequence[int] = ()) -> None:
+    def __init__(
+        self, owner: FutureOwner | None = None, items: Sequence[int] = (), forward_output: bool = False
+    ) -> None:
         super().__init__()
         self._items = items  # the indexes of the `map` items that it covers
         self.task_id: str | None = None
         self._cancel_was_notified = False  # whether `concurrent.futures.wait` has been notified
         self._owner = owner
         self._loop_thread = 0
-        self._context = contextvars.copy_context()  # routes forwarded output to the submitting notebook cell
+        self._output_context = contextvars.copy_context() if forward_output else None
 
     def __repr__(self) -> str:
         text = super().__repr__()
@@ -356,6 +357,11 @@ def running_task_id(future: Future[Any]) -> str | None:
     return (getattr(future, "task", None) or future).task_id if future.running() else None
 
 
+def output_context(future: Future[Any]) -> contextvars.Context | None:
+    """Return the context in which the call was submitted, or None if its output is not forwarded."""
+    return future._output_context
+
+
 def notify_cancelled(future: Future[Any]) -> None:
     """Wake a cancelled future's waiters. Idempotent."""
     if future.cancelled() and not future._cancel_was_notified:
@@ -372,8 +378,6 @@ def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
         future.reason_code = task.reason_code
     if task.state == pb.TASK_STATE_CANCELLED and future.cancel():
         return
-    if data.startswith(call_output.MARK):
-        data = future._context.run(forwarding.replay, task.task_id, data)
     with contextlib.suppress(concurrent.futures.InvalidStateError):
         try:
             if report := call_warnings.issue(data):

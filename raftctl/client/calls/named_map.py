@@ -1,6 +1,7 @@
 """Named maps: ``map`` calls that are submitted as one job array, so that a client can reattach to them later.
 
-Every task in a map has a *marker* file, named after `MAP_INPUT`, a random id and the call count.
+Every task in a map has a *marker* file, named after `MAP_INPUT`, a random id, `QUIET_TAG` if its output is not
+forwarded, and the call count.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ from raftd.scheduler.state.file_names import MAP_INPUT
 from raftd.tasks.files import PINNED_PREFIX
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
+
+QUIET_TAG = "-quiet"
 
 
 class MapRegistry:
@@ -70,18 +73,20 @@ class MapRegistry:
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
         tasks: list[Task] = []
-        newest_job, call_count = "", 0
+        newest_job = newest_marker = ""
         async for task in self.list_tasks(pb.ListRequest(name=name, owner=owner)):
             marker = next((file for file in task.files if file.startswith(MAP_INPUT)), "")
             if (
                 marker and task.job_id and (task.name, task.owner) == (name, owner)
             ):  # an empty filter selects all tasks
                 if task.job_id != newest_job:
-                    tasks, newest_job, call_count = [], task.job_id, int(marker.rpartition("-")[2])
+                    tasks, newest_job, newest_marker = [], task.job_id, marker
                 tasks.append(task)
         if not tasks:
             raise errors.JobNotFound(f"you have no map named {name!r}", "raftctl job list")
-        named_map = NamedMap(self, name, ((index,) for index in range(call_count)))
+        prefix, _, call_count = newest_marker.rpartition("-")
+        items = ((index,) for index in range(int(call_count)))
+        named_map = NamedMap(self, name, items, forward_output=not prefix.endswith(QUIET_TAG))
         named_map.resume(newest_job, tasks)
         return named_map.futures
 
@@ -98,11 +103,15 @@ class MapRegistry:
 class NamedMap:
     """Submits or resumes one named map and completes its futures. Private methods run on the client's event loop."""
 
-    def __init__(self, maps: MapRegistry, name: str, items: Iterable[Sequence[int]]) -> None:
+    def __init__(
+        self, maps: MapRegistry, name: str, items: Iterable[Sequence[int]], *, forward_output: bool
+    ) -> None:
         self._maps = maps
         self._driver = maps.driver
         self._name = name
-        self._pending = dict(enumerate(Future[Any](self, covered) for covered in items))  # by array index
+        self._forward_output = forward_output
+        # Keyed by array index.
+        self._pending = dict(enumerate(Future[Any](self, covered, forward_output) for covered in items))
         self._indexes = {id(future): index for index, future in self._pending.items()}
         self._fetching: set[Future[Any]] = set()
         self._group = asyncio.TaskGroup()
@@ -128,7 +137,8 @@ class NamedMap:
         message.array.last_index, message.array.max_running = count - 1, self._maps.max_running
         message.payload, blobs = rows.finish()
         first, *rest = blobs
-        message.files[f"{MAP_INPUT}{os.urandom(8).hex()}-{count}"] = first
+        tag = "" if self._forward_output else QUIET_TAG
+        message.files[f"{MAP_INPUT}{os.urandom(8).hex()}{tag}-{count}"] = first
         message.files.update({f"{PINNED_PREFIX}{number}": digest for number, digest in enumerate(rest)})
         self._blobs = {**env.blobs, **blobs}
 
@@ -296,6 +306,7 @@ class NamedMap:
         future.task_id = task.task_id
         if task.state is TaskState.RUNNING:
             futures.mark_running(future)
+            self._driver.output.follow(future)
         elif task.state.terminal:
             self._finish(index, task)
 

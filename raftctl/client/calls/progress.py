@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftctl.base.identifiers import parse_id
 from raftctl.base.text import pluralize
-from raftctl.client.calls.forwarding import display_guards
 from raftctl.client.calls.futures import Future, add_inline_callback, running_task_id
+from raftctl.client.calls.output_printer import display_guards
 from raftctl.client.errors import ClusterLost
 from raftctl.client.pickling import RemoteTraceback
 

@@ -79,6 +79,7 @@ class CallSubmitter:
         self._check_fork = maps.fork_guard.check
         self._driver = maps.driver
         self.runtime_env = runtime_env
+        self._forward_output = runtime_env.forward_output
         self.template = template
         # Message templates, cached by function name. They embed the environment, so both are swapped in one atomic
         # assignment.
@@ -110,7 +111,8 @@ class CallSubmitter:
             raise InvalidArguments(
                 f"named map {name!r} has no items", "skip the map if its input is empty, or omit name="
             )
-        named_map = NamedMap(self.maps, name, [map_items(fn, *call) for call in enumerate(consumed)])
+        items = [map_items(fn, *call) for call in enumerate(consumed)]
+        named_map = NamedMap(self.maps, name, items, forward_output=self._forward_output)
         named_map.prepare(self._get_message(name, env), env, pickled)
         if "multiprocessing.managers" in sys.modules:
             named_map.refs = {index: (fn, row) for index, row in enumerate(consumed)}
@@ -168,7 +170,7 @@ class CallSubmitter:
     ) -> Call:
         """Pickle a call without sending it. Pickling errors are set on its future. `items` are its ``map`` indexes."""
         _validate_callable(fn)
-        future = Future[T](self._driver, items)
+        future = Future[T](self._driver, items, self._forward_output)
         try:
             env = self._pack_env()
             message = self._get_message(self.template.name or pickling.function_name(fn), env)

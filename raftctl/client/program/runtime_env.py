@@ -98,7 +98,7 @@ class _Options(Record):
         inherit_env: names and patterns of variables that remote tasks inherit besides `FORWARDED_VARIABLES`.
         env: ``(name, value)`` pairs that override the inherited variables.
         send_modules: whether to send local modules to remote machines.
-        forward_output: whether calls return their output and log records.
+        forward_output: whether this program receives its calls' output and log records.
         further_env: the distinct `env` values of a batch whose tasks have different variables.
         setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
     """
@@ -241,6 +241,11 @@ class RuntimeEnv:
     def is_private(self) -> bool:
         """Whether each task runs in an empty private directory at the user's request."""
         return self._options.cwd == PRIVATE_CWD
+
+    @property
+    def forward_output(self) -> bool:
+        """Whether this program receives its calls' output and log records."""
+        return self._options.forward_output
 
     def with_options(self, **changes: Any) -> RuntimeEnv:
         """Return a copy with a different `cwd`, `inherit_env`, `env`, `send_modules`, `forward_output` or `setup`.

@@ -27,7 +27,7 @@ from raftd.rpc.grpc_status import (
 )
 from raftd.rpc.principal import Principal, current_principal
 from raftd.scheduler.rules.request_ids import strip_owner
-from raftd.scheduler.state.model import Task, encoded_bytes
+from raftd.scheduler.state.model import Task, TaskState, encoded_bytes
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
 from raftd.services.scheduler.submissions import SubmissionHandler
@@ -104,6 +104,8 @@ class RunStream:
             self.finished(task)
         else:
             self.wait_for((task.request_id,))
+            if task.state is TaskState.RUNNING:  # it may have started while the client was disconnected
+                self.started(task)
 
     # --- replies ------------------------------------------------------------------------------------------------
 

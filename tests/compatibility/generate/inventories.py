@@ -39,7 +39,7 @@ ENUMS = r"""
 """
 CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL|FD) :_?MAGIC :MARK
-    :PACKED_BLOB_BYTES :DUMP_SIGNAL debugging:HEADER locations:([A-Z_]+|encode_item)
+    :PACKED_BLOB_BYTES :QUIET_TAG :DUMP_SIGNAL debugging:HEADER locations:([A-Z_]+|encode_item)
     :SCENE_PIN :UNWRAPPED client.map_input:_SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS
     discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE

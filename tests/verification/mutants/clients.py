@@ -87,4 +87,18 @@ MUTANTS = (
         checks=(TESTS,),
         tests=("tests/raftctl/client/calls/test_chunks.py",),
     ),
+    Mutant(
+        "return a result before its output",
+        "a call's output is printed before its future completes",
+        (Edit("raftctl/client/calls/forwarding.py", "task.completions.append(complete)", "complete()"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/calls/test_forwarding.py",),
+    ),
+    Mutant(
+        "omit running tasks on a resumed stream",
+        "a call that starts during a failover has live output",
+        (Edit("raftd/services/scheduler/run_stream.py", "self.started(task)", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/services/scheduler/test_run_stream.py",),
+    ),
 )

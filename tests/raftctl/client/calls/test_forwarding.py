@@ -1,22 +1,166 @@
-"""Replaying a call's output in the caller."""
+"""A call's output reaches its caller live, once, and before the result."""
+
+import io
+import logging
+import pickle
+import sys
+import threading
+from collections.abc import Iterator
 
 import pytest
 
-from raftctl.client.calls.forwarding import replay
-from raftd.tasks import call_output
+from raftctl import Client, RaftExecutor
+from raftctl.client.calls import forwarding
+from raftd.pb import scheduler_pb2 as pb
+from raftd.tasks.call_logging import encode_record
+from raftd.tasks.call_output import Diagnostic, encode
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.faults import Failure
+from tests.support.waiting import wait_until
+
+DEADLINE_S = 20
+RESULT = pickle.dumps(7)
+
+Capture = pytest.CaptureFixture[str]
 
 
-@pytest.mark.parametrize("truncated_bytes", [0, 5])
-def test_output_that_starts_like_an_echo_is_kept(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], truncated_bytes: int
+@pytest.fixture
+def client(cluster: ThreadedCluster) -> Iterator[Client]:
+    with Client(cluster.endpoints) as client:
+        yield client
+
+
+def replace_stdout(monkeypatch: pytest.MonkeyPatch) -> io.StringIO:
+    """Unlike ``capsys``, the buffer can be polled while another thread writes."""
+    monkeypatch.setattr(sys, "stdout", stdout := io.StringIO())
+    return stdout
+
+
+def warning_count(caplog: pytest.LogCaptureFixture) -> int:
+    return sum(record.name == forwarding.log.name for record in caplog.records)
+
+
+@pytest.mark.parametrize("name", ["", "named"])
+def test_whole_lines_arrive_while_the_call_runs(
+    cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    frames = "Traceback\n" + "  File job.py\n" * 30
-    printed, raised = f"{frames}OSError: busy\nretrying\n", f"{frames}OSError: connection refused\n"
-    stderr = (printed + raised).encode()
-    output = call_output.CallOutput(
-        streams=[(b"", 0), (stderr[: len(stderr) - truncated_bytes], len(stderr))]
-    )
-    monkeypatch.setattr(call_output, "active", [output])
-    call_output.mark_echo(raised)
-    replay("t1", call_output.encode(output))
-    assert capsys.readouterr().err == printed
+    stdout = replace_stdout(monkeypatch)
+    (future,) = client.with_options(name=name).map(abs, [7])
+    cluster.write("t1", b"first\ncaf\xc3")
+    assert wait_until(stdout.getvalue, DEADLINE_S, "the first line") == "first\n"
+    cluster.write("t1", b"\xa9")
+    cluster.end("t1", inline=RESULT)
+    assert future.result(DEADLINE_S) == 7
+    assert stdout.getvalue() == "first\ncafé"
+
+
+def test_records_reach_handlers_and_other_readers_see_text(
+    cluster: ThreadedCluster, client: Client, capsys: Capture, caplog: pytest.LogCaptureFixture
+) -> None:
+    record = encode_record(logging.LogRecord("app", logging.ERROR, "job.py", 1, "logged", None, None))
+    future = client.call(abs, 7)
+    cluster.write("t1", stderr=b"".join([b"printed\n", *encode(record), *encode(Diagnostic("traceback\n"))]))
+    cluster.end("t1", blob=RESULT)
+    future.result(DEADLINE_S)
+    assert capsys.readouterr().err == "printed\n"
+    assert caplog.record_tuples.count(("app", logging.ERROR, "logged")) == 1
+    assert b"".join(chunk.data for chunk in client.logs("t1")) == b"printed\nERROR:app:logged\ntraceback\n"
+
+
+def test_rerun_is_announced_and_prints_from_its_start(
+    cluster: ThreadedCluster, client: Client, capsys: Capture
+) -> None:
+    future = client.with_options(retries=1, backoff=(0.001, 0.001)).call(abs, 7)
+    cluster.write("t1", stderr=b"start\ntorn")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cluster.write("t1", stderr=b"start\n")
+    cluster.end("t1", inline=RESULT)
+    future.result(DEADLINE_S)
+    lines = capsys.readouterr().err.splitlines()
+    assert "t1" in lines.pop(2)
+    assert lines == ["start", "torn", "start"]
+
+
+def test_abandoned_named_map_shows_what_it_printed(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "CLOSE_TIMEOUT_S", DEADLINE_S)
+    stdout = replace_stdout(monkeypatch)
+    with RaftExecutor(cluster=cluster.endpoints, name="named") as executor:
+        executor.map(abs, [7])
+        cluster.write("t1", b"first\n")
+        wait_until(stdout.getvalue, DEADLINE_S, "the first line")
+        cluster.write("t1", b"last\n")
+        executor.shutdown(cancel_futures=True)
+    assert stdout.getvalue() == "first\nlast\n"
+
+
+@pytest.mark.parametrize(
+    ("forward_output", "output", "expected"), [(True, b"a\n", "a\n"), (False, b"a\n", ""), (True, b"", "")]
+)
+def test_reattached_map_reads_only_output_that_it_prints(
+    cluster: ThreadedCluster,
+    client: Client,
+    capsys: Capture,
+    forward_output: bool,
+    output: bytes,
+    expected: str,
+) -> None:
+    with Client(cluster.endpoints) as submitter:
+        submitter.with_options(name="named", forward_output=forward_output).map(abs, [7])
+    cluster.write("t1", output)
+    cluster.end("t1", inline=RESULT)
+    assert client.gather(client.futures("named"), timeout=DEADLINE_S) == [7]
+    assert capsys.readouterr().out == expected
+    assert bool(cluster.rpc_count("Logs")) == bool(expected)
+
+
+def test_unreadable_output_causes_one_warning(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", 0.1)
+    cluster.fail_rpcs("Logs", Failure(""))
+    with Client(cluster.endpoints) as client:
+        futures = client.map(abs, [7] * 3)
+        for task_id in "t1", "t2", "t3":
+            cluster.write(task_id, b"lost\n")
+            cluster.end(task_id, inline=RESULT)
+        assert client.gather(futures, timeout=DEADLINE_S) == [7] * 3
+    assert warning_count(caplog) == 1
+
+
+def test_close_releases_results_that_wait_for_output(
+    cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.fail_rpcs("Logs", Failure(""))
+    future = client.call(abs, 7)
+    cluster.write("t1", b"lost\n")
+    cluster.end("t1", inline=RESULT)
+    wait_until(lambda: future.node, DEADLINE_S, "the result")
+    client.close()
+    assert future.result(DEADLINE_S) == 7
+    assert warning_count(caplog) == 1
+
+
+def test_blocked_stdout_does_not_block_the_event_loop(
+    cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_writing, may_continue = threading.Event(), threading.Event()
+
+    class BlockedStream(io.StringIO):
+        def write(self, text: str) -> int:
+            is_writing.set()
+            may_continue.wait(2 * DEADLINE_S)
+            raise BrokenPipeError
+
+    monkeypatch.setattr(sys, "stdout", BlockedStream())
+    printing = client.call(abs, 7)
+    cluster.write("t1", b"line\n")
+    cluster.end("t1", inline=RESULT)
+    assert is_writing.wait(DEADLINE_S)
+    silent = client.call(abs, 7)
+    cluster.end("t2", inline=RESULT)
+    assert silent.result(DEADLINE_S) == 7
+    assert not printing.done()
+    may_continue.set()
+    assert printing.result(DEADLINE_S) == 7

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import contextvars
 import io
-import json
 import logging
 import sys
 from types import SimpleNamespace
@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 import rich.console
 
-from raftctl.client.calls.forwarding import replay
 from raftctl.client.calls.futures import Future
+from raftctl.client.calls.output_printer import OutputPrinter, hide_progress_bars
 from raftctl.client.calls.progress import (
     CallProgress,
     TaskProgress,
@@ -21,7 +21,9 @@ from raftctl.client.calls.progress import (
     show_progress,
 )
 from raftctl.client.errors import ClusterLost
+from raftctl.client.models import LogChunk, OutputStream
 from raftd.tasks import call_output
+from raftd.tasks.call_logging import encode_record
 from tests.support.waiting import wait_until
 
 
@@ -103,11 +105,15 @@ def test_forwarded_output_does_not_share_a_line_with_the_bar(monkeypatch: pytest
     monkeypatch.setattr(sys, "stdout", terminal)
     monkeypatch.setattr(rich, "_console", rich.console.Console(force_terminal=True, _environ={}))
     monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler(terminal)])
-    record = json.dumps({"name": "app", "levelno": logging.ERROR, "msg": "record"}).encode()
-    output = call_output.CallOutput(bytearray(record), streams=[(b"[/markup]", 9), (b"", 0)])
+    record = encode_record(logging.LogRecord("app", logging.ERROR, "job.py", 1, "record", None, None))
+    stderr = b"".join(call_output.encode(record))
+    printer = OutputPrinter(contextvars.copy_context())
     with show_progress(CallProgress([Future()])):
         wait_until(lambda: "1 call" in terminal.getvalue(), 20, "the bar")
-        assert replay("t1", call_output.encode(output) + b"result") == b"result"
+        with hide_progress_bars():
+            for stream, data in (OutputStream.STDOUT, b"[/markup]"), (OutputStream.STDERR, stderr):
+                printer.write(LogChunk(stream=stream, data=data, node="n1", attempt=1, offset=0))
+                printer.flush()
     first, second, bar, *_ = (line.rpartition("\x1b[2K")[2] for line in terminal.getvalue().split("\n"))
     assert (first, second) == ("[/markup]", "record")
     assert "1 call" in bar

@@ -204,6 +204,11 @@ async def test_another_stream_continues_on_any_node(tmp_path: Path) -> None:
         await again.send(pb.RunRequest(wait_for=["t1", "t3", "t99"]))
         await again.submit(make_task("b"), make_task("d"))
         await eventually(lambda: sorted(again.ended()) == ["t1", "t2"], 10, "the results that were missed")
+        await eventually(
+            lambda: {name for response in again.responses for name in response.running} == {"c", "d"},
+            10,
+            "the starts that were missed",
+        )
         finish_all(executor)
         await eventually(lambda: len(again.ended()) == 4, 10, "all results")
         assert [one for response in again.responses for one in response.missing] == ["t99"]

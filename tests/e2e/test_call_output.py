@@ -1,0 +1,66 @@
+"""The output of calls on real nodes, under leader failures."""
+
+import io
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from raftctl import Client
+from tests.support.cluster_fixtures import ClusterFactory
+from tests.support.waiting import wait_until
+
+DEADLINE_S = 120
+FAULTS = [("kill", "start"), ("freeze", "thaw")] * 2
+LONG_CALLS, SHORT_CALLS = 2, 150
+LONG_LINES, SHORT_LINES = 250, 5  # per call and fault
+
+
+def test_each_line_arrives_once_despite_leader_failures(
+    cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def short_call(numbers: list[int]) -> None:
+        for number in numbers:
+            print(number)
+            time.sleep(0.005)
+
+    def long_call(rounds: list[list[int]]) -> None:
+        for index, numbers in enumerate([*rounds, []]):
+            while not (tmp_path / str(index)).exists():
+                time.sleep(0.02)
+            short_call(numbers)
+
+    def take(count: int) -> list[int]:
+        return [next(unused) for _ in range(count)]
+
+    def wait_for_lines(expected: set[int]) -> None:
+        wait_until(lambda: expected <= set(received()), DEADLINE_S, "the running calls' lines")
+
+    def received() -> list[int]:
+        return [int(line) for line in stdout.getvalue().splitlines()]
+
+    nodes = cluster(3, "--slots", "3")
+    nodes.run("node", "drain", "n1")
+    unused = iter(range(5_000))
+    plans = [[take(LONG_LINES) for _ in FAULTS] for _ in range(LONG_CALLS)]
+    monkeypatch.setattr(sys, "stdout", stdout := io.StringIO())
+    with Client(nodes.endpoints()) as client:
+        client.admin.set_settings({"lease_ms": 30_000})  # a slow election must not cause reruns
+        futures = client.map(long_call, plans)
+        for index, (fault, repair) in enumerate(FAULTS):
+            wait_until(
+                lambda: nodes.run("raft", "transfer-leader", "n1", code=None).code == 0,
+                DEADLINE_S,
+                "n1 to lead",
+            )
+            (tmp_path / str(index)).touch()
+            short_futures = client.map(short_call, [take(SHORT_LINES) for _ in range(SHORT_CALLS)])
+            short_futures[0].result(DEADLINE_S)
+            nodes.run("node", fault, "n1")
+            client.gather(short_futures, timeout=DEADLINE_S)
+            wait_for_lines({plan[index][-1] for plan in plans})
+            nodes.run("node", repair, "n1")
+        (tmp_path / str(len(FAULTS))).touch()
+        client.gather(futures, timeout=DEADLINE_S)
+        assert sorted(received()) == list(range(5_000))
