@@ -34,7 +34,7 @@ from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, Cl
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.pagination import paginate
-from raftctl.client.reads.task_output import LogCursor, join_stdout, read_output
+from raftctl.client.reads.task_output import AttemptReader, read_stdout
 from raftctl.client.reads.watch import Watcher, WatchFilter, wait_timeout
 from raftctl.client.reasons import failure_error
 from raftctl.client.requeue import requeue
@@ -776,9 +776,7 @@ class AsyncClient(Caller, FileTransfers):
             suffix = f": {record.reason}" if record.reason else ""
             raise failure_error(f"{record.task_id} {record.state}{suffix}", record.task_id, record)
         if record.stdout_tail:
-            cursor = LogCursor(record.task_id, record.attempts[-1].number)
-            # Follow, because a lagging member may not know yet that the attempt has finished.
-            return await join_stdout(record, read_output(self._router, cursor, follow=True))
+            return await read_stdout(self._router, record)
         if record.result is None:
             return b""
         if record.result.blob is not None:
@@ -810,13 +808,8 @@ class AsyncClient(Caller, FileTransfers):
             on_interruption: after repeated failures, called with the reason before each retry. Raise from it to abort.
         """
         task_id = await selectors.resolve_task(self, task_id, runs=True)
-        chunks = read_output(
-            self._router,
-            LogCursor(task_id, attempt),
-            follow=follow,
-            consume=consume,
-            on_interruption=on_interruption,
-        )
+        reader = AttemptReader(self._router, task_id, attempt)
+        chunks = reader.read(follow=follow, consume=consume, on_interruption=on_interruption)
         async with aclosing(chunks):
             async for chunk in chunks:
                 yield chunk

@@ -828,7 +828,7 @@ class LogChunk(Record):
     """A chunk of task output.
 
     Attributes:
-        offset: its byte offset in the stream.
+        offset: its byte offset in the stored stream, where a call's log records are longer than their text.
         left_out_bytes: the number of bytes missing here: truncated, expired or lost. If nonzero, `data` is empty.
         superseded: whether a later attempt has replaced the one that wrote this output.
     """

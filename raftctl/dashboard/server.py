@@ -25,6 +25,7 @@ from raftctl.base.text import pluralize
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
 from raftctl.client.models import Affected, TaskState
+from raftctl.client.reads.task_output import describe_gap
 from raftctl.dashboard.access import AccessMiddleware
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.pickle_text import describe
@@ -126,7 +127,7 @@ class Dashboard:
         try:
             async with aclosing(self._client.logs(task_id, follow=True)) as chunks:
                 async for chunk in chunks:
-                    yield chunk.data
+                    yield f"\n{describe_gap(chunk)}\n".encode() if chunk.left_out_bytes else chunk.data
         except RaftdError as error:  # the status code has already been sent
             yield f"\n[cannot read the remaining output: {error.message}]\n".encode()
 

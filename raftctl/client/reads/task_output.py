@@ -9,8 +9,10 @@ from msgspec.structs import replace
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
+from raftctl.base.text import format_size
 from raftctl.client import errors, wire
-from raftctl.client.models import AttemptOutcome, LogChunk, OutputStream, Task
+from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task
+from raftctl.client.reads.output_text import TextDecoder
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
@@ -58,6 +60,14 @@ class LogCursor(Record):
         """The number of bytes before this position, in both streams."""
         return self.stdout_offset + self.stderr_offset
 
+    def unread_streams(self, lengths: Attempt | LogUpdate) -> list[OutputStream]:
+        """Return the streams whose recorded length is beyond this position."""
+        unread_bytes = {
+            OutputStream.STDOUT: (lengths.stdout_bytes or 0) - self.stdout_offset,
+            OutputStream.STDERR: (lengths.stderr_bytes or 0) - self.stderr_offset,
+        }
+        return [stream for stream, size in unread_bytes.items() if size > 0]
+
     def after(self, chunk: LogChunk) -> LogCursor:
         """Return the position after the next chunk."""
         end = chunk.offset + (chunk.left_out_bytes or len(chunk.data))
@@ -81,6 +91,11 @@ class LogUpdate(Record):
     complete: bool = False
     error: errors.RaftdError | None = None
 
+    @property
+    def is_length_unknown(self) -> bool:
+        """Whether the attempt finished without reporting its lengths, so that its output cannot be verified."""
+        return self.outcome is not AttemptOutcome.RUNNING and self.stdout_bytes is None
+
 
 _CURSOR = ProtoMapper(LogCursor, pb.LogCursor)
 _UPDATE = ProtoMapper(
@@ -91,15 +106,27 @@ _UPDATE = ProtoMapper(
 )
 
 
-async def join_stdout(task: Task, logs: AsyncGenerator[LogChunk, None]) -> bytes:
+def describe_gap(chunk: LogChunk) -> str:
+    """Return the marker that readers show in place of missing output."""
+    return f"... {format_size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
+
+
+def describe_unknown_length(attempt: int) -> str:
+    """Return the warning for output that cannot be verified."""
+    return f"attempt {attempt} was lost, so its output length is unknown and the end may be missing"
+
+
+async def read_stdout(router: Router, task: Task) -> bytes:
     """Return a program's complete stdout from its logs. Raises LogsGone if any of it is missing."""
-    stdout = bytearray()
+    attempt, stdout = task.attempts[-1], bytearray()
+    # Follow, because a lagging member may not know yet that the attempt has finished.
+    logs = AttemptReader(router, task.task_id, attempt.number).read(follow=True)
     with contextlib.suppress(errors.LogsGone):
         async with contextlib.aclosing(logs):
             async for chunk in logs:
                 if chunk.stream is OutputStream.STDOUT:
                     stdout += chunk.data
-                if len(stdout) == task.attempts[-1].stdout_bytes:
+                if len(stdout) == attempt.stdout_bytes:
                     return bytes(stdout)
     hint = f"{prog()} logs {task.task_id} for what remains; rerun it with a stdout file to keep everything"
     raise errors.LogsGone(
@@ -107,29 +134,6 @@ async def join_stdout(task: Task, logs: AsyncGenerator[LogChunk, None]) -> bytes
         f"its stdout file, {task.stdout}" if task.stdout else hint,
         parameter="stdout",
     )
-
-
-class OutputCursor:
-    """Tracks the delivered output, to deduplicate what a node replays after a reconnect."""
-
-    def __init__(self) -> None:
-        self._offsets = dict.fromkeys(OutputStream, 0)
-
-    def offsets(self) -> tuple[int, int]:
-        """Return the offsets up to which stdout and stderr have been delivered."""
-        return self._offsets[OutputStream.STDOUT], self._offsets[OutputStream.STDERR]
-
-    def advance(self, chunk: LogChunk) -> LogChunk | None:
-        """Advance past a chunk. Return its undelivered part, or None."""
-        overlap = max(self._offsets[chunk.stream] - chunk.offset, 0)
-        size = chunk.left_out_bytes or len(chunk.data)
-        if overlap >= size:
-            return None
-        self._offsets[chunk.stream] = chunk.offset + size
-        omitted = max(chunk.left_out_bytes - overlap, 0)
-        return replace(
-            chunk, data=chunk.data[overlap:], offset=chunk.offset + overlap, left_out_bytes=omitted
-        )
 
 
 async def poll_output(
@@ -192,41 +196,69 @@ def _decode_update(message: pb.LogUpdate, cursor: LogCursor) -> LogUpdate:
     return _UPDATE.from_message(message, cursor=cursor, chunks=chunks, error=error)
 
 
-async def read_output(
-    router: Router,
-    cursor: LogCursor,
-    *,
-    follow: bool = False,
-    consume: bool = False,
-    on_interruption: Callable[[str], None] | None = None,
-) -> AsyncGenerator[LogChunk, None]:
-    """Yield an attempt's output after a cursor, resuming on another member after a failure. See `AsyncClient.logs`.
+class AttemptReader:
+    """Reads one attempt's output as plain text, with failover. Each `read` resumes where the previous one stopped.
 
-    Raises:
-        TaskNotFound, LogsGone: the attempt does not exist, or was lost without a trace.
-        Unavailable: no node can serve the rest.
+    Attributes:
+        status: the latest update.
     """
-    failures = 0
-    rounds = CONSUME_ROUNDS if consume else FAILOVER_ROUNDS
-    failover = Failover(router, rounds=rounds, backoff=ExponentialBackoff(*BACKOFF_RANGE_S))
-    while True:
-        try:
-            updates = _read_from(router, await failover.next(), cursor, follow=follow, consume=consume)
-            async with contextlib.aclosing(updates):
-                async for update in updates:
-                    cursor = update.cursor
-                    for chunk in update.chunks:
-                        failures = 0
-                        failover.restart()
-                        yield chunk
-                    if update.error is not None:
-                        raise update.error
-            return
-        except errors.Unavailable as error:
-            failures += 1
-            if on_interruption is not None and failures >= REPORT_AFTER_FAILURES:
-                on_interruption(error.message)
-            await failover.on_failure(error)
+
+    def __init__(self, router: Router, task_id: str, attempt: int) -> None:
+        self.status = LogUpdate(LogCursor(task_id, attempt))
+        self._router = router
+        self._text: TextDecoder | None = None
+
+    async def read(
+        self,
+        *,
+        follow: bool = False,
+        consume: bool = False,
+        on_interruption: Callable[[str], None] | None = None,
+    ) -> AsyncGenerator[LogChunk, None]:
+        """Yield the remaining output. See `AsyncClient.logs`.
+
+        Raises:
+            TaskNotFound, LogsGone: the attempt does not exist, or was lost and no node has its output.
+            Unavailable: no node can serve the rest.
+        """
+        failures = 0
+        rounds = CONSUME_ROUNDS if consume else FAILOVER_ROUNDS
+        failover = Failover(self._router, rounds=rounds, backoff=ExponentialBackoff(*BACKOFF_RANGE_S))
+        while True:
+            try:
+                address = await failover.next()
+                updates = _read_from(
+                    self._router, address, self.status.cursor, follow=follow, consume=consume
+                )
+                async with contextlib.aclosing(updates):
+                    async for update in updates:
+                        for chunk in self._accept(update):
+                            failures = 0
+                            failover.restart()
+                            yield chunk
+                        if update.error is not None:
+                            raise update.error
+                self._verify(address, follow=follow)
+                return
+            except errors.Unavailable as error:
+                failures += 1
+                if on_interruption is not None and failures >= REPORT_AFTER_FAILURES:
+                    on_interruption(error.message)
+                await failover.on_failure(error)
+
+    def _accept(self, update: LogUpdate) -> list[LogChunk]:
+        self.status = update
+        if not update.node:
+            return []
+        self._text = self._text or TextDecoder(update.kind)
+        chunks = [text for chunk in update.chunks for text in self._text.feed(chunk)]
+        return chunks + self._text.flush() if update.complete else chunks
+
+    def _verify(self, address: str, *, follow: bool) -> None:
+        """Raise Unavailable if a stream ended without an error, but before the end of the output."""
+        status = self.status
+        if status.cursor.unread_streams(status) or (follow and not status.complete):
+            raise errors.Unavailable(f"{address} sent only part of the output of {status.cursor.task_id}")
 
 
 async def _read_from(

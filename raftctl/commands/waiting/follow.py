@@ -18,10 +18,10 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.output_events import describe_rerun
-from raftctl.client.reads.task_output import OutputCursor
+from raftctl.client.reads.task_output import LogCursor, describe_unknown_length
 from raftctl.client.wire import reject_hidden
 from raftctl.commands.waiting.messages import report_pending
-from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines
+from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines, open_reader
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.cancellation import cancel_and_wait
@@ -167,8 +167,7 @@ async def follow_logs(
     async with watch_task(options, client, task_id) as watch:
         reject_hidden(watch.task)
         if attempt:
-            printing = _print_attempt(options, client, watch, attempt, tail, Printer(None))
-            await watch.run_until_lost(attempt, printing)
+            await _follow_attempt(options, client, watch, attempt, tail, None)
         else:
             await follow_task(options, client, watch, tail=tail)
 
@@ -220,8 +219,7 @@ async def follow_task(
             )
         last_printed = attempt.number
         try:
-            printing = _print_attempt(options, client, watch, last_printed, tail, Printer(transcript))
-            await watch.run_until_lost(last_printed, printing)
+            await _follow_attempt(options, client, watch, last_printed, tail, transcript)
         except BaseException:  # includes cancellation by a signal or a closed pipe
             if transcript is not None:
                 await release_output(client, task.task_id, last_printed)
@@ -256,6 +254,23 @@ async def _wait_for_attempt(
     return await watch.wait_for_attempt(last_printed)
 
 
+async def _follow_attempt(
+    options: GlobalOptions,
+    client: AsyncClient,
+    watch: TaskWatch,
+    attempt_no: int,
+    tail: int | None,
+    transcript: Transcript | None,
+) -> None:
+    """Stream an attempt's output until it finishes or is lost."""
+    printing = _print_attempt(options, client, watch, attempt_no, tail, Printer(transcript))
+    await watch.run_until_lost(attempt_no, printing)
+    attempt = watch.attempt(attempt_no)
+    # A transcript continues with the next attempt's output, and verifies that instead.
+    if transcript is None and attempt is not None and attempt.stdout_bytes is None:
+        notify(options, f"note: {describe_unknown_length(attempt_no)}")
+
+
 async def _print_attempt(
     options: GlobalOptions,
     client: AsyncClient,
@@ -265,11 +280,11 @@ async def _print_attempt(
     printer: Printer,
 ) -> None:
     """Stream an attempt's output until it finishes, reconnecting if the stream breaks."""
-    task_id, seen, transcript = watch.task.task_id, OutputCursor(), printer.transcript
+    task_id, transcript = watch.task.task_id, printer.transcript
+    reader = open_reader(client, task_id, attempt_no)
     if tail is not None:
         with contextlib.suppress(errors.LogsGone):  # no output yet
-            existing = [chunk async for chunk in client.logs(task_id, attempt=attempt_no)]
-            for chunk in last_lines([part for chunk in existing if (part := seen.advance(chunk))], tail):
+            for chunk in last_lines([chunk async for chunk in reader.read()], tail):
                 await printer.write(chunk)
     # A consuming read waits a long time for a restarting node, which is not worthwhile for a lost attempt.
     consume = transcript is not None and watch.outcome(attempt_no) is not AttemptOutcome.LOST
@@ -287,27 +302,39 @@ async def _print_attempt(
 
     while True:
         was_finished = watch.outcome(attempt_no) is not AttemptOutcome.RUNNING
-        read_error = ""
-        logs = client.logs(
-            task_id, attempt=attempt_no, follow=True, consume=consume, on_interruption=on_interruption
-        )
+        logs = reader.read(follow=True, consume=consume, on_interruption=on_interruption)
         try:
             async with aclosing(logs) as chunks:
                 async for chunk in chunks:
                     lost_at_s = None
-                    if (unseen := seen.advance(chunk)) is not None:
-                        await printer.write(unseen)
+                    await printer.write(chunk)
         except (errors.LogsGone, errors.Unavailable) as error:
-            read_error = error.message  # the attempt may not have started yet
+            # Otherwise retry: the attempt may not exist yet, and its output is replicated once it finishes.
+            if was_finished:
+                _report_unread(
+                    options, watch.attempt(attempt_no), reader.status.cursor, transcript, error.message
+                )
+                return
+        else:
+            await watch.wait_finished(attempt_no)
+            return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(backoff.next_delay()):
                 await watch.wait_finished(attempt_no)
-        # If the attempt finished after a failed request, its output may be available now, so retry.
-        if was_finished or (not read_error and watch.outcome(attempt_no) is not AttemptOutcome.RUNNING):
-            break
-    attempt = watch.attempt(attempt_no)
-    if read_error and attempt is not None and attempt.started_at_ms is not None:
-        if transcript is not None and attempt.outcome is AttemptOutcome.SUCCEEDED:
-            transcript.mark_incomplete(read_error)
-        else:
-            notify(options, f"cannot read the remaining output: {read_error}")
+
+
+def _report_unread(
+    options: GlobalOptions,
+    attempt: Attempt | None,
+    cursor: LogCursor,
+    transcript: Transcript | None,
+    reason: str,
+) -> None:
+    """Report a failed read, unless the attempt's recorded lengths show that nothing is missing."""
+    if attempt is None or not (streams := cursor.unread_streams(attempt)):
+        return
+    if transcript is None or attempt.outcome is not AttemptOutcome.SUCCEEDED:  # a retry resets the transcript
+        notify(options, f"cannot read the remaining output: {reason}")
+    if transcript is not None:
+        for stream in streams:
+            transcript.mark_incomplete(stream, reason)

@@ -13,12 +13,19 @@ from msgspec.structs import replace
 
 from raftctl import views
 from raftctl.base.identifiers import is_job
-from raftctl.base.text import format_size, sanitize
+from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.selectors import last_run_id
+from raftctl.client.reads.task_output import (
+    AttemptReader,
+    describe_gap,
+    describe_unknown_length,
+)
+from raftd.errors import LogsGone, RaftdError
 
 OUTPUT_THREAD = ThreadPoolExecutor(1, "output")
 """A single thread keeps attempts in order, even while a lost attempt's output is blocked on a slow reader."""
@@ -40,8 +47,7 @@ class LogWriter:
         if chunk.left_out_bytes:
             # Keep the marker out of stdout, which another program may be parsing.
             line_end = "\n" if self._mid_line else ""
-            size = format_size(chunk.left_out_bytes)
-            output.print_error(f"{line_end}... {size} of {chunk.stream} missing here ...")
+            output.print_error(line_end + describe_gap(chunk))
             self._mid_line = False
             return
         for data in self._add_tags(chunk) if self._tag else [chunk.data]:
@@ -87,6 +93,11 @@ async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str
     return list(dict.fromkeys(runs.get(ident, ident) for ident in ids))
 
 
+def open_reader(client: AsyncClient, task_id: str, attempt: int) -> AttemptReader:
+    """Return a reader for an attempt's output; 0 is the latest attempt."""
+    return AttemptReader(get_connection(client).router, task_id, attempt)
+
+
 async def print_output(
     options: GlobalOptions, client: AsyncClient, task_id: str, attempt: int = 0, *, tail: int | None = None
 ) -> None:
@@ -97,8 +108,22 @@ async def print_output(
         tail: the number of trailing lines to print; None for all.
     """
     # Fetch everything first, so that other messages are not interleaved with the output.
-    chunks = [chunk async for chunk in client.logs(task_id, attempt=attempt)]
+    reader, chunks, failure = open_reader(client, task_id, attempt), [], None
+    try:
+        async for chunk in reader.read():
+            chunks.append(chunk)  # noqa: PERF401  # keeps what arrived before an error
+    except RaftdError as error:
+        failure = error
     await _print_chunks(options, last_lines(chunks, tail))
+    if reader.status.is_length_unknown:
+        output.notify(options, f"note: {describe_unknown_length(reader.status.cursor.attempt)}")
+    if failure is not None:
+        raise failure
+    if chunks and not any(chunk.data for chunk in chunks):
+        raise LogsGone(
+            f"no node has the output of {task_id}: it has expired or was lost",
+            f"{prog()} task info {task_id}",
+        )
 
 
 async def _print_chunks(

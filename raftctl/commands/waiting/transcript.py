@@ -37,7 +37,7 @@ def redirected_streams(task: Task) -> set[OutputStream]:
 
 
 class OutputMismatch(CliError):
-    """stdout is incomplete, because output was lost or a later attempt diverged."""
+    """The printed output is incomplete, because part of it was lost or a later attempt diverged."""
 
 
 class DisplayStream:
@@ -117,7 +117,7 @@ class Transcript:
         self.skipped: set[OutputStream] = set()  # streams to suppress
         self._stdout = DisplayStream() if is_terminal else ExactStream()
         self._stderr = DisplayStream()
-        self._mismatch = ""  # why the current attempt's stdout is incomplete
+        self._mismatches: dict[OutputStream, str] = {}  # why a stream of the current attempt is incomplete
         # A copy of stdout in case the attempt diverges. The node discards consumed output, even the skipped prefix.
         self._spool: IO[bytes] | None = None
 
@@ -125,7 +125,7 @@ class Transcript:
         """Reset for a new attempt."""
         self._stdout.begin_attempt()
         self._stderr.begin_attempt()
-        self._mismatch = ""
+        self._mismatches.clear()
         self.close()
         if isinstance(self._stdout, ExactStream) and self._stdout.is_behind:
             with suppress(OSError):  # without a spool file, the error only suggests `raftctl logs`
@@ -137,8 +137,7 @@ class Transcript:
             return None
         stream = self._stdout if chunk.stream is OutputStream.STDOUT else self._stderr
         if chunk.left_out_bytes:
-            if stream is self._stdout:
-                self.mark_incomplete("part of it was discarded")
+            self.mark_incomplete(chunk.stream, "its node discarded part of it, or could not store it")
             return chunk
         if isinstance(stream, DisplayStream):
             unseen, diverged = stream.feed(chunk.data)
@@ -146,20 +145,22 @@ class Transcript:
                 self._notify(f"{self._task_id} restarted with different {chunk.stream}:")
             return replace(chunk, data=unseen) if unseen else None
         self._write_spool(chunk.data)
-        if self._mismatch:
+        if OutputStream.STDOUT in self._mismatches:
             return None
         unseen, diverged = stream.feed(chunk.data)
         if diverged:
-            self._mismatch = "it restarted with different output"
+            self._mismatches[OutputStream.STDOUT] = "it restarted with different output"
             self._notify(f"{self._task_id} diverged, so stdout stops here; waiting for it to finish")
         elif not stream.is_behind:
             self.close()  # caught up, so the attempt can no longer diverge
         return replace(chunk, data=unseen) if unseen else None
 
-    def mark_incomplete(self, reason: str) -> None:
-        """Record that part of the current attempt's stdout is unavailable."""
-        self._mismatch = "" if OutputStream.STDOUT in self.skipped else reason
-        self.close()
+    def mark_incomplete(self, stream: OutputStream, reason: str) -> None:
+        """Record that part of a stream of the current attempt is unavailable."""
+        if stream not in self.skipped:
+            self._mismatches[stream] = reason
+        if stream is OutputStream.STDOUT:
+            self.close()
 
     def _write_spool(self, data: bytes) -> None:
         if self._spool is None:
@@ -172,24 +173,26 @@ class Transcript:
         self.close()  # the disk is nearly full
 
     def check_complete(self, task: Task) -> None:
-        """Verify that stdout received exactly the final attempt's output.
+        """Verify that stdout received exactly the final attempt's output, and that stderr has no gap.
 
         Shorter output is tolerated if the task did not succeed, since its exit status is more informative.
 
         Raises:
-            OutputMismatch: stdout differs. The error gives the task's outcome and where to find its output.
+            OutputMismatch: a stream differs. The error gives the task's outcome and where to find its output.
         """
-        if not self._mismatch and self._stdout.is_behind and task.state is TaskState.SUCCEEDED:
+        is_shorter = self._stdout.is_behind and OutputStream.STDOUT not in self._mismatches
+        if is_shorter and task.state is TaskState.SUCCEEDED:
             truncation = "restarted and wrote only a prefix of its earlier output"
             if isinstance(self._stdout, DisplayStream):
                 self._notify(f"{self._task_id} {truncation}")
             else:
-                self._mismatch = f"it {truncation}"
-        if not self._mismatch:
+                self._mismatches[OutputStream.STDOUT] = f"it {truncation}"
+        if not self._mismatches:
             return
         outcome = views.tasks.format_outcome(task)
-        message = f"{outcome}, but stdout is incomplete: {self._mismatch}"
-        if self._spool is not None:
+        stream = OutputStream.STDOUT if OutputStream.STDOUT in self._mismatches else OutputStream.STDERR
+        message = f"{outcome}, but {stream} is incomplete: {self._mismatches[stream]}"
+        if self._spool is not None and stream is OutputStream.STDOUT:
             with suppress(OSError):
                 os.link(self._spool.name, saved_path := f"{self._spool.name}.stdout")
                 message += f"; the full output is in {saved_path}"

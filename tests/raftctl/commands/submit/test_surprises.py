@@ -75,10 +75,12 @@ def test_result_is_complete_or_fails(
 ) -> None:
     shell("run", "-d", "cat")
     cluster.write("t1", b"x" * size, b"stderr")
-    cluster.end("t1", inline=b"x" * STDOUT_RESULT_BYTES)
+    cluster.end("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
     result = shell("result", "t1")
     assert (result.code, result.out) == ((0, "x" * size) if is_kept else (ExitCode.NOT_FOUND, ""))
-    assert shell("task", "info", "t1", "-o", "json").value["result"]["tail"]
+    assert ("tail" in shell("task", "info", "t1", "-o", "json").value["result"]) == (
+        size > STDOUT_RESULT_BYTES
+    )
 
 
 @pytest.mark.parametrize(("login", "expected"), [("/bin/bash", "bash --norc"), ("/bin/fish", "sh")])

@@ -16,6 +16,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
+from raftctl.client.reads.task_output import LogCursor, LogUpdate
 from raftctl.commands.waiting import follow as _following
 from raftctl.commands.waiting.follow import Printer, TaskWatch, follow_task, open_transcript
 from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
@@ -34,24 +35,43 @@ class ScriptedClient:
 
     def __init__(self, *answers: tuple[bytes | Exception | None, Task]) -> None:
         self.watch = TaskWatch(running_task())
-        self._answers = list(answers)
+        self.responses = list(answers)
         self.released: list[int] = []
 
     async def release_output(self, task_id: str, attempt: int) -> None:
         self.released.append(attempt)
 
-    async def logs(
-        self, task_id: str, *, attempt: int, on_interruption: Callable[[str], None], **_: bool
+
+class ScriptedReader:
+    """A fake `AttemptReader` that plays a `ScriptedClient`'s responses."""
+
+    def __init__(self, client: ScriptedClient, task_id: str, attempt: int) -> None:
+        self.status = LogUpdate(LogCursor(task_id, attempt))
+        self._client = client
+
+    async def read(
+        self, *, on_interruption: Callable[[str], None], **_: bool
     ) -> AsyncGenerator[LogChunk, None]:
-        found, changed = self._answers.pop(0)
-        self.watch.update(changed)
-        if isinstance(found, Exception):
-            raise found
-        while found is None:
-            if changed.state.terminal:
-                on_interruption("no answer")
-            await asyncio.sleep(0)
-        yield LogChunk(OutputStream.STDOUT, found or b"", "n1", attempt, 0)
+        watch, number = self._client.watch, self.status.cursor.attempt
+        while True:
+            data, record = self._client.responses.pop(0)
+            watch.update(record)
+            if isinstance(data, Exception):
+                raise data
+            while data is None:
+                if record.state.terminal:
+                    on_interruption("no answer")
+                await asyncio.sleep(0)
+            chunk = LogChunk(OutputStream.STDOUT, data, "n1", number, self.status.cursor.stdout_offset)
+            self.status = LogUpdate(self.status.cursor.after(chunk))
+            yield chunk
+            if watch.outcome(number) is not RUNNING:
+                return
+
+
+@pytest.fixture(autouse=True)
+def scripted_reader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_following, "open_reader", ScriptedReader)
 
 
 def running_task(*earlier: Attempt) -> Task:
@@ -59,7 +79,12 @@ def running_task(*earlier: Attempt) -> Task:
 
 
 def finished_task(*earlier: Attempt) -> Task:
-    return task(1, TaskState.SUCCEEDED, *earlier, attempt(len(earlier) + 1, "n3"))
+    return task(
+        1,
+        TaskState.SUCCEEDED,
+        *earlier,
+        replace(attempt(len(earlier) + 1, "n3"), stdout_bytes=4, stderr_bytes=0),
+    )
 
 
 async def follow(client: Any) -> Task:
@@ -97,7 +122,7 @@ async def test_a_different_output_is_an_error_only_when_the_task_has_ended(
         (b"one", running_task()),
         (None, running_task(lost)),
         (b"two", running_task(lost)),
-        (b"two!", finished_task(lost)),
+        (b"!", finished_task(lost)),
     ]
     with pytest.raises(OutputMismatch, match="t1 succeeded"):
         await follow(ScriptedClient(*answers))
@@ -177,3 +202,15 @@ async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> N
     never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
     withdrawn = task(1, TaskState.CANCELLED, never_started)
     assert await follow(ScriptedClient((gone, withdrawn), (gone, withdrawn))) == withdrawn
+
+
+async def test_read_error_after_the_last_byte_is_harmless() -> None:
+    gone = errors.LogsGone("no node has the output"), finished_task()
+    assert await follow(ScriptedClient((b"done", running_task()), gone, gone)) == finished_task()
+
+
+async def test_unread_stderr_of_a_failed_program_is_an_error() -> None:
+    failed = replace(attempt(), outcome=AttemptOutcome.FAILED, stdout_bytes=0, stderr_bytes=4)
+    gone = errors.LogsGone("no node has the output"), task(1, TaskState.FAILED, failed)
+    with pytest.raises(OutputMismatch, match="stderr"):
+        await follow(ScriptedClient(gone, gone))

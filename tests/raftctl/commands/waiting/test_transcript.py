@@ -98,11 +98,13 @@ def test_no_file_is_left_if_it_is_not_needed_or_the_disk_is_full(
     assert not list(tmp_path.iterdir())
 
 
-def test_a_missing_part_of_stdout_is_an_error_and_one_of_stderr_is_not() -> None:
+def test_gap_in_either_stream_is_an_error_but_only_one_in_stdout_stops_it() -> None:
     transcript = Transcript("t1", print, is_terminal=False)
     missing = chunk(b"", STDERR, left_out_bytes=9)
     assert transcript.feed(missing) == missing
-    transcript.check_complete(SUCCEEDED)
+    assert transcript.feed(chunk(b"start")) == chunk(b"start")
+    with pytest.raises(OutputMismatch, match="stderr"):
+        transcript.check_complete(SUCCEEDED)
     transcript.feed(chunk(b"", left_out_bytes=9))
     assert transcript.feed(chunk(b"end")) is None
     with pytest.raises(OutputMismatch, match=r"t1 failed.*discarded"):

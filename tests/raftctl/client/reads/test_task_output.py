@@ -1,0 +1,104 @@
+"""Reading task output through real members: batches, per-cursor errors, frozen nodes and missing output."""
+
+from contextlib import aclosing
+
+import pytest
+
+from raftctl.client import errors
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
+from raftctl.client.reads import task_output
+from raftctl.client.reads.task_output import LogCursor, LogUpdate, poll_output
+from raftd.scheduler.state.file_names import MAX_LOG_CURSORS
+from raftd.services.scheduler.output_reads import handler
+from raftd.tasks import call_output
+from tests.raftctl.harness.clients import make_client
+from tests.raftctl.harness.cluster import ThreadedCluster
+
+
+@pytest.fixture(autouse=True)
+def no_peer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handler, "FIRST_RESPONSE_S", 600.0)
+    monkeypatch.setattr(task_output, "POLL_IDLE_S", 600.0)
+
+
+async def poll(cluster: ThreadedCluster, client: AsyncClient, *cursors: LogCursor) -> list[LogUpdate]:
+    responses = poll_output(get_connection(client).router, cluster.nodes["n1"].address, cursors)
+    return [update async for updates in responses for update in updates]
+
+
+def data_of(updates: list[LogUpdate]) -> bytes:
+    return b"".join(chunk.data for update in updates for chunk in update.chunks)
+
+
+@pytest.mark.cluster(2)
+async def test_poll_asks_each_node_once_and_resumes_at_the_offsets(cluster: ThreadedCluster) -> None:
+    cluster.submit(2)
+    for task_id in ("t1", "t2"):
+        cluster.start(task_id, on="n2")
+        cluster.write(task_id, b"out", b"err")
+    async with make_client(cluster) as client:
+        updates = await poll(cluster, client, LogCursor("t1", 1, 1, 3), LogCursor("t2", 0, 3, 2))
+    assert data_of(updates) == b"utr"
+    assert {update.cursor for update in updates} == {LogCursor("t1", 1, 3, 3), LogCursor("t2", 1, 3, 3)}
+    assert not any(update.complete or update.error for update in updates)
+    assert cluster.rpc_count("Logs") == 2
+
+
+async def test_each_cursor_is_authorized_and_fails_on_its_own(cluster: ThreadedCluster) -> None:
+    for owner in ("anna", "bob", "anna"):
+        cluster.submit(owner=owner)
+    for task_id in ("t1", "t2"):
+        cluster.write(task_id, task_id.encode())
+        cluster.end(task_id)
+    async with AsyncClient(cluster.invite("anna", "submitter")) as client:
+        updates = await poll(
+            cluster, client, LogCursor("t1"), LogCursor("t2"), LogCursor("t3", 9), LogCursor("t4")
+        )
+    assert data_of(updates) == b"t1"
+    codes = {update.cursor.task_id: update.error.code for update in updates if update.error}
+    assert codes == {"t2": "refused", "t3": "logs_gone", "t4": "task_not_found"}
+    assert [update.stdout_bytes for update in updates if update.error] == [None] * 3
+
+
+@pytest.mark.parametrize("count", [0, MAX_LOG_CURSORS + 1])
+async def test_cursor_count_is_limited(cluster: ThreadedCluster, count: int) -> None:
+    async with make_client(cluster) as client:
+        with pytest.raises(errors.InvalidRequest):
+            await poll(cluster, client, *[LogCursor("t1")] * count)
+
+
+@pytest.mark.cluster(3)
+async def test_frozen_node_does_not_delay_other_output(cluster: ThreadedCluster) -> None:
+    cluster.submit(2)
+    for task_id, node in (("t1", "n2"), ("t2", "n3")):
+        cluster.start(task_id, on=node)
+        cluster.write(task_id, node.encode())
+    cluster.pause("n2")
+    async with make_client(cluster) as client:
+        cursors = [LogCursor("t1"), LogCursor("t2")]
+        responses = poll_output(get_connection(client).router, cluster.nodes["n1"].address, cursors)
+        async with aclosing(responses):
+            assert data_of(await anext(responses)) == b"n3"
+
+
+@pytest.mark.cluster(2)
+async def test_poll_detects_a_frozen_member(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_output, "POLL_IDLE_S", 0.01)
+    cluster.pause("n1")
+    async with make_client(cluster) as client:
+        with pytest.raises(errors.Unavailable):
+            await poll(cluster, client, LogCursor("t1"))
+
+
+@pytest.mark.parametrize("kind", ["python", "shell"])
+async def test_only_the_stderr_of_calls_is_decoded(cluster: ThreadedCluster, kind: str) -> None:
+    [line] = call_output.encode(call_output.Diagnostic("warning\n"))
+    cluster.submit(kind=kind)
+    cluster.write("t1", stderr=line + b"\x1e")
+    cluster.end("t1")
+    async with make_client(cluster) as client:
+        text = b"".join([chunk.data async for chunk in client.logs("t1")])
+    assert text == (b"warning\n" if kind == "python" else line) + b"\x1e"

@@ -1,0 +1,90 @@
+"""Merging the copies of an attempt's output, and verifying them against its recorded lengths."""
+
+import re
+from collections.abc import Mapping
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftd.base.measured import NOT_MEASURED, Measured
+from raftd.pb import scheduler_pb2 as pb
+from raftd.services.scheduler.output_reads.attempt import AttemptRead
+from tests.raftd.scheduler.world import SchedulerWorld
+from tests.support import EFFORT
+
+TEXT = b"abcdefgh"
+PROGRAM = Measured(exit_status=0, stdout_bytes=len(TEXT), stderr_bytes=0)
+
+
+def merge(
+    copies: Mapping[str, bytes | None], result: bytes = b"", offset: int = 0, measured: Measured = PROGRAM
+) -> tuple[bytes, str]:
+    """Return the merged stdout and the error code. A dot is a missing byte, and None an unreachable node."""
+    world = SchedulerWorld(["n1"])
+    world.occupy(task_id := world.submit(), "n1")
+    world.end(task_id, result=result, measured=measured)
+    task = world.state.tasks[task_id]
+    read = AttemptRead(0, pb.LogCursor(stdout_offset=offset), task, task.attempts[-1], list(copies))
+    updates = []
+    while not read.is_done:
+        node, update = read.advance()
+        updates.append(update)
+        if node is None:
+            break
+        if (copy := copies[node]) is None:
+            read.on_failure(node, is_removed=False)
+        elif copy:
+            chunks = [
+                pb.LogChunk(stream=pb.LOG_STREAM_STDOUT, offset=match.start(), data=match[0])
+                for match in re.finditer(rb"[^.]{1,3}", copy)
+            ]
+            updates.append(read.on_update(node, pb.LogUpdate(chunks=chunks)))
+    sent, merged = list(filter(None, updates)), b""
+    for chunk in (chunk for update in sent for chunk in update.chunks):
+        assert chunk.offset == offset + len(merged)
+        merged += chunk.data + b"." * chunk.left_out_bytes
+    assert sent[-1].complete != sent[-1].HasField("error")
+    return merged, sent[-1].error.code
+
+
+def with_holes(positions: set[int]) -> bytes:
+    return bytes(byte if index in positions else ord(".") for index, byte in enumerate(TEXT))
+
+
+POSITIONS = st.integers(0, len(TEXT))
+
+
+@settings(max_examples=200 * EFFORT)
+@given(st.lists(st.sets(POSITIONS), max_size=3), POSITIONS, POSITIONS)
+def test_only_bytes_that_no_copy_has_become_gaps(
+    copies: list[set[int]], tail_start: int, offset: int
+) -> None:
+    available = set(range(tail_start, len(TEXT))).union(*copies)
+    by_node = {f"n{index}": with_holes(copy) for index, copy in enumerate(copies)}
+    assert merge(by_node, TEXT[tail_start:], offset) == (with_holes(available)[offset:], "")
+
+
+def test_short_copy_is_retryable_while_a_node_is_unreachable() -> None:
+    assert merge({"n1": b"abc", "n2": None}, b"gh") == (b"abc", "peer_unreachable")
+
+
+def test_unreachable_node_does_not_hide_the_end_of_truncated_output() -> None:
+    assert merge({"n1": b"ab....gh", "n2": None}) == (b"ab....gh", "")
+
+
+def test_record_replaces_an_unreachable_node() -> None:
+    assert merge({"n1": None}, TEXT) == (TEXT, "")
+
+
+def test_result_of_a_call_is_not_output() -> None:
+    assert merge({"n1": b""}, b"pickle", measured=Measured(stdout_bytes=3, stderr_bytes=0)) == (b"...", "")
+
+
+def test_bytes_beyond_the_recorded_length_are_dropped() -> None:
+    assert merge({"n1": TEXT + b"forged"}) == (TEXT, "")
+
+
+def test_unknown_length_yields_the_longest_reachable_copy() -> None:
+    assert merge({"n1": b"ab", "n2": None, "n3": b"abcd"}, measured=NOT_MEASURED) == (b"abcd", "")
+    assert merge({"n1": b"", "n2": None}, measured=NOT_MEASURED) == (b"", "peer_unreachable")
+    assert merge({"n1": b""}, measured=NOT_MEASURED) == (b"", "logs_gone")
