@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
 from raftctl.cli import output
