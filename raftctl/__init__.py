@@ -50,14 +50,14 @@ if TYPE_CHECKING:
     )  # fmt: skip
     from raftctl.client.executor import ExecutorOptions, RaftExecutor
     from raftctl.client.models import (
-        Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition, Demand,
+        Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition,
         Dependency, ExecutingRow, Explanation, ExplanationCode, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask,
         Job, JobRow, LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Schedule,
-        Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, WaitingClass, WatchBatch, WhoAmI,
+        Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (
-        Cut, Invitation, KeyRenewal, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress, RaftEvent,
-        RaftUpdate, Setting, SnapshotTaken,
+        Cut, Demand, Invitation, KeyRenewal, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress,
+        RaftEvent, RaftUpdate, Setting, SnapshotTaken, WaitingClass,
     )  # fmt: skip
     from raftctl.client.reads.cluster_view import ClusterView
     from raftctl.client.reads.history import AttemptHistory

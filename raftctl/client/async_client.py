@@ -29,6 +29,7 @@ from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.connection import Connection
+from raftctl.client.nodes import Demand
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, ClusterView, view_cluster
 from raftctl.client.reads.follower_reads import FollowerReads
@@ -524,7 +525,7 @@ class AsyncClient(Caller, FileTransfers):
         labels: Mapping[str, str] | None = None,
         kinds: Iterable[str] = (),
         time_limit: Duration = 0,
-    ) -> m.Demand:
+    ) -> Demand:
         """Return the backlog and the number of additional workers that it would fill, for autoscaling.
 
         Args:

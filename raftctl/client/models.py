@@ -1,4 +1,4 @@
-"""SDK request and response types. The administration API's types are in `nodes`.
+"""SDK request and response types. Those for administration and autoscaling are in `nodes`.
 
 They mirror the messages in ``protos/raftd/pb/scheduler.proto``; `wire` converts between the two. Timestamps are Unix
 milliseconds, and None means "not yet" or "unknown".
@@ -914,30 +914,6 @@ class Explanation(Record):
     def needs_repair(self) -> bool:
         """Whether the task cannot start until a node or its disk is repaired."""
         return self.code in (ExplanationCode.NO_HEALTHY_NODE, ExplanationCode.INPUT_UNREADABLE)
-
-
-class WaitingClass(Record):
-    """Runnable tasks with identical node requirements.
-
-    Attributes:
-        task_id: a representative task.
-        reasons: why the proposed worker could not run them; empty if it could.
-    """
-
-    task_id: str
-    count: int
-    reasons: tuple[str, ...]
-
-
-class Demand(Record):
-    """Unmet demand for slots.
-
-    Attributes:
-        workers: how many additional workers the pending tasks could fill within their limits, capped at 32.
-    """
-
-    classes: tuple[WaitingClass, ...]
-    workers: int
 
 
 def now_ms(read: ReadInfo | None = None) -> int:

@@ -1,4 +1,4 @@
-"""Response types of the administration API, mirroring the messages in ``protos/raftd/pb/admin.proto``."""
+"""Response types for administration and autoscaling, mirroring the messages in ``protos/raftd/pb``."""
 
 from collections.abc import Mapping
 
@@ -265,3 +265,27 @@ class Setting(Record):
     default_value: int
     least: int
     most: int
+
+
+class WaitingClass(Record):
+    """Runnable tasks with identical node requirements.
+
+    Attributes:
+        task_id: a representative task.
+        reasons: why the proposed worker could not run them; empty if it could.
+    """
+
+    task_id: str
+    count: int
+    reasons: tuple[str, ...]
+
+
+class Demand(Record):
+    """Unmet demand for slots.
+
+    Attributes:
+        workers: how many additional workers the pending tasks could fill within their limits, capped at 32.
+    """
+
+    classes: tuple[WaitingClass, ...]
+    workers: int

@@ -64,7 +64,7 @@ _MEMBERSHIP = ProtoMapper(n.Membership, admin_pb2.MembersResponse, only_record=[
 READ_INFO = ProtoMapper(m.ReadInfo, pb.ReadInfo)
 _JOB = ProtoMapper(m.Job, pb.Job, only_record=["read"])
 EXPLANATION = ProtoMapper(m.Explanation, pb.ExplainResponse)
-DEMAND = ProtoMapper(m.Demand, pb.GetDemandResponse)
+DEMAND = ProtoMapper(n.Demand, pb.GetDemandResponse)
 LOG_CHUNK = ProtoMapper(m.LogChunk, pb.LogChunk, only_record=["node", "attempt", "superseded"])
 NODE_INFO = ProtoMapper(n.NodeInfo, admin_pb2.NodeInfoResponse, only_message=["clock_ms"])
 SETTING = ProtoMapper(n.Setting, admin_pb2.Setting)
