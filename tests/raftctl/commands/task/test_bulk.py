@@ -94,7 +94,8 @@ def test_commands_that_read(shell: Shell, failed: list[str], succeeded: list[str
     for command in ("job info", "job wait"):
         assert shell(*command.split(), "j1", "-o", "json").value["succeeded"] == len(succeeded)
     assert shell("wait", "j1").code == shell("job", "wait", "j1").code == (5 if failed else 0)
-    assert shell("logs", "j1").out == shell("logs", "-f", "j1").out == "".join(ALL)
+    assert shell("logs", "j1").out == "".join(ALL)
+    assert sorted(shell("logs", "-f", "j1").out.splitlines()) == [f"{task_id}\t{task_id}" for task_id in ALL]
     assert shell("logs", "j1", "--failed").out == "".join(failed)
     assert " echo 'a {}'\n" in shell("job", "info", "j1").out
 

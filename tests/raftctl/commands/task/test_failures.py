@@ -67,13 +67,13 @@ def test_logs_counts_the_tasks_that_it_leaves_out(shell: Shell, cluster: Threade
     cluster.propose(Cancel(2, None), Cancel(3, None))
     assert shell("logs", "j1").err.splitlines() == [
         "t2 cancelled: cancelled",
-        "1 more task finished the same way without running; to see all: raftctl task list --job j1",
+        "1 more task finished the same way without running; to see all: raftctl task list j1",
     ], "pending tasks are not counted"
     shell("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")
     shell("wait", "j2")
     assert shell("logs", "j2", "--failed").err.splitlines() == [
         f"t5 failed: {cluster.tasks['t5'].reason}",
-        "1 more task finished the same way without running; to see all: raftctl task list --job j2",
+        "1 more task finished the same way without running; to see all: raftctl task list j2",
     ]
 
 
