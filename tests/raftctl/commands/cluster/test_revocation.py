@@ -104,7 +104,7 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     cluster.write("t1", b"last words")
     cluster.end("t1")
     member = cluster.nodes["n1"].member
-    wait_until(lambda: cluster.call(lambda: member.output_replicas._replicas), 30, "the copy of the output")
+    wait_until(lambda: cluster.call(lambda: member.output_replicas.get((1, 1))), 30, "the output replica")
     cluster.invite("for-w1", "worker")
     cluster.propose(NodeLost("w1", 1))
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
