@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from itertools import islice
 from typing import Protocol
 
 from raftd.errors import LogsGone
@@ -58,19 +59,20 @@ class OutputReader:
             LogsGone: the output has been evicted.
         """
         stored = self._find()
-        segments = stored.segments.get(stream, ())
-        index = bisect_right(segments, offset, key=lambda segment: segment.end)  # there can be thousands
-        if index == len(segments):
-            return offset, b""
-        segment = segments[index]
-        start = max(offset, segment.start)
-        size = min(limit_bytes, segment.end - start)
-        path, file_offset = stored.locate(stream, segment.start)
-        try:
-            return start, read_range(path, file_offset + start - segment.start, size)
-        except FileNotFoundError:
-            task_id, attempt = stored.key
-            raise LogsGone(f"the output of t{task_id}, attempt {attempt}, was deleted") from None
+        segments = stored.segments.get(stream, [])
+        first = bisect_right(segments, offset, key=lambda segment: segment.end)  # there can be thousands
+        for segment in islice(segments, first, None):  # a deleted or truncated file must not hide later ones
+            start = max(offset, segment.start)
+            size = min(limit_bytes, segment.end - start)
+            path, file_offset = stored.locate(stream, segment.start)
+            try:
+                if data := read_range(path, file_offset + start - segment.start, size):
+                    return start, data
+            except FileNotFoundError:
+                if segment is segments[-1]:
+                    task_id, attempt = stored.key
+                    raise LogsGone(f"the output of t{task_id}, attempt {attempt}, was deleted") from None
+        return offset, b""
 
     def reading(self) -> AbstractContextManager[None]:
         """Register as the consumer of lossless output. See ``CompleteOutput.reading``."""

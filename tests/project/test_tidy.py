@@ -194,6 +194,7 @@ AWAITED_TASKS = {
     "raftd.leader.decommission": {"wait"},
     "raftd.node.snapshots": {"_run_shielded"},
     "raftd.services.admin.service": {"_with_heartbeats"},
+    "raftd.services.scheduler.output_reads.handler": {"_add_source"},
     "raftd.transport.leader_discovery": {"_watch"},
     "raftd.wire.stream": {"upload"},
 }

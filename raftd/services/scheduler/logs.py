@@ -7,12 +7,10 @@ stores replicas, and ``HandOverLogs`` hands them off when this member is decommi
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import suppress
 
 from raftd.codec.api import task_name
 from raftd.errors import (
     DiskFull,
-    LogsGone,
     Refused,
     StorageError,
 )
@@ -123,10 +121,12 @@ class LogsHandler(MemberService):
         return LogsRead(self._member, self._open, request).responses()
 
     def _open(self, task_id: int, attempt: int) -> OutputReader:
-        """Open a local attempt's output, or the local replica. Raises ``LogsGone``."""
-        with suppress(LogsGone):
-            return self._member.executor.logs.open(task_id, attempt)
-        return self._member.output_replicas.open(task_id, attempt)
+        """Open a local attempt's output or the local replica, whichever is longer. Raises ``LogsGone``."""
+        logs, replicas = self._member.executor.logs, self._member.output_replicas
+        original, replica = logs.get((task_id, attempt)), replicas.get((task_id, attempt))
+        if replica is not None and (original is None or replica.size_bytes > original.size_bytes):
+            return replicas.open(task_id, attempt)
+        return logs.open(task_id, attempt)
 
     def _get_attempt(self, task_id: int, attempt_number: int) -> Attempt | None:
         task = self._member.state.tasks.get(task_id)

@@ -8,6 +8,19 @@ CERTIFICATE_AUTH = "raftd/rpc/authentication/certificate_auth.py"
 
 MUTANTS = (
     Mutant(
+        "authorize only the first output cursor",
+        "a batched read cannot include another owner's task",
+        (
+            Edit(
+                "raftd/services/scheduler/output_reads/handler.py",
+                "validate_access(state, name)",
+                "validate_access(state, self._request.cursors[0].task_id)",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/reads/test_task_output.py",),
+    ),
+    Mutant(
         "let a viewer make a backup",
         "each role may make its calls, and no others",
         (Edit("raftd/rpc/permissions.py", '"Admin/Backup": _OPERATORS', '"Admin/Backup": _VIEWERS'),),

@@ -27,6 +27,19 @@ CHANGE_TESTS = ("tests/raftd/node/test_reconfiguration.py",)
 
 MUTANTS = (
     Mutant(
+        "report a gap while a holder is unreachable",
+        "the end of a stream is given up only if no node can have it",
+        (
+            Edit(
+                "raftd/services/scheduler/output_reads/merge.py",
+                " and not (may_recover and resumes_at == math.inf)",
+                "",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/services/scheduler/output_reads/test_attempt.py",),
+    ),
+    Mutant(
         "count the time of a sleep after the messages that ended it",
         "ticks that passed before a message arrived are counted before it",
         (

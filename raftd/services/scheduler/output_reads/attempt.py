@@ -113,10 +113,11 @@ class AttemptRead:
 
     def _update(self, chunks: list[pb.LogChunk]) -> pb.LogUpdate:
         attempt = self.attempt
+        outcome = "UNSPECIFIED" if attempt.outcome is None else attempt.outcome.name
         update = pb.LogUpdate(
             chunks=chunks,
             node=attempt.node,
-            outcome=None if attempt.outcome is None else f"ATTEMPT_OUTCOME_{attempt.outcome.name}",
+            outcome=pb.AttemptOutcome.Value(f"ATTEMPT_OUTCOME_{outcome}"),
             stdout_bytes=attempt.measured.stdout_bytes,
             stderr_bytes=attempt.measured.stderr_bytes,
         )

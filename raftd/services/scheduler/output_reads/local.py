@@ -113,7 +113,7 @@ def _read_available(cursors: list[_LocalCursor]) -> Iterator[pb.LogUpdate]:
         try:
             chunk = cursor.read(stream)
         except OSError as error:
-            refusal = pb.Refusal(code=StorageError.code, message=error.strerror)
+            refusal = pb.Refusal(code=StorageError.code, message=error.strerror or "")
             yield pb.LogUpdate(cursor_index=cursor.index, error=refusal)
             continue
         if chunk is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -390,3 +390,49 @@ def test_an_attempt_that_ends_during_a_hand_over_counts_until_the_next_one() -> 
     assert world.state.lacking_output == {"n1": 0}
     world.apply(SetDeparting("n1", False), CountLackingOutput("n1", 5, 0))
     assert not world.state.lacking_output
+
+
+async def test_each_node_is_asked_once_and_a_frozen_one_delays_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handler, "FIRST_RESPONSE_S", 600.0)
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
+    cursors = [pb.LogCursor(task_id=f"t{net.run(node, b'text')}") for node in ("n2", "n3", "n2", "n3")]
+    net.frozen.add("n2")
+    async with aclosing(net.nodes["n1"].control.read(pb.LogsRequest(cursors=cursors))) as responses:
+        response = await anext(responses)
+    assert [update.cursor_index for update in response.updates if update.complete] == [1, 3]
+    assert net.calls == {"n2": 1, "n3": 1}
+
+
+@pytest.mark.parametrize("holder", ["n1", "n2", "n3"])
+async def test_short_original_does_not_hide_a_replica(tmp_path: Path, holder: str) -> None:
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
+    net.world.occupy(task_id := net.world.submit(), "n2")
+    output = net.nodes["n2"].own.begin(task_id, 1)
+    output.write("stderr", b"comp")
+    output.end()
+    net.world.end(task_id, measured=Measured(stdout_bytes=0, stderr_bytes=8))
+    assert await net.nodes["n1"].gaps(task_id) == [(4, 4)]
+    await net.nodes[holder].copies.store(stderr_batch(task_id, b"complete"))
+    assert [await node.read(task_id) for node in net.nodes.values()] == [b"complete"] * 3
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+async def test_damaged_segment_does_not_hide_later_ones(tmp_path: Path, is_deleted: bool) -> None:
+    net = LogNetwork(tmp_path, "n1")
+    task_id = net.run("n1", b"line\n" * 300)
+    head = net.nodes["n1"].own.path((task_id, 1), "stderr", 0)
+    head_bytes = head.stat().st_size
+    head.unlink()
+    if not is_deleted:
+        head.touch()
+    assert await net.nodes["n1"].gaps(task_id) == [(0, head_bytes)]
+
+
+async def test_read_error_is_retryable_rather_than_a_gap(tmp_path: Path) -> None:
+    net = LogNetwork(tmp_path, "n1")
+    task_id = net.run("n1", b"text")
+    with exhausted_descriptors(), pytest.raises(PeerUnreachable):
+        await net.nodes["n1"].read(task_id)
+    assert await net.nodes["n1"].read(task_id) == b"text"
