@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from tests.support.cluster_fixtures import ClusterFactory
+from tests.support.process_cluster import ClusterFactory
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 120
