@@ -9,7 +9,7 @@ from typing import TypeAlias
 from raftctl.base.record import Record
 from raftctl.client import errors
 from raftctl.client.models import AttemptOutcome, LogChunk
-from raftctl.client.reads.task_output import LogCursor, LogUpdate
+from raftctl.client.reads.task_output import LogCursor, LogUpdate, describe_unknown_length
 
 BUSY_BYTES = 32 * 1024
 """A read that returns this much is repeated immediately, before the task blocks or its node truncates the output."""
@@ -122,13 +122,11 @@ class TaskReader:
             self._failing_since_s = None
         if update.error is None:
             self._is_drained = update.complete
-            if update.complete and update.outcome is AttemptOutcome.LOST:
-                yield self._give_up(
-                    f"attempt {self.cursor.attempt} was lost, so its output length is unknown"
-                )
+            if update.complete and update.is_length_unknown:
+                yield self._give_up(describe_unknown_length(self.cursor.attempt))
         elif self.has_failed:
             is_overdue = update.next_attempt and self._has_timed_out(now_s, SUPERSEDED_TIMEOUT_S)
-            if is_overdue or update.outcome is AttemptOutcome.LOST:
+            if is_overdue or update.is_length_unknown:
                 yield self._give_up(update.error.message)
         elif isinstance(update.error, errors.LogsGone) and not (update.node or update.next_attempt):
             self._is_drained = self._was_finished and _is_final(update)  # it never ran

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
-from raftctl.base.text import format_size, pluralize
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, task_group
@@ -20,7 +20,7 @@ from raftctl.client.models import Attempt, LogChunk, OutputStream, Task, TaskSta
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent, Rerun
 from raftctl.client.reads.output_follower import OutputFollower
 from raftctl.client.reads.output_text import TextDecoder, decode_chunks
-from raftctl.client.reads.task_output import LogCursor
+from raftctl.client.reads.task_output import LogCursor, describe_gap
 from raftctl.client.wire import reject_hidden
 from raftctl.commands.waiting.bulk_read import raise_if_missing
 from raftctl.commands.waiting.messages import warn_evicted
@@ -164,8 +164,7 @@ class TaggedLines:
         for chunk in chunks:
             if chunk.left_out_bytes:
                 self._end_line(chunk.stream)
-                size = format_size(chunk.left_out_bytes)
-                output.print_error(f"{self._task_id}: ... {size} of {chunk.stream} missing here ...")
+                output.print_error(f"{self._task_id}: {describe_gap(chunk)}")
                 continue
             start = self._partial_lines.pop(chunk.stream, None)
             lines, newline, rest = ((start.data if start else b"") + chunk.data).rpartition(b"\n")

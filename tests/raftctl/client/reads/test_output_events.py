@@ -17,6 +17,8 @@ def finished_reader() -> TaskReader:
 
 
 def poll(reader: TaskReader, now_s: float = 0.0, node: str = "n1", **status: Any) -> list[type]:
+    if status.get("outcome") not in (None, AttemptOutcome.LOST):
+        status |= {"stdout_bytes": 0, "stderr_bytes": 0}
     update = LogUpdate(reader.begin_poll(), node=node, **status)
     return [*map(type, reader.on_update(update, now_s)), *map(type, reader.end_poll(update.error, now_s))]
 

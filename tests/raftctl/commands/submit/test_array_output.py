@@ -13,6 +13,7 @@ import pytest
 from raftctl.client.reads import output_follower
 from raftctl.commands.task import bulk
 from raftctl.commands.waiting import follow, spool
+from raftd.base.config import DEFAULT_OUTPUT_LIMIT_BYTES
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
@@ -56,7 +57,8 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     """A program's result is the tail of its stdout."""
-    monkeypatch.setattr(follow, "LOST_NODE_TIMEOUT_S", 0.0)
+    if size > STDOUT_RESULT_BYTES:
+        monkeypatch.setattr(follow, "LOST_NODE_TIMEOUT_S", 0.0)
     args = ("--request-id", "r", "--array", "1-1", "cat", "{}")
     shell("run", "-d", *args)
     cluster.start("t1", on="n3")
@@ -68,6 +70,17 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
     assert (
         ran.code == 0 or size > STDOUT_RESULT_BYTES
     )  # the longer one survives only if it was replicated in time
+
+
+@pytest.mark.cluster(output_limit_bytes=1024)
+@pytest.mark.parametrize(("size", "code"), [(5_000, ExitCode.NOT_RUN), (DEFAULT_OUTPUT_LIMIT_BYTES + 1, 0)])
+def test_redirected_array_tolerates_a_gap_only_in_a_long_stderr(
+    shell: Shell, cluster: ThreadedCluster, size: int, code: int
+) -> None:
+    running = start_command(shell, cluster, "run", "--array", "1-1", "--stdout", "/logs/{}", "cat", "{}")
+    cluster.write("t1", stderr=b"x" * size)
+    cluster.end("t1")
+    assert running.result().code == code
 
 
 def test_run_fails_if_no_node_serves_the_output(
