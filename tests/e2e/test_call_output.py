@@ -1,8 +1,9 @@
 """The output of calls on real nodes, under leader failures."""
 
 import io
+import os
+import signal
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from tests.support.process_cluster import ClusterFactory
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 120
-FAULTS = [("kill", "start"), ("freeze", "thaw")] * 2
+FAULTS = [(signal.SIGKILL, "start"), (signal.SIGSTOP, "thaw")] * 2
 LONG_CALLS, SHORT_CALLS = 2, 150
 LONG_LINES, SHORT_LINES = 250, 5  # per call and fault
 
@@ -23,12 +24,10 @@ def test_each_line_arrives_once_despite_leader_failures(
     def short_call(numbers: list[int]) -> None:
         for number in numbers:
             print(number)
-            time.sleep(0.005)
 
     def long_call(rounds: list[list[int]]) -> None:
         for index, numbers in enumerate([*rounds, []]):
-            while not (tmp_path / str(index)).exists():
-                time.sleep(0.02)
+            wait_until((tmp_path / str(index)).exists, DEADLINE_S, "the next round")
             short_call(numbers)
 
     def take(count: int) -> list[int]:
@@ -54,10 +53,11 @@ def test_each_line_arrives_once_despite_leader_failures(
                 DEADLINE_S,
                 "n1 to lead",
             )
-            (tmp_path / str(index)).touch()
+            leader_pid = nodes.pid("n1")
             short_futures = client.map(short_call, [take(SHORT_LINES) for _ in range(SHORT_CALLS)])
             short_futures[0].result(DEADLINE_S)
-            nodes.run("node", fault, "n1")
+            os.kill(leader_pid, fault)  # a command would take longer than the short calls
+            (tmp_path / str(index)).touch()
             client.gather(short_futures, timeout=DEADLINE_S)
             wait_for_lines({plan[index][-1] for plan in plans})
             nodes.run("node", repair, "n1")

@@ -105,18 +105,21 @@ def test_records_survive_threads_forks_and_redirection(shared_pair: ProcessClust
 
 def test_crashed_and_cancelled_attempts_show_their_output(shared_pair: ProcessCluster) -> None:
     program = """
-        import time, raftctl
+        import signal, raftctl
+        from pathlib import Path
+        os.mkfifo("waiting")
         def work():
             say("started")
             if not os.path.exists("crashed"):
                 os.mkdir("crashed"); os._exit(3)
-            os.mkdir("waiting"); time.sleep(600)
+            Path("waiting").write_text(os.environ["RAFTD_TASK_ID"])
+            while True: signal.pause()
         with raftctl.Client() as client:
             future = client.call(work)
-            while not (future.running() and os.path.exists("waiting")): time.sleep(0.01)
-            client.cancel(future)
-            say(type(future.exception()).__name__)
+            client.cancel(Path("waiting").read_text())
+            concurrent.futures.wait([future])
+            say(future.reason_code)
     """
     actual = FORKED.run_on_cluster(shared_pair, program)
-    assert actual.stdout.split() == ["started", "started", "TaskCancelled"], actual.stderr
+    assert actual.stdout.split() == ["started", "started", "cancelled"], actual.stderr
     assert len(actual.stderr.splitlines()) == 1, "only the rerun is announced"
