@@ -190,7 +190,7 @@ class OutputFollower:
         try:
             address = await failover.next()
             async with aclosing(
-                poll_output(self._router, address, cursors, consume=self._consume)
+                poll_output(self._router, address, cursors, consume=self._consume, probe_s=failover.rpc_s / 2)
             ) as responses:
                 async for updates in responses:
                     yield self._apply(address, batch, updates)

@@ -137,13 +137,19 @@ async def read_stdout(router: Router, task: Task) -> bytes:
 
 
 async def poll_output(
-    router: Router, address: str, cursors: Sequence[LogCursor], *, consume: bool = False
+    router: Router,
+    address: str,
+    cursors: Sequence[LogCursor],
+    *,
+    consume: bool = False,
+    probe_s: float = timeouts.CLUSTER_PROBE_S,
 ) -> AsyncGenerator[list[LogUpdate], None]:
     """Read the existing output after each cursor from one member, and yield the updates in each response.
 
     Args:
         cursors: at most `MAX_LOG_CURSORS`.
         consume: register as the consumer of `complete_output`. The caller must call `confirm_output`.
+        probe_s: the probe timeout. Increase it after failures: on a slow link, the probe waits behind the output.
 
     Raises:
         Unavailable: the member is down or frozen.
@@ -154,13 +160,7 @@ async def poll_output(
             if updates:
                 yield updates
             else:
-                await _check_responsive(router, address)
-
-
-async def _check_responsive(router: Router, address: str) -> None:
-    """Raise Unavailable if a member is frozen and another one could take over."""
-    has_alternative = len(router.nodes.addresses) > 1
-    await router.probe(address, timeouts.CLUSTER_PROBE_S if has_alternative else timeouts.MAX_RPC_S)
+                await router.probe(address, probe_s)
 
 
 async def _stream(
