@@ -496,9 +496,7 @@ class Historian:
                     (("", _NO_BLOB),),
                 )
             ),
-            Measured(
-                stdout_bytes=random.choice((None, 0, 7, _U64)), stderr_bytes=random.choice((None, 0, 7))
-            ),
+            Measured(stdout_bytes=(None, 0, 7, _U64)[task_id % 4], stderr_bytes=(None, 0, 7)[attempt % 3]),
         )
 
     def _occupy(self, state: State) -> Command:
