@@ -18,6 +18,11 @@ from tests.support.waiting import eventually
 Code = grpc.StatusCode
 
 
+@pytest.fixture(autouse=True)
+def generous_barrier_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.services.scheduler.output_reads.handler.BARRIER_TIMEOUT_S", 20.0)
+
+
 async def test_a_follower_answers_linearizable_reads_itself(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)

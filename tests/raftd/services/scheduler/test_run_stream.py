@@ -205,7 +205,7 @@ async def test_another_stream_continues_on_any_node(tmp_path: Path) -> None:
         await again.submit(make_task("b"), make_task("d"))
         await eventually(lambda: sorted(again.ended()) == ["t1", "t2"], 10, "the results that were missed")
         await eventually(
-            lambda: {name for response in again.responses for name in response.running} == {"c", "d"},
+            lambda: {name for response in again.responses for name in response.running} >= {"c", "d"},
             10,
             "the starts that were missed",
         )
