@@ -140,7 +140,7 @@ class Submission(Record):
         inherit_env: environment variables to forward to other machines, as names or patterns such as ``("API_KEY",
             "AWS_*")``. Local nodes always receive the full environment.
         complete_output: retain all output until it is read with `logs(..., consume=True)`; a slow reader blocks the
-            task. By default, long output is truncated in the middle.
+            task. By default, and in a stream that is redirected to a file, long output is truncated in the middle.
         inputs: output files of upstream tasks, such as ``("t17:model.bin", "j3:*.csv")``. The task waits for them to
             succeed, and the files are staged like `files`. In a `Graph`, ``#0:model.bin`` refers to the first task. If
             names collide, each file goes in a directory named after its task's index or id: ``7/out.csv``.

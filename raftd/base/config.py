@@ -43,7 +43,6 @@ _MEMBER = re.compile(rf"(?P<name>{NAME})=(?P<store>[0-9a-fA-F]{{1,16}})@(?P<addr
 
 _KIB, _MIB, _GIB = 1 << 10, 1 << 20, 1 << 30
 
-DEFAULT_OUTPUT_LIMIT_BYTES = _MIB
 OUTPUT_RETENTION_ATTEMPTS = 10_000
 OUTPUT_RETENTION_BYTES = 256 * _MIB
 
@@ -167,7 +166,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     ] = 5_000
     output_limit_bytes: Annotated[
         int, Meta(ge=_KIB, le=_GIB, description="Output kept per stream (head and tail).")
-    ] = DEFAULT_OUTPUT_LIMIT_BYTES
+    ] = _MIB
     output_retention_attempts: Annotated[
         int, Meta(ge=1, le=10_000_000, description="Finished attempts whose output is retained.")
     ] = OUTPUT_RETENTION_ATTEMPTS

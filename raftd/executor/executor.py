@@ -25,8 +25,9 @@ from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_link import BlobTransfers
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SupervisorClient
+from raftd.output.recovery import trim_after_reboot
 from raftd.output.store import OutputStore
-from raftd.slot.syscalls import boottime_ms
+from raftd.slot.syscalls import boot_id, boottime_ms
 from raftd.slot.work_dirs import remove_trees
 
 log = logging.getLogger(__name__)
@@ -109,6 +110,7 @@ class Executor:
         Raises:
             RaftdError: the supervisor failed to start, or its predecessor did not exit.
         """
+        trim_after_reboot(self.logs.directory, boot_id())
         self.logs.load()
         work_dir = self.config.node.data_dir / "work"
         stale_dirs = list(work_dir.iterdir()) if exists(work_dir) else []

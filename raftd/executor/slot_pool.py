@@ -351,11 +351,13 @@ class SlotPool(SlotPort):
     def capture_output(self, attempt: AttemptState) -> None:
         assignment = attempt.assignment
         if attempt not in self._outputs:
+            files = {STDOUT: assignment.stdout, STDERR: assignment.stderr}
             self._outputs[attempt] = self._logs.begin(
                 assignment.task_id,
                 assignment.attempt,
                 complete=assignment.complete_output,
                 job_id=assignment.job_id,
+                redirected=[stream for stream, file in files.items() if file],
             )
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import os
 import time
-from bisect import insort
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -39,13 +39,14 @@ Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 60)]
 class Piece(NamedTuple):
     """A batch header entry: one contiguous byte range of a stream.
 
+    All copies of a stream are split at the same offsets, so their pieces can be combined. A disk fault can only
+    shorten a piece or drop it.
+
     Attributes:
         task_id, attempt: the attempt that wrote it.
         stream: ``stdout`` or ``stderr``.
         start: the offset in the stream.
         size: the length in bytes.
-        total_bytes: the size of all pieces in this copy of the attempt's output. Copies differ if a power failure has
-            shortened one.
     """
 
     task_id: Natural
@@ -53,7 +54,6 @@ class Piece(NamedTuple):
     stream: Annotated[str, msgspec.Meta(pattern=r"^std(out|err)\Z")]
     start: Natural
     size: Annotated[int, msgspec.Meta(ge=1)]
-    total_bytes: Natural
 
     @property
     def key(self) -> AttemptKey:
@@ -81,14 +81,12 @@ class OutputBatch:
     def read(self) -> bytes:
         """Read the pieces from disk and return the encoded batch.
 
-        Pieces that have since been evicted are skipped. Returns ``b""`` if none remain.
+        Data that was evicted or is unreadable is skipped. Returns ``b""`` if none remains.
         """
         contents = []
         for piece, path, offset in self.pieces:
-            with suppress(FileNotFoundError):
-                data = read_range(path, offset, piece.size)
-                if len(data) == piece.size:
-                    contents.append((piece, data))
+            if data := read_range(path, offset, piece.size):
+                contents.append((piece._replace(size=len(data)), data))
         return _encode(contents) if contents else b""
 
 
@@ -108,14 +106,12 @@ def make_batches(outputs: Iterable[StoredOutput]) -> Iterator[OutputBatch]:
 
 
 def _split(output: StoredOutput) -> Iterator[tuple[Piece, Path, int]]:
-    total_bytes = output.size_bytes
     for stream, segments in output.segments.items():
         for segment in segments:
             path, file_offset = output.locate(stream, segment.start)
             for offset in range(0, segment.size, PIECE_BYTES):
                 size = min(PIECE_BYTES, segment.size - offset)
-                piece = Piece(*output.key, stream, segment.start + offset, size, total_bytes)
-                yield piece, path, file_offset + offset
+                yield Piece(*output.key, stream, segment.start + offset, size), path, file_offset + offset
 
 
 def parse_batch(batch: bytes) -> tuple[list[Piece], int]:
@@ -160,14 +156,10 @@ class _IndexEntry:
     """The pieces of one attempt's output.
 
     Attributes:
-        total_bytes: see ``Piece``.
-        missing_bytes: the size of the pieces that have not arrived yet.
         segments: each stream's pieces, in order.
         locations: maps (stream, start) to (batch id, offset in the batch file).
     """
 
-    total_bytes: int
-    missing_bytes: int
     segments: dict[str, list[Segment]] = field(default_factory=dict)
     locations: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
 
@@ -241,14 +233,14 @@ class BatchStore:
         await asyncio.shield(write_and_index())
 
     def get(self, key: AttemptKey) -> StoredOutput | None:
-        """Return an attempt's output, if all its pieces are here. Only the task record tells whether it is complete."""
+        """Return the stored pieces of an attempt's output. Only the task record tells whether they are complete."""
         entry = self._index.get(key)
-        if entry is None or entry.missing_bytes:
+        if entry is None:
             return None
         return StoredOutput(key, entry.segments, partial(self._locate, entry))
 
     def outputs(self) -> Iterator[StoredOutput]:
-        """Yield every output that ``get`` would return."""
+        """Yield every stored output."""
         return filter(None, map(self.get, self._index))
 
     @property
@@ -262,11 +254,11 @@ class BatchStore:
 
     def read(self, batch_id: int) -> bytes:
         """Return a batch, or ``b""`` if it was evicted or is corrupt. Blocks, and may run on any thread."""
-        try:
-            batch = self._path(batch_id).read_bytes()
-            parse_batch(batch)
-        except FileNotFoundError:
+        file = self._files.get(batch_id)
+        if file is None or not (batch := read_range(self._path(batch_id), 0, file.size_bytes)):
             return b""
+        try:
+            parse_batch(batch)
         except InvalidRequest as error:  # peers would reject it forever, and never receive later batches
             log.warning("skipping %s: %s", self._path(batch_id), error.message)
             return b""
@@ -280,13 +272,8 @@ class BatchStore:
         return self._path(batch_id), offset
 
     def _is_new(self, piece: Piece) -> bool:
-        """Return whether to store a piece. A copy that has fully arrived is replaced only by a longer one."""
-        entry = self._index.get(piece.key)
-        if entry is None:
-            return True
-        if not entry.missing_bytes:
-            return piece.total_bytes > entry.total_bytes
-        return piece.total_bytes != entry.total_bytes or (piece.stream, piece.start) not in entry.locations
+        output = self.get(piece.key)
+        return output is None or not output.contains(piece.stream, piece.start, piece.size)
 
     def _index_file(self, batch_id: int, pieces: list[Piece], offset: int, size_bytes: int) -> None:
         """Index a batch whose payload starts at file offset ``offset``, then enforce the retention limits."""
@@ -303,17 +290,18 @@ class BatchStore:
 
     def _index_piece(self, piece: Piece, batch_id: int, offset: int) -> None:
         key = piece.key
-        if key in self._index and self._index[key].total_bytes != piece.total_bytes:
-            self._remove(key)  # pieces of different copies must not mix
         if key not in self._index:
-            self._index[key] = _IndexEntry(piece.total_bytes, missing_bytes=piece.total_bytes)
+            self._index[key] = _IndexEntry()
             self._index.move_to_end(key, last=batch_id > 0)
         entry = self._index[key]
         # Two nodes may send the same output concurrently, so pieces can arrive out of order.
         segments = entry.segments.setdefault(piece.stream, [])
-        insort(segments, Segment(piece.start, piece.size), key=lambda segment: segment.start)
+        position = bisect_left(segments, piece.start, key=lambda segment: segment.start)
+        if shorter := entry.locations.get((piece.stream, piece.start)):
+            self._release_piece(shorter[0])
+            del segments[position]
+        segments.insert(position, Segment(piece.start, piece.size))
         entry.locations[piece.stream, piece.start] = (batch_id, offset)
-        entry.missing_bytes -= piece.size
 
     def _remove(self, key: AttemptKey) -> None:
         for batch_id, _ in self._index.pop(key).locations.values():

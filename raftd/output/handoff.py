@@ -33,10 +33,11 @@ class OutputHandoff:
     ) -> AsyncIterator[pb.HandOverLogsResponse]:
         """Send output to successive voters until it has enough replicas. Yield keepalives, then the result."""
         await self._logs.sync()
-        unbatched_count = self._logs.unbatched_count
+        unread_count = len(self._logs.unread)
+        unsynced = {output.key: output for output in self._logs.unsynced}
         # Newest tasks first, in case the receivers run out of capacity.
         pending = sorted(
-            (*self._logs.batches.outputs(), *self._replicas.outputs()),
+            (*unsynced.values(), *self._logs.batches.outputs(), *self._replicas.outputs()),
             key=lambda item: item.key,
             reverse=True,
         )
@@ -47,22 +48,23 @@ class OutputHandoff:
 
         for voter, is_stored in zip(voters, results, strict=True):
             pending = [output for output in pending if needs_replica(output.key)]
+            incomplete: set[AttemptKey] = set()
             for batch in make_batches(output for output in pending if output.key not in is_stored):
                 yield pb.HandOverLogsResponse()
-                keys = {piece.key for piece, _, _ in batch.pieces}
-                for key in keys:  # if an output spans batches and this one fails, the next run must resend it
-                    is_stored.pop(key, None)
                 try:
-                    incomplete = await self._send(voter, await asyncio.to_thread(batch.read))
+                    incomplete |= await self._send(voter, await asyncio.to_thread(batch.read))
                 except (RaftdError, RpcFailed, OSError) as error:
                     log.warning("cannot hand off task output to %s: %s", voter.name, error)
                     break
-                is_stored.update({key: key not in incomplete for key in keys})
-        lacking_count = unbatched_count + sum(needs_replica(output.key) for output in pending)
+                for key in batch.completed:
+                    # If a sync has moved the output meanwhile, its files may have been gone. The next run resends it.
+                    if key not in unsynced or self._logs.get(key) is unsynced[key]:
+                        is_stored[key] = key not in incomplete
+        lacking_count = unread_count + sum(needs_replica(output.key) for output in pending)
         yield pb.HandOverLogsResponse(lacking_count=lacking_count)
 
     async def _send(self, voter: RemoteNode, batch: bytes) -> set[AttemptKey]:
-        """Send a batch, and return the attempts in it whose replica on the voter is still incomplete."""
+        """Send a batch, and return the attempts whose pieces the voter could not store."""
         if not batch:
             return set()
         request = pb.StoreLogsRequest(batch=batch, is_handed_over=True).SerializeToString()

@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
 from typing import Protocol
 
-from raftd.errors import LogsGone
 from raftd.output.segments import StoredOutput, read_range
 
 
@@ -53,10 +52,10 @@ class OutputReader:
 
         Returns:
             (actual offset, data). The actual offset is greater than ``offset`` if output was dropped in between. The
-                data is empty at the current end of the stream.
+                data is empty at the current end of the stream, or if the output has been evicted.
 
         Raises:
-            LogsGone: the output has been evicted.
+            OSError: see ``read_range``.
         """
         stored = self._find()
         segments = stored.segments.get(stream, [])
@@ -65,13 +64,8 @@ class OutputReader:
             start = max(offset, segment.start)
             size = min(limit_bytes, segment.end - start)
             path, file_offset = stored.locate(stream, segment.start)
-            try:
-                if data := read_range(path, file_offset + start - segment.start, size):
-                    return start, data
-            except FileNotFoundError:
-                if segment is segments[-1]:
-                    task_id, attempt = stored.key
-                    raise LogsGone(f"the output of t{task_id}, attempt {attempt}, was deleted") from None
+            if data := read_range(path, file_offset + start - segment.start, size):
+                return start, data
         return offset, b""
 
     def reading(self) -> AbstractContextManager[None]:

@@ -84,7 +84,7 @@ class ReplicaStore(BatchStore):
         """Return a reader for an attempt's output.
 
         Raises:
-            LogsGone: this node has no replica, or some of its pieces have not arrived.
+            LogsGone: this node has no replica.
         """
         replica = self.get((task_id, attempt))
         if replica is None:

@@ -15,7 +15,9 @@ from contextlib import suppress
 
 from raftd.base.backoff import until_next_multiple_s
 from raftd.errors import PeerUnreachable, RaftdError
+from raftd.output.batches import make_batches
 from raftd.output.replicas import Watermarks
+from raftd.output.segments import AttemptKey, StoredOutput
 from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.channels import RemoteNode
@@ -80,6 +82,7 @@ class OutputReplicator:
         self._poll_interval_s = poll_interval_s
         self._retry_delay_s = retry_delay_s
         self._inflight: set[int] = set()  # store ids with a transfer in progress
+        self._sent_stranded: dict[int, set[AttemptKey]] = {}  # by store id
         self._retry_at_s: dict[int, float] = {}
         self._failures: dict[int, str] = {}
 
@@ -107,7 +110,7 @@ class OutputReplicator:
         A worker that leaves permanently cannot retry later, so if one target fails, it falls back to all voters.
         """
         await self._logs.sync()
-        while self._logs.batches.newest_id:
+        while self._has_output:
             voters = self._voters()
             if sum(self._is_caught_up(voter.store_id) for voter in voters) > len(voters) // 2:
                 return
@@ -116,8 +119,22 @@ class OutputReplicator:
             await asyncio.gather(*(self._send(watermark, nodes) for watermark, nodes in lagging))
             await asyncio.sleep(0 if lagging else self._poll_interval_s / 10)
 
+    @property
+    def _stranded(self) -> list[StoredOutput]:
+        """Output that the disk has no space to batch. No watermark covers it, so it is tracked per attempt."""
+        return self._logs.unsynced if self._logs.sync_failed else []
+
+    @property
+    def _has_output(self) -> bool:
+        return bool(self._logs.batches.newest_id or self._stranded)
+
+    def _unsent_stranded(self, store_id: int) -> list[StoredOutput]:
+        sent = self._sent_stranded.get(store_id, ())
+        return [output for output in self._stranded if output.key not in sent]
+
     def _is_caught_up(self, store_id: int) -> bool:
-        return self._watermarks.get(store_id) >= self._logs.batches.newest_id
+        has_batches = self._watermarks.get(store_id) >= self._logs.batches.newest_id
+        return has_batches and not self._unsent_stranded(store_id)
 
     def _find_lagging(self, *, all_voters: bool = False) -> list[tuple[int, list[RemoteNode]]]:
         """Return the lagging peers that are ready for a transfer, grouped by watermark so that they share batches.
@@ -125,7 +142,7 @@ class OutputReplicator:
         Args:
             all_voters: consider every voter, not just those from ``choose_targets``.
         """
-        if not self._logs.batches.newest_id:
+        if not self._has_output:
             return []
         voters = {voter.name: voter for voter in self._voters()}
         now_s = asyncio.get_running_loop().time()
@@ -151,12 +168,22 @@ class OutputReplicator:
                     self._watermarks.advance(node.store_id, batch_id)
                 if not nodes:
                     return
+            for node in nodes:
+                await self._send_stranded(node)
         except OSError as error:  # for example too many open files
             log.warning("cannot read task output for replication: %s", error)
             for node in nodes:
                 self._schedule_retry(node)
         finally:
             self._inflight -= store_ids
+
+    async def _send_stranded(self, node: RemoteNode) -> None:
+        keys = {output.key for output in self._stranded}
+        for batch in make_batches(self._unsent_stranded(node.store_id)):
+            data = await asyncio.to_thread(batch.read)
+            if data and not await self._store(node, pb.StoreLogsRequest(batch=data).SerializeToString()):
+                return
+        self._sent_stranded[node.store_id] = keys
 
     def _schedule_retry(self, node: RemoteNode) -> None:
         self._retry_at_s[node.store_id] = asyncio.get_running_loop().time() + self._retry_delay_s

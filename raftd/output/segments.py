@@ -4,6 +4,8 @@ import errno
 import logging
 import math
 import os
+import re
+from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +15,7 @@ log = logging.getLogger(__name__)
 
 TAIL_SEGMENTS = 2
 _MAX_LINE_BYTES = 4096
+_NAME = re.compile(r"t([0-9]+)\.([0-9]+)\.(stdout|stderr)(?:\.([0-9]+))?")
 
 
 @dataclass(slots=True)
@@ -68,6 +71,12 @@ class StoredOutput(NamedTuple):
             for stream, segments in self.segments.items()
             for segment in segments
         ]
+
+    def contains(self, stream: str, start: int, size: int) -> bool:
+        """Return whether one segment covers a byte range."""
+        segments = self.segments.get(stream, ())
+        position = bisect_right(segments, start, key=lambda segment: segment.start)
+        return position > 0 and start + size <= segments[position - 1].end
 
 
 class SegmentWriter:
@@ -161,13 +170,31 @@ class SegmentWriter:
         return min(high, len(data)) - start, high <= len(data)
 
 
+def parse_segment_name(name: str) -> tuple[AttemptKey, str, int] | None:
+    """Parse a segment file name into (attempt, stream, start offset). Return None for other files."""
+    match = _NAME.fullmatch(name)
+    if match is None:
+        return None
+    task, attempt, stream, start = match.groups()
+    return (int(task), int(attempt)), stream, int(start or 0)
+
+
 def read_range(path: Path, offset: int, size: int) -> bytes:
-    """Read up to ``size`` bytes of a file."""
-    fd = os.open(path, os.O_RDONLY)
+    """Read up to ``size`` bytes of a file. A deleted file or a bad sector reads as empty, and so becomes a gap.
+
+    Raises:
+        OSError: a retry may succeed, for example after too many open files.
+    """
     try:
-        return os.pread(fd, size, offset)
-    finally:
-        os.close(fd)
+        with path.open("rb", buffering=0) as file:
+            return os.pread(file.fileno(), size, offset)
+    except FileNotFoundError:
+        return b""
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        log.warning("cannot read %s: %s", path, error.strerror)
+        return b""
 
 
 def remove_or_warn(path: Path) -> None:

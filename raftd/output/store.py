@@ -17,17 +17,17 @@ import os
 import re
 import shutil
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
 from raftd.base.config import OUTPUT_RETENTION_ATTEMPTS, OUTPUT_RETENTION_BYTES
-from raftd.base.durability import sync_directory, sync_file
 from raftd.errors import LogsGone
 from raftd.output.batches import BatchStore, make_batches
 from raftd.output.reader import OutputReader
+from raftd.output.recovery import sync_segments
 from raftd.output.segments import (
     TAIL_SEGMENTS,
     AttemptKey,
@@ -35,6 +35,7 @@ from raftd.output.segments import (
     SegmentMap,
     SegmentWriter,
     StoredOutput,
+    parse_segment_name,
     remove_or_warn,
 )
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
@@ -64,8 +65,6 @@ UNREAD_FACTOR = 4
 
 RESERVED_BYTES = 1024 * 1024 * 1024
 """Free disk space that ``CompleteOutput`` buffers must leave untouched."""
-
-_NAME = re.compile(r"t([0-9]+)\.([0-9]+)\.(stdout|stderr)(?:\.([0-9]+))?")
 
 
 class AttemptOutput:
@@ -184,15 +183,21 @@ class CompleteOutput(AttemptOutput):
 
     Args:
         stored: segments recovered after a node restart, which implies that the attempt has finished.
+        redirected: streams that are not buffered, because the task writes them to files.
     """
 
     __slots__ = ("_acked", "_finalized", "_has_client", "_reader_count", "_released", "_timer", "_waiters")
 
     def __init__(
-        self, store: OutputStore, key: AttemptKey, limit_bytes: int, stored: SegmentMap = MappingProxyType({})
+        self,
+        store: OutputStore,
+        key: AttemptKey,
+        limit_bytes: int,
+        stored: SegmentMap = MappingProxyType({}),
+        redirected: Container[str] = (),
     ) -> None:
         super().__init__(store, key, limit_bytes)
-        self._acked = dict.fromkeys(STREAMS, 0)
+        self._acked = {stream: 0 for stream in STREAMS if stream not in redirected}
         self._has_client = True
         self._released = False
         self._finalized = False
@@ -209,11 +214,15 @@ class CompleteOutput(AttemptOutput):
         self._start_client_timer()
 
     @property
+    def _buffered(self) -> dict[str, SegmentWriter]:
+        return {stream: writer for stream, writer in self._writers.items() if stream in self._acked}
+
+    @property
     def unread_bytes(self) -> int:
         """The number of unacknowledged bytes, excluding output that could not be written to disk."""
         return sum(
             max(writer.segments[-1].end - self._acked[stream], 0)
-            for stream, writer in self._writers.items()
+            for stream, writer in self._buffered.items()
             if writer.segments
         )
 
@@ -241,7 +250,7 @@ class CompleteOutput(AttemptOutput):
 
     def is_over_limit(self, stream: str) -> bool:
         """Return whether this stream is being truncated."""
-        return not self._has_client and super().is_over_limit(stream)
+        return not (self._has_client and stream in self._acked) and super().is_over_limit(stream)
 
     def pause_if_full(self, callback: Callable[[], None]) -> bool:
         """See ``AttemptOutput.pause_if_full``."""
@@ -260,7 +269,7 @@ class CompleteOutput(AttemptOutput):
             self._timer.cancel()
         if not self._has_client and not self._finalized:
             self._has_client = True
-            for stream, writer in self._writers.items():
+            for stream, writer in self._buffered.items():
                 writer.retain_from(self._acked[stream])
         try:
             yield
@@ -271,7 +280,7 @@ class CompleteOutput(AttemptOutput):
 
     def confirm(self, positions: Mapping[str, int]) -> None:
         """Record the client's acknowledged offset for each stream, and delete segments that are no longer needed."""
-        for stream, writer in self._writers.items():
+        for stream, writer in self._buffered.items():
             offset = min(max(positions[stream], self._acked[stream]), writer.position)
             self._acked[stream] = offset
             if self._has_client:
@@ -318,7 +327,7 @@ class CompleteOutput(AttemptOutput):
     def _writer(self, stream: str) -> SegmentWriter:
         is_new = stream not in self._writers
         writer = super()._writer(stream)
-        if is_new and self._has_client:
+        if is_new and self._has_client and stream in self._acked:
             writer.retain_from(0)
         return writer
 
@@ -332,8 +341,10 @@ class ArrayOutput(CompleteOutput):
 
     __slots__ = ("_recheck", "job_id")
 
-    def __init__(self, store: OutputStore, key: AttemptKey, limit_bytes: int, job_id: int) -> None:
-        super().__init__(store, key, limit_bytes)
+    def __init__(
+        self, store: OutputStore, key: AttemptKey, limit_bytes: int, job_id: int, redirected: Container[str]
+    ) -> None:
+        super().__init__(store, key, limit_bytes, redirected=redirected)
         self.job_id = job_id
         self._recheck: asyncio.TimerHandle | None = None
 
@@ -384,6 +395,7 @@ class OutputStore:
 
     Attributes:
         batches: the finished output that has been synced.
+        sync_failed: whether the last sync failed, for example on a full disk.
     """
 
     def __init__(
@@ -411,42 +423,52 @@ class OutputStore:
         self._unsynced_bytes = 0
         self._unread_is_synced: dict[CompleteOutput, bool] = {}  # as of the last sync
         self._sync_lock = asyncio.Lock()
-        self._sync_failed = False
+        self.sync_failed = False
 
     def load(self) -> None:
         """Rebuild the index from disk. Attempts that were running when the node stopped count as finished."""
         self.batches.load()
         recovered: dict[AttemptKey, dict[str, list[Segment]]] = {}
         for entry in os.scandir(self.directory):
-            parsed = _parse_name(entry.name)
+            parsed = parse_segment_name(entry.name)
             if parsed is None:
                 continue
             key, stream, start = parsed
-            size = entry.stat(follow_symlinks=False).st_size
-            if size and self.batches.get(key) is None:
+            if size := entry.stat(follow_symlinks=False).st_size:
                 recovered.setdefault(key, {}).setdefault(stream, []).append(Segment(start, size))
-            else:  # emptied by a power failure, or already moved into a batch
+            else:  # emptied by a power failure
                 remove_or_warn(Path(entry.path))
         for key, streams in sorted(recovered.items()):
             for segments in streams.values():
                 segments.sort(key=lambda segment: segment.start)
-            # Rotation would have deleted the extra segments, unless a client still needed them.
-            if any(len(segments) > 1 + TAIL_SEGMENTS for segments in streams.values()):
+            output, batched = self._in_segment_files(key, streams), self.batches.get(key)
+            if batched is not None and batched.size_bytes >= output.size_bytes:
+                _remove_files(output.paths)
+            elif any(len(segments) > 1 + TAIL_SEGMENTS for segments in streams.values()):
+                # Rotation would have deleted the extra segments, unless a client still needed them.
                 self._running[key] = CompleteOutput(self, key, self._limit, streams)
             else:
                 self._add_unsynced(key, streams)
 
     def begin(
-        self, task_id: int, attempt: int, *, complete: bool = False, job_id: int | None = None
+        self,
+        task_id: int,
+        attempt: int,
+        *,
+        complete: bool = False,
+        job_id: int | None = None,
+        redirected: Container[str] = (),
     ) -> AttemptOutput:
-        """Create the output sink for an attempt that is about to start."""
+        """Create the output sink for an attempt that is about to start. See ``CompleteOutput`` for the options."""
         key = (task_id, attempt)
         if key in self._unsynced:
             _remove_files(self._pop_unsynced(key).paths)
         if complete and job_id is not None:
-            self._running[key] = ArrayOutput(self, key, self._limit, job_id)
+            self._running[key] = ArrayOutput(self, key, self._limit, job_id, redirected)
+        elif complete:
+            self._running[key] = CompleteOutput(self, key, self._limit, redirected=redirected)
         else:
-            self._running[key] = (CompleteOutput if complete else AttemptOutput)(self, key, self._limit)
+            self._running[key] = AttemptOutput(self, key, self._limit)
         return self._running[key]
 
     def open(self, task_id: int, attempt: int) -> OutputReader:
@@ -513,9 +535,9 @@ class OutputStore:
             self._add_unsynced(output.key, output.segments)
 
     @property
-    def unbatched_count(self) -> int:
-        """The number of finished outputs that are not in a batch yet, and so cannot be replicated."""
-        return len(self._unsynced) + len(self.unread)
+    def unsynced(self) -> list[StoredOutput]:
+        """Finished outputs that are waiting to be moved into a batch."""
+        return list(self._unsynced.values())
 
     async def sync(self, *, final: bool = False) -> None:
         """Make finished output durable. After a disk error, which is logged, it stays readable for the next try.
@@ -531,14 +553,14 @@ class OutputStore:
                 await self._move_to_batches()
                 await self._sync_unread(final)
             except OSError as error:
-                if not self._sync_failed:
-                    log.warning("cannot sync task output, so it is neither durable nor replicated: %s", error)
-                self._sync_failed = True
+                if not self.sync_failed:
+                    log.warning("cannot sync task output, so a power failure would lose it: %s", error)
+                self.sync_failed = True
             else:
-                self._sync_failed = False
+                self.sync_failed = False
 
     async def _move_to_batches(self) -> None:
-        for batch in make_batches(list(self._unsynced.values())):
+        for batch in make_batches(self.unsynced):
             if data := await asyncio.to_thread(batch.read):
                 await self.batches.add(data)
             moved = [self._pop_unsynced(key) for key in batch.completed if key in self._unsynced]
@@ -560,7 +582,7 @@ class OutputStore:
             paths = [
                 path for output in due for path in self._in_segment_files(output.key, output.segments).paths
             ]
-            await asyncio.to_thread(_sync_files, paths, self.directory)
+            await asyncio.to_thread(sync_segments, paths, self.directory)
             self._unread_is_synced.update(dict.fromkeys(due, True))
 
     def path(self, key: AttemptKey, stream: str, start: int) -> Path:
@@ -587,22 +609,6 @@ class OutputStore:
 def _remove_files(paths: list[Path]) -> None:
     for path in paths:
         remove_or_warn(path)
-
-
-def _sync_files(paths: list[Path], directory: Path) -> None:
-    for path in paths:
-        with suppress(FileNotFoundError), path.open("rb") as file:  # the client may have consumed it since
-            sync_file(file.fileno(), path)
-    sync_directory(directory)
-
-
-def _parse_name(name: str) -> tuple[AttemptKey, str, int] | None:
-    """Parse a segment file name into (attempt, stream, start offset). Return None for other files."""
-    match = _NAME.fullmatch(name)
-    if match is None:
-        return None
-    task, attempt, stream, start = match.groups()
-    return (int(task), int(attempt)), stream, int(start or 0)
 
 
 def last_line(stderr: bytes) -> str:

@@ -261,7 +261,7 @@ def test_a_worker_learns_no_names_of_blobs(attacker: HostileWorker) -> None:
         attacker.call("Blobs/Stat", blobs_pb2.StatBlobRequest(name="model"))
 
 
-@pytest.mark.parametrize("piece", [("stdin", 0, 0, 1), ("stdout", -1, 0, 1), ("stdout", 1 << 64, 0, 1)])
+@pytest.mark.parametrize("piece", [("stdin", 0, 1), ("stdout", -1, 1), ("stdout", 1 << 64, 1)])
 def test_copies_of_output_with_bad_values_are_refused(
     attacker: HostileWorker, piece: tuple[object, ...]
 ) -> None:

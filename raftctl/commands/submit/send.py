@@ -88,8 +88,7 @@ def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: boo
     """
     _reject_schedules(submission)
     priority = submission.priority + get_connection(client).driver.notifier.priority
-    is_redirected_array = submission.array is not None and bool(submission.stdout)
-    return replace(submission, priority=priority, complete_output=follow and not is_redirected_array)
+    return replace(submission, priority=priority, complete_output=follow)
 
 
 def _reject_schedules(*submissions: Submission) -> None:

@@ -78,7 +78,7 @@ class ArrayPrinter:
             tag = os.fsencode(from_utf8(label)) + b"\t"
         chunks = decode_chunks(task.kind, spooled.consume())
         is_complete = await print_task(self.options, task, chunks, spooled.error, tag)
-        if not is_complete and task.state is TaskState.SUCCEEDED and not _is_truncation_expected(task):
+        if not is_complete and task.state is TaskState.SUCCEEDED:
             self._incomplete_ids.append(task.task_id)
 
     def check_complete(self) -> None:
@@ -90,10 +90,3 @@ class ArrayPrinter:
                 f"the output of {names}{others} is incomplete",
                 "run it again, or write the output to files: --stdout 'logs/{}.log'",
             )
-
-
-def _is_truncation_expected(task: Task) -> bool:
-    """With ``--stdout``, nodes do not buffer output for the client, so they truncate a long stderr."""
-    from raftd.base.config import DEFAULT_OUTPUT_LIMIT_BYTES  # slow to import
-
-    return bool(task.stdout) and (task.attempts[-1].stderr_bytes or 0) > DEFAULT_OUTPUT_LIMIT_BYTES

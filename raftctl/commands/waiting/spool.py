@@ -27,6 +27,9 @@ MAX_CONFIRMS_PER_NODE = 4
 
 CONFIRM_RETRY_S = 1.0
 
+_PAST_THE_END = 2**63
+"""The offset that skips a whole stream."""
+
 CLOSE_TIMEOUT_S = 2.0
 """How long to wait for the last confirmations. Without one, a node buffers the output until it times out."""
 
@@ -116,7 +119,8 @@ class Spool:
             return
         if task.task_id not in self._drains:
             self._drains[task.task_id] = _Drain(task, SpooledOutput(self._file, LogCursor(task.task_id)))
-            self._follower.follow(task.task_id, task.attempts[0].number)
+            offsets = (_PAST_THE_END if task.stdout else 0, _PAST_THE_END if task.stderr else 0)
+            self._follower.follow(task.task_id, task.attempts[0].number, offsets)
         self._drains[task.task_id].task = task
         if task.state.terminal:
             self._follower.finish(task.task_id, task.attempts[-1].number)
@@ -129,7 +133,7 @@ class Spool:
         del self._drains[task.task_id]
         attempt, last_error = task.attempts[-1], drain.output.error
         output = self._switch_attempt(drain, attempt.number)
-        if output.cursor.total_bytes < (attempt.stdout_bytes or 0) + (attempt.stderr_bytes or 0):
+        if set(output.cursor.unread_streams(attempt)) - redirected_streams(task):
             output.error = last_error or f"no node returned all of attempt {attempt.number}"
         return output
 
@@ -193,11 +197,7 @@ class Spool:
 
 
 def _has_output_to_drain(task: Task) -> bool:
-    if task.stdout:  # nodes do not buffer for this client, so only the final stderr is of interest
-        return (
-            task.state.terminal
-            and not task.stderr
-            and bool(task.attempts)
-            and task.attempts[-1].stderr_bytes != 0
-        )
-    return any(attempt.may_have_output for attempt in task.attempts)
+    return any(
+        (not task.stdout and attempt.stdout_bytes != 0) or (not task.stderr and attempt.stderr_bytes != 0)
+        for attempt in task.attempts
+    )

@@ -9,15 +9,11 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from raftd.codec.api import task_name
-from raftd.errors import (
-    DiskFull,
-    Refused,
-    StorageError,
-)
-from raftd.output.batches import filter_batch, parse_batch
+from raftd.errors import DiskFull, Refused, StorageError
+from raftd.output.batches import Piece, filter_batch, parse_batch
 from raftd.output.handoff import OutputHandoff
 from raftd.output.reader import OutputReader
-from raftd.output.segments import AttemptKey
+from raftd.output.segments import AttemptKey, StoredOutput
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.scheduler.state.model import Attempt
@@ -59,9 +55,8 @@ class LogsHandler(MemberService):
         """
         select = self._filter_handoff if request.is_handed_over else self._filter_by_sender
         pieces, _ = parse_batch(request.batch)
-        offered_bytes = {piece.key: piece.total_bytes for piece in pieces}
-        permitted = await select(set(offered_bytes), sender)
-        attempts = {key for key in permitted if self._needs_copy(key, offered_bytes[key])}
+        permitted = await select({piece.key for piece in pieces}, sender)
+        attempts = {key for key in permitted if not self._has_complete_copy(key)}
         try:
             await self._member.output_replicas.store(
                 filter_batch(request.batch, attempts), is_handed_over=request.is_handed_over
@@ -71,9 +66,8 @@ class LogsHandler(MemberService):
             raise cls(f"{self._member.local.name} cannot store output replicas: {error.strerror}") from None
         response = pb.StoreLogsResponse()
         if request.is_handed_over:
-            for key in attempts:
-                if self._needs_copy(key, offered_bytes[key]):
-                    response.incomplete.add(task_id=key[0], number=key[1])
+            for task_id, number in attempts & {piece.key for piece in pieces if not self._has_piece(piece)}:
+                response.incomplete.add(task_id=task_id, number=number)
         return response
 
     async def _filter_handoff(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
@@ -90,16 +84,22 @@ class LogsHandler(MemberService):
             and (attempt.outcome is not None or attempt.node == member.name)
         }
 
-    def _needs_copy(self, key: AttemptKey, offered_bytes: int) -> bool:
-        """Return whether this node's best copy is shorter than both the offered one and the recorded lengths."""
-        copies = (self._member.executor.logs.get(key), self._member.output_replicas.get(key))
-        stored_bytes = max(copy.size_bytes if copy else 0 for copy in copies)
+    def _local_copies(self, key: AttemptKey) -> list[StoredOutput]:
+        stores = (self._member.executor.logs, self._member.output_replicas)
+        return [copy for store in stores if (copy := store.get(key))]
+
+    def _has_piece(self, piece: Piece) -> bool:
+        return any(
+            copy.contains(piece.stream, piece.start, piece.size) for copy in self._local_copies(piece.key)
+        )
+
+    def _has_complete_copy(self, key: AttemptKey) -> bool:
+        """Return whether this node already has as much output as the attempt recorded."""
         attempt = self._get_attempt(*key)
         if attempt is None or attempt.measured.stdout_bytes is None or attempt.measured.stderr_bytes is None:
-            return stored_bytes < offered_bytes
-        return stored_bytes < min(
-            offered_bytes, attempt.measured.stdout_bytes + attempt.measured.stderr_bytes
-        )
+            return False
+        stored_bytes = max((copy.size_bytes for copy in self._local_copies(key)), default=0)
+        return stored_bytes >= attempt.measured.stdout_bytes + attempt.measured.stderr_bytes
 
     async def _filter_by_sender(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
         """Select the attempts that the sender ran. Raises ``Refused`` if one ran on a different node."""

@@ -65,7 +65,7 @@ async def test_noop_succeeds_without_result_or_files(tmp_path: Path) -> None:
         assert end.outcome is AttemptOutcome.SUCCEEDED
         assert end.result is None
         assert 0 < end.started_at_ms <= end.ended_at_ms
-        assert list((tmp_path / "attempts").iterdir()) == []
+        assert [path.name for path in (tmp_path / "attempts").iterdir()] == ["boot_id"]
 
 
 async def test_slots_run_in_parallel_and_each_runs_one_attempt_at_a_time(tmp_path: Path) -> None:

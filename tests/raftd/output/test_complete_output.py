@@ -336,3 +336,15 @@ async def test_short_array_output_is_replicated_without_waiting_for_the_client(d
     begin_array_task(store, 2, 2 * LIMIT).end()
     await store.sync()
     assert [output.key for output in store.batches.outputs()] == [(1, 1)]
+
+
+async def test_redirected_stream_is_not_buffered(disk: Disk) -> None:
+    store = disk.store()
+    output = store.begin(1, 1, complete=True, job_id=1, redirected={"stdout"})
+    for _ in range(2):
+        output.write("stdout", 1000 * LINE)
+        confirm(store, 0)
+    assert disk.used_bytes <= LIMIT
+    assert not disk.must_wait(output)
+    output.write("stderr", 1000 * LINE)
+    assert disk.must_wait(output)

@@ -95,7 +95,7 @@ async def test_output_that_a_crash_has_interrupted_is_copied_after_the_restart(t
     assert content(copies.open(1, 1)) == {0: b"the last words\n"}
 
 
-async def test_output_of_which_a_batch_is_missing_is_not_shown(tmp_path: Path) -> None:
+async def test_missing_batch_does_not_hide_the_others(tmp_path: Path) -> None:
     logs, copies = output_store(tmp_path), replica_store(tmp_path)
     write(logs, 1, b"x" * LIMIT, "stderr")
     first, second = await take_batches(logs)
@@ -103,8 +103,7 @@ async def test_output_of_which_a_batch_is_missing_is_not_shown(tmp_path: Path) -
     (tmp_path / "copies" / "2").write_bytes(second[:-1])
     after_restart = replica_store(tmp_path)
     for store in (copies, after_restart):
-        with pytest.raises(LogsGone):
-            store.open(1, 1)
+        assert b"".join(content(store.open(1, 1)).values()) == first.partition(b"\n")[2]
     await after_restart.store(second)
     assert content(after_restart.open(1, 1)) == content(logs.open(1, 1))
 
@@ -170,7 +169,9 @@ async def test_evicted_and_corrupt_batches_are_skipped(tmp_path: Path) -> None:
     assert list(map(logs.batches.read, batch_ids)) == [b"", b""]
 
 
-@pytest.mark.parametrize("batch", [b"", b"[]", b"{}\n", b'[[1,1,"stdout",0,5,1]]\nfour', b"no JSON\n"])
+@pytest.mark.parametrize(
+    "batch", [b"", b"[]", b"{}\n", b'[[1,1,"stdout",0,5]]\nfour', b'[[1,1,"\xfftdout",0,1]]\nx', b"no JSON\n"]
+)
 async def test_a_damaged_batch_is_refused(tmp_path: Path, batch: bytes) -> None:
     copies = replica_store(tmp_path)
     with pytest.raises(InvalidRequest):

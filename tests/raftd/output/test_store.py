@@ -137,8 +137,7 @@ def test_oldest_output_is_removed_first_but_never_that_of_a_running_attempt(tmp_
     output = store.begin(7, 1)
     output.write("stdout", b"x")
     output.end()
-    with pytest.raises(LogsGone, match="was deleted"):
-        reader.read("stdout", 0)
+    assert reader.read("stdout", 0) == (0, b"")
     running.end()
 
 

@@ -2,13 +2,14 @@
 
 import asyncio
 import errno
-import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raftd.errors import LogsGone
-from raftd.output.batches import BATCH_BYTES
+from raftd.output.batches import BATCH_BYTES, make_batches
+from raftd.output.recovery import trim_after_reboot
 from raftd.output.store import OutputStore
 from tests.support.syncs import SyncRecorder
 
@@ -69,6 +70,33 @@ def test_file_emptied_by_power_failure_is_not_a_copy(tmp_path: Path, syncs: Sync
         read(open_store(tmp_path), 1)
 
 
+async def test_zeros_are_distrusted_only_in_unsynced_files_after_a_reboot(tmp_path: Path) -> None:
+    def restart(boot_id: str) -> OutputStore:
+        trim_after_reboot(tmp_path, boot_id)
+        return open_store(tmp_path)
+
+    data = b"te\0\0xt"
+    store = restart("first")
+    finish(store, 1, data)
+    finish(store, 2, data, complete=True)
+    await store.sync(final=True)
+    finish(store, 3, data)
+    finish(store, 4, b"text")
+    assert read(restart("first"), 3) == data
+    for _ in range(2):
+        store = restart("second")
+        assert [read(store, task_id) for task_id in (1, 2, 3, 4)] == [data, data, b"te", b"text"]
+
+
+async def test_crash_between_two_batches_loses_nothing(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    finish(store, 1, bytes(2 * BATCH_BYTES))
+    await store.batches.add(next(make_batches(store.unsynced)).read())
+    store = open_store(tmp_path)
+    await store.sync()
+    assert [output.size_bytes for output in store.batches.outputs()] == [2 * BATCH_BYTES]
+
+
 async def test_leftover_segment_does_not_hide_its_batch(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     finish(store, 1)
@@ -100,7 +128,7 @@ async def test_failed_sync_keeps_output_and_is_retried(
     syncs.errno = errno.EIO
     for _ in range(2):
         await store.sync()
-    assert (read(store, 1), store.unbatched_count, store.batches.newest_id) == (b"text", 1, 0)
+    assert (read(store, 1), len(store.unsynced), store.batches.newest_id) == (b"text", 1, 0)
     assert len(caplog.records) == 1
     syncs.errno = 0
     await store.sync()
@@ -136,7 +164,9 @@ async def test_size_limit_evicts_oldest_despite_clock_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for task_id, now_ns in ((1, 300), (2, 200), (3, 100)):
-        monkeypatch.setattr(time, "time_ns", lambda now_ns=now_ns: now_ns)
+        monkeypatch.setattr(
+            "raftd.output.batches.time", SimpleNamespace(time_ns=lambda now_ns=now_ns: now_ns)
+        )
         store = open_store(tmp_path, max_bytes=2500)
         finish(store, task_id, bytes(1000))
         await store.sync()

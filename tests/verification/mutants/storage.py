@@ -358,9 +358,16 @@ MUTANTS = (
         tests=("tests/raftd/output/test_sync.py",),
     ),
     Mutant(
+        "trust unsynced output after a reboot",
+        "zeros from a power failure are never served as output",
+        (Edit("raftd/output/recovery.py", "marker.read_bytes() == boot_id.encode()", "marker.read_bytes()"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/output/test_sync.py",),
+    ),
+    Mutant(
         "keep a short output replica",
         "a short copy never hides a longer one",
-        (Edit("raftd/output/batches.py", "return piece.total_bytes > entry.total_bytes", "return False"),),
+        (Edit("raftd/output/batches.py", "piece.start, piece.size)\n", "piece.start, 1)\n"),),
         checks=(TESTS,),
         tests=("tests/raftd/output/test_replicas.py",),
     ),

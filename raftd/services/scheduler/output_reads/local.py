@@ -70,10 +70,7 @@ class _LocalCursor:
         """Return a stream's next chunk, skipping holes, or None at its end. Raises ``OSError``."""
         if self._offsets[stream] >= self._ends[stream]:
             return None
-        try:
-            start, data = self.output.read(STREAM_NAMES[stream], self._offsets[stream], CHUNK_BYTES)
-        except LogsGone:  # evicted meanwhile, so this copy ends here
-            return None
+        start, data = self.output.read(STREAM_NAMES[stream], self._offsets[stream], CHUNK_BYTES)
         self._offsets[stream] = start + len(data)
         return pb.LogChunk(stream=stream, offset=start, data=data) if data else None
 

@@ -13,7 +13,6 @@ import pytest
 from raftctl.client.reads import output_follower
 from raftctl.commands.task import bulk
 from raftctl.commands.waiting import follow, spool
-from raftd.base.config import DEFAULT_OUTPUT_LIMIT_BYTES
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
@@ -73,14 +72,14 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-@pytest.mark.parametrize(("size", "code"), [(5_000, ExitCode.NOT_RUN), (DEFAULT_OUTPUT_LIMIT_BYTES + 1, 0)])
-def test_redirected_array_tolerates_a_gap_only_in_a_long_stderr(
-    shell: Shell, cluster: ThreadedCluster, size: int, code: int
-) -> None:
+def test_array_with_redirected_stdout_prints_all_of_stderr(shell: Shell, cluster: ThreadedCluster) -> None:
     running = start_command(shell, cluster, "run", "--array", "1-1", "--stdout", "/logs/{}", "cat", "{}")
-    cluster.write("t1", stderr=b"x" * size)
+    cluster.write("t1", b"o" * 5_000, b"e" * 5_000)
     cluster.end("t1")
-    assert running.result().code == code
+    ran = running.result()
+    assert (ran.code, ran.out) == (0, "")
+    assert "e" * 5_000 in ran.err
+    assert not any(sent.stdout_bytes for sent in cluster.requests("ConfirmOutput")), "stdout was downloaded"
 
 
 def test_run_fails_if_no_node_serves_the_output(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -15,6 +16,7 @@ import pytest
 from raftd.base.measured import Measured
 from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
 from raftd.node.member_directory import MemberDirectory, MemberView
+from raftd.output import replicator
 from raftd.output.replicas import ReplicaStore
 from raftd.output.replicator import STORE_LOGS, OutputReplicator, choose_targets
 from raftd.output.store import OutputStore
@@ -31,6 +33,13 @@ from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.host_faults import exhausted_descriptors
 from tests.support.logs_rpc import logs_request, read_data, read_updates
 from tests.support.waiting import eventually
+
+
+@pytest.fixture(autouse=True)
+def generous_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A flush waits for real disk syncs, which can take seconds on a busy machine."""
+    monkeypatch.setattr(replicator, "FLUSH_TIMEOUT_S", 600.0)
+    monkeypatch.setattr(handler, "FIRST_RESPONSE_S", 600.0)
 
 
 class LogNetwork:
@@ -347,7 +356,7 @@ async def test_a_departing_member_cannot_invent_output_that_is_still_to_come(tmp
 
 
 def stderr_batch(task_id: int, data: bytes) -> bytes:
-    return b'[[%d,1,"stderr",0,%d,%d]]\n%s' % (task_id, len(data), len(data), data)
+    return b'[[%d,1,"stderr",0,%d]]\n%s' % (task_id, len(data), data)
 
 
 async def test_handoff_replaces_a_short_copy(tmp_path: Path) -> None:
@@ -392,10 +401,7 @@ def test_an_attempt_that_ends_during_a_hand_over_counts_until_the_next_one() -> 
     assert not world.state.lacking_output
 
 
-async def test_each_node_is_asked_once_and_a_frozen_one_delays_no_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(handler, "FIRST_RESPONSE_S", 600.0)
+async def test_each_node_is_asked_once_and_a_frozen_one_delays_no_other(tmp_path: Path) -> None:
     net = LogNetwork(tmp_path, "n1", "n2", "n3")
     cursors = [pb.LogCursor(task_id=f"t{net.run(node, b'text')}") for node in ("n2", "n3", "n2", "n3")]
     net.frozen.add("n2")
@@ -418,21 +424,64 @@ async def test_short_original_does_not_hide_a_replica(tmp_path: Path, holder: st
     assert [await node.read(task_id) for node in net.nodes.values()] == [b"complete"] * 3
 
 
-@pytest.mark.parametrize("is_deleted", [True, False])
-async def test_damaged_segment_does_not_hide_later_ones(tmp_path: Path, is_deleted: bool) -> None:
-    net = LogNetwork(tmp_path, "n1")
+@pytest.mark.parametrize("damage", ["deleted", "emptied", "bad sector"])
+async def test_damaged_segment_does_not_hide_later_ones(tmp_path: Path, damage: str) -> None:
+    net = LogNetwork(tmp_path, "n1", "n2")
     task_id = net.run("n1", b"line\n" * 300)
     head = net.nodes["n1"].own.path((task_id, 1), "stderr", 0)
     head_bytes = head.stat().st_size
     head.unlink()
-    if not is_deleted:
+    if damage == "emptied":
         head.touch()
+    elif damage == "bad sector":
+        head.symlink_to("/proc/self/mem")  # reading address 0 fails with EIO
     assert await net.nodes["n1"].gaps(task_id) == [(0, head_bytes)]
+    async with replicating(net.nodes["n1"]):
+        await eventually(lambda: net.nodes["n2"].has_replica(task_id), 20, "the replica")
+    assert await net.nodes["n1"].gaps(task_id) == [(0, head_bytes)]
+    net.remove("n1")
+    assert await net.nodes["n2"].gaps(task_id) == [(0, head_bytes)]
 
 
 async def test_read_error_is_retryable_rather_than_a_gap(tmp_path: Path) -> None:
     net = LogNetwork(tmp_path, "n1")
     task_id = net.run("n1", b"text")
-    with exhausted_descriptors(), pytest.raises(PeerUnreachable):
+    segment = net.nodes["n1"].own.path((task_id, 1), "stderr", 0)
+    saved = segment.rename(tmp_path / "saved")
+    segment.symlink_to(segment)  # opening it fails, even for root
+    with pytest.raises(PeerUnreachable):
         await net.nodes["n1"].read(task_id)
+    saved.replace(segment)
     assert await net.nodes["n1"].read(task_id) == b"text"
+
+
+def fill_disk(node: LogNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(batch: bytes) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(node.own.batches, "add", fail)
+
+
+async def test_worker_with_a_full_disk_replicates_each_output_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    net = LogNetwork(tmp_path, "n1", "w7")
+    fill_disk(net.nodes["w7"], monkeypatch)
+    for count in (1, 2):
+        task_id = net.run("w7", b"why\n")
+        await net.nodes["w7"].copier.replicate_to_quorum()
+        await net.nodes["w7"].copier.flush()
+        assert net.nodes["n1"].has_replica(task_id)
+        assert net.calls["n1"] == count
+
+
+async def test_member_with_a_full_disk_hands_off_its_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    net = LogNetwork(tmp_path, "n1", "n2", "n3")
+    fill_disk(net.nodes["n2"], monkeypatch)
+    task_id = net.run("n2", b"why\n")
+    net.world.do(SetDeparting("n2", True))
+    assert await net.nodes["n2"].hand_off("n1", "n3") == 0
+    net.remove("n2")
+    assert await net.nodes["n1"].read(task_id) == b"why\n"
