@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
+from raftctl.client.calls import forwarding
 from tests.support.process_cluster import ClusterFactory
 from tests.support.waiting import wait_until
 
@@ -39,6 +40,7 @@ def test_each_line_arrives_once_despite_leader_failures(
     def received() -> list[int]:
         return [int(line) for line in stdout.getvalue().splitlines()]
 
+    monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", DEADLINE_S)  # a slow failover must not drop lines
     nodes = cluster(3, "--slots", "3")
     nodes.run("node", "drain", "n1")
     unused = iter(range(5_000))

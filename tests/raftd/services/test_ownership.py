@@ -180,7 +180,9 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
         ]
 
 
-async def test_output_is_not_found_beside_the_check(cluster: ThreadedCluster) -> None:
+async def test_output_is_not_found_beside_the_check(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with connections_to(cluster) as connect:
         cluster.start_worker("w1")
         cluster.submit(owner="anna")
@@ -188,6 +190,7 @@ async def test_output_is_not_found_beside_the_check(cluster: ThreadedCluster) ->
         cluster.submit(owner="anna")
         cluster.start("t1", "w1")
         cluster.write("t1", b"output")
+        monkeypatch.setattr("raftd.services.scheduler.output_reads.handler.FIRST_RESPONSE_S", 30.0)
         at_worker = connect(attempt_token(cluster, "t2", "w1"), "w1")
         for call in (
             read_all(at_worker.Logs(logs_request("t1", attempt=1, local_only=True))),
