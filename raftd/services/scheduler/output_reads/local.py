@@ -16,6 +16,9 @@ from raftd.wire.proto_mapper import parse_id
 CHUNK_BYTES = 256 * 1024
 """The maximum chunk size, and the size at which a response is full."""
 
+SMALL_READ_BYTES = 16 * 1024
+"""A larger read starts with an empty response, so that a slow link is not mistaken for a frozen node."""
+
 STREAM_NAMES = {pb.LOG_STREAM_STDOUT: STDOUT, pb.LOG_STREAM_STDERR: STDERR}
 
 
@@ -56,6 +59,11 @@ class _LocalCursor:
         self._ends = self._current_ends()
         self.is_final = output.ended
 
+    @property
+    def unread_bytes(self) -> int:
+        """The distance to the ends of both streams."""
+        return sum(max(end - self._offsets[stream], 0) for stream, end in self._ends.items())
+
     def _current_ends(self) -> dict[pb.LogStream.ValueType, int]:
         return {stream: self.output.end(name) for stream, name in STREAM_NAMES.items()}
 
@@ -92,6 +100,8 @@ async def read_local(
     with ExitStack() as consumers:
         for local in cursors if request.consume else ():
             consumers.enter_context(local.output.reading())
+        if sum(local.unread_bytes for local in cursors) > SMALL_READ_BYTES:
+            yield pb.LogsResponse()
         while cursors:
             for response in batch_updates(_read_available(cursors)):
                 yield response

@@ -27,6 +27,7 @@ from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting, Vac
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler.logs import LogsHandler
 from raftd.services.scheduler.output_reads import handler
+from raftd.services.scheduler.output_reads.local import CHUNK_BYTES, read_local
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.raftd.scheduler.world import SchedulerWorld
@@ -485,3 +486,13 @@ async def test_member_with_a_full_disk_hands_off_its_output(
     assert await net.nodes["n2"].hand_off("n1", "n3") == 0
     net.remove("n2")
     assert await net.nodes["n1"].read(task_id) == b"why\n"
+
+
+async def test_first_response_to_a_peer_is_small_enough_for_a_slow_link(tmp_path: Path) -> None:
+    store = OutputStore(tmp_path, 4 * CHUNK_BYTES)
+    output = store.begin(1, 1)
+    output.write("stdout", bytes(CHUNK_BYTES))
+    output.end()
+    responses = read_local(store.open, logs_request("t1", 1, local_only=True))
+    assert (await anext(responses)).ByteSize() < 1000
+    assert await read_data(responses) == bytes(CHUNK_BYTES)
