@@ -62,14 +62,14 @@ class ChunkCore(Generic[C]):
         min_pending = 1 if self.is_flushed or self._size == 1 else self._size * self._width
         return self._in_flight < self._window and len(self.pending) >= min_pending
 
-    def take_chunks(self, now_s: float, *, is_reachable: bool) -> list[list[C]]:
+    def take_chunks(self, now_s: float, *, may_grow: bool) -> list[list[C]]:
         """Return the chunks to send now. The caller must report each one to `on_finished`.
 
         Args:
-            is_reachable: whether the cluster has accepted a task. Until then, a larger window only queues more locally.
+            may_grow: whether to double the window if that is due.
         """
         is_due = now_s >= self.due_s
-        if is_due and is_reachable:
+        if is_due and may_grow:
             self._is_measuring = False
             self._window = min(2 * max(self._window, self._width), self._max_in_flight)
         if is_due or self.due_s == math.inf:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from raftctl.client import errors, parts, pickling
-from raftctl.client.calls.chunk_core import ChunkCore
+from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.futures import Future, add_inline_callback, output_context
@@ -78,8 +78,7 @@ class ChunkDriver:
         self._core = ChunkCore[ChunkedFuture](max_in_flight)
         self._wakeup_pending = False  # whether `_send` is scheduled
         self._timer: asyncio.TimerHandle | None = None
-        self._is_reachable = False  # whether the cluster has accepted a task
-        self._last_task: Future[Any] | None = None  # cleared when any task finishes
+        self._first_tasks: list[Future[Any]] | None = []  # None once any task is done
         self._connection_error: BaseException | None = None  # fails all subsequent tasks
 
     def create_future(self, index: int, args: tuple[Any, ...]) -> ChunkedFuture | None:
@@ -111,8 +110,7 @@ class ChunkDriver:
     def _send(self) -> None:
         self._wakeup_pending = False
         loop = asyncio.get_running_loop()
-        self._is_reachable |= self._last_task is not None and self._last_task.task_id is not None
-        for futures in self._core.take_chunks(loop.time(), is_reachable=self._is_reachable):
+        for futures in self._core.take_chunks(loop.time(), may_grow=self._may_grow()):
             self._start(futures)
         if self._timer is not None:
             self._timer.cancel()
@@ -120,10 +118,23 @@ class ChunkDriver:
         if self._core.pending:
             self._timer = loop.call_at(self._core.due_s, self._send)
 
+    def _may_grow(self) -> bool:
+        """Return False while the first results are late for another reason than slow calls.
+
+        Growing the window then would send short calls individually.
+        """
+        if self._first_tasks is None:
+            return True
+        is_accepted = any(task.task_id for task in self._first_tasks)
+        awaits_output = any(task.node for task in self._first_tasks)  # set as soon as the result arrives
+        return is_accepted and not awaits_output
+
     def _start(self, futures: list[ChunkedFuture]) -> None:
         items = [future.index for future in futures]
         forward_output = output_context(self._function.future) is not None
-        task = self._last_task = self._context.run(Future[Any], self._driver, items, forward_output)
+        task = self._context.run(Future[Any], self._driver, items, forward_output)
+        if self._first_tasks is not None and len(self._first_tasks) < STRIPE_WIDTH:
+            self._first_tasks.append(task)
         for future in futures:
             future.task = task
         add_inline_callback(
@@ -143,7 +154,7 @@ class ChunkDriver:
 
     def _on_task_done(self, task: concurrent.futures.Future[Any], futures: list[ChunkedFuture]) -> None:
         assert isinstance(task, Future)
-        self._is_reachable, self._last_task = True, None
+        self._first_tasks = None
         error = task.error
         if isinstance(error, _CONNECTION_ERRORS) and not isinstance(
             error.__cause__, pickling.RemoteTraceback

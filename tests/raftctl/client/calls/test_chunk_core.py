@@ -35,7 +35,7 @@ def simulate(
     tasks: list[list[int]] = []
     now_s = 0.0
     while True:
-        queue += core.take_chunks(now_s, is_reachable=True)
+        queue += core.take_chunks(now_s, may_grow=True)
         while queue and len(running) < min(slots, max_in_flight):
             rest, ran, took_s = queue.popleft(), list[int](), 0.0
             while rest and took_s <= LIMIT_S and not (ran and calls_s[ran[-1]] > SLOW_CALL_S):
@@ -87,57 +87,57 @@ def test_each_call_runs_once(stretches: list[tuple[float, int]], max_in_flight: 
 
 def test_if_the_first_calls_do_not_end_the_rest_goes_out_singly() -> None:
     core = make_core(1000)
-    sent = core.take_chunks(0.0, is_reachable=True)
+    sent = core.take_chunks(0.0, may_grow=True)
     assert len(sent) == STRIPE_WIDTH
-    assert not core.take_chunks(0.99 * WINDOW_DOUBLING_S, is_reachable=True)
-    assert not core.take_chunks(WINDOW_DOUBLING_S, is_reachable=False), "they would wait in the client anyway"
+    assert not core.take_chunks(0.99 * WINDOW_DOUBLING_S, may_grow=True)
+    assert not core.take_chunks(WINDOW_DOUBLING_S, may_grow=False), "they would wait in the client anyway"
     for _ in range(5):
-        sent += core.take_chunks(core.due_s, is_reachable=True)
+        sent += core.take_chunks(core.due_s, may_grow=True)
     assert sent == [[call] for call in range(1000)]
 
 
 def test_the_first_chunks_find_all_slots_free_and_have_the_last_calls() -> None:
     core = make_core(218)
-    for _ in core.take_chunks(0.0, is_reachable=True):
-        assert not core.take_chunks(0.0, is_reachable=True)
+    for _ in core.take_chunks(0.0, may_grow=True):
+        assert not core.take_chunks(0.0, may_grow=True)
         core.on_finished(1, QUICK_S)
-    assert {chunk[-1] for chunk in core.take_chunks(0.0, is_reachable=True)[:18]} == set(range(200, 218))
+    assert {chunk[-1] for chunk in core.take_chunks(0.0, may_grow=True)[:18]} == set(range(200, 218))
 
 
 def test_quick_calls_stay_in_chunks_while_the_cluster_is_silent() -> None:
     core = make_core(100_000)
-    core.take_chunks(0.0, is_reachable=True)
+    core.take_chunks(0.0, may_grow=True)
     core.on_finished(1, QUICK_S)
     core.on_finished(1, 1.0)  # the machine was busy
-    sent = [chunk for _ in range(10) for chunk in core.take_chunks(core.due_s, is_reachable=True)]
+    sent = [chunk for _ in range(10) for chunk in core.take_chunks(core.due_s, may_grow=True)]
     assert min(map(len, sent)) > 1
 
 
 def test_calls_do_not_wait_long_for_an_input_that_comes_slowly() -> None:
     core = ChunkCore[int](10_000)
     core.pending.append(0)
-    assert core.take_chunks(0.0, is_reachable=True) == [[0]]
+    assert core.take_chunks(0.0, may_grow=True) == [[0]]
     core.on_finished(1, QUICK_S)
     core.pending.append(1)
-    assert not core.take_chunks(0.01, is_reachable=True)
-    assert core.take_chunks(WINDOW_DOUBLING_S, is_reachable=True) == [[1]]
+    assert not core.take_chunks(0.01, may_grow=True)
+    assert core.take_chunks(WINDOW_DOUBLING_S, may_grow=True) == [[1]]
 
 
 def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly() -> None:
     core = make_core(1000)
-    sent = core.take_chunks(0.0, is_reachable=True)
+    sent = core.take_chunks(0.0, may_grow=True)
     core.on_finished(1, QUICK_S)
-    chunk = (sent + core.take_chunks(WINDOW_DOUBLING_S, is_reachable=True))[-1]
+    chunk = (sent + core.take_chunks(WINDOW_DOUBLING_S, may_grow=True))[-1]
     assert len(chunk) > 1
     core.on_finished(0, 0.0, chunk)
-    assert core.take_chunks(WINDOW_DOUBLING_S, is_reachable=True) == [[call] for call in chunk]
+    assert core.take_chunks(WINDOW_DOUBLING_S, may_grow=True) == [[call] for call in chunk]
 
 
 def test_calls_with_large_results_are_not_sent_again_and_again() -> None:
     """A chunk stops when its results are large: here after it has run 4 of the calls below 5,000."""
     core = make_core(20_000)
     sent: list[list[int]] = []
-    while chunks := core.take_chunks(0.0, is_reachable=True):
+    while chunks := core.take_chunks(0.0, may_grow=True):
         for chunk in chunks:
             large = [position for position, call in enumerate(chunk) if call < 5000]
             ran_count = large[3] + 1 if len(large) > 3 else len(chunk)

@@ -45,7 +45,7 @@ def executor(cluster: ThreadedCluster, slots: FunctionRunner) -> Iterator[RaftEx
 def _fixed_chunk_size(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fix the automatic chunk size at three calls, regardless of their duration."""
 
-    def take(core: ChunkCore[Any], now_s: float, *, is_reachable: bool) -> list[list[Any]]:
+    def take(core: ChunkCore[Any], now_s: float, *, may_grow: bool) -> list[list[Any]]:
         core.due_s = now_s + DEADLINE_S
         calls = [core.pending.popleft() for _ in range(len(core.pending) if core.is_flushed else 0)]
         return [calls[first : first + 3] for first in range(0, len(calls), 3)]
