@@ -52,8 +52,9 @@ class _LineWriter:
 
     def write(self, data: bytes) -> None:
         data = self._partial_line + data
-        end = max(data.rfind(b"\n"), data.rfind(b"\r")) + 1  # progress bars use "\r"
-        if len(data) - end > MAX_PARTIAL_LINE_BYTES:
+        end = data.rfind(b"\n") + 1
+        is_progress_bar = b"\r" in data[end:]
+        if is_progress_bar or len(data) - end > MAX_PARTIAL_LINE_BYTES:
             end = len(data)
         self._partial_line = data[end:]
         self._print(data[:end])
@@ -139,4 +140,8 @@ class OutputPrinter:
 def _handle_record(record: call_output.Record) -> None:
     logger = logging.getLogger(record.name)
     if logger.isEnabledFor(record.levelno):
-        logger.handle(decode_record(record))
+        decoded = decode_record(record)
+        try:
+            logger.handle(decoded)
+        except Exception:  # handlers and filters are user code
+            logging.Handler().handleError(decoded)
