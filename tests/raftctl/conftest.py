@@ -53,6 +53,7 @@ def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend probe timeouts, so that a slow node on a busy machine is not considered down."""
     monkeypatch.setattr(timeouts, "INITIAL_PROBE_S", 5.0)
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 10.0)
+    monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 10.0)
     monkeypatch.setattr(messages, "EXPLAIN_TIMEOUT_S", 10.0)
     monkeypatch.setattr(kinds, "PROBE_TIMEOUT_S", 10.0)
 
@@ -62,6 +63,7 @@ def _default_timeouts(monkeypatch: pytest.MonkeyPatch, _long_timeouts: None) -> 
     """Restore the default probe timeouts, for tests of hanging nodes."""
     monkeypatch.setattr(timeouts, "INITIAL_PROBE_S", 0.25)
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 1.0)
+    monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 0.5)
 
 
 @pytest.fixture

@@ -281,6 +281,7 @@ class CallDriver:
             self.on_fatal_error(error)
         if self._core.is_idle:
             self.notifier.end_calls()
+            self.output.flush()
         else:
             self._stream.start()
         self._changed.set()

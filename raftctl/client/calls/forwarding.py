@@ -90,6 +90,10 @@ class OutputForwarder:
         else:
             self._run_in_thread(complete)
 
+    def flush(self) -> None:
+        """See `OutputFollower.flush`."""
+        self._follower.flush()
+
     def discard(self, task_id: str) -> None:
         """Stop reading a task's output, and release its result."""
         if task := self._tasks.pop(task_id, None):

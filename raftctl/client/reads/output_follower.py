@@ -18,7 +18,7 @@ from itertools import islice
 
 from raftctl.client import errors
 from raftctl.client.reads.output_events import Done, OutputEvent, TaskReader
-from raftctl.client.reads.task_output import LogCursor, LogUpdate, poll_output
+from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftd.base.cancellation import cancel_and_wait
@@ -42,30 +42,36 @@ class _Queue:
 
     def __init__(self) -> None:
         self._tasks: dict[TaskReader, None] = {}
-        self._added = asyncio.Event()
+        self._has_batch = asyncio.Event()
         self._lock = asyncio.Lock()
-        self._next_batch_at_s = 0.0
+        self._pause: asyncio.TimerHandle | None = None
 
     def add(self, task: TaskReader) -> None:
         self._tasks[task] = None
-        self._added.set()
+        if self._pause is None or len(self._tasks) >= MAX_LOG_CURSORS:
+            self.resume()
+
+    def resume(self) -> None:
+        """End the pause between two batches."""
+        if self._pause is not None:
+            self._pause.cancel()
+            self._pause = None
+        if self._tasks:
+            self._has_batch.set()
 
     async def take_batch(self) -> list[TaskReader]:
         """Wait for a batch. A full one, or one that follows a single task, is not delayed."""
-        async with self._lock:
-            if len(self._tasks) < MAX_LOG_CURSORS:
-                await asyncio.sleep(self._next_batch_at_s - time.monotonic())
-            while not self._tasks:
-                self._added.clear()
-                await self._added.wait()
-            batch = list(islice(self._tasks, MAX_LOG_CURSORS))
-            for task in batch:
-                del self._tasks[task]
-            if batch[0].has_failed:
-                self._next_batch_at_s = time.monotonic() + RETRY_INTERVAL_S
-            elif len(batch) > 1:
-                self._next_batch_at_s = time.monotonic() + BATCH_INTERVAL_S
-            return batch
+        async with self._lock:  # wakes only one reader
+            await self._has_batch.wait()
+        batch = list(islice(self._tasks, MAX_LOG_CURSORS))
+        for task in batch:
+            del self._tasks[task]
+        if not self._tasks:
+            self._has_batch.clear()
+            if batch[0].has_failed or len(batch) > 1:
+                pause_s = RETRY_INTERVAL_S if batch[0].has_failed else BATCH_INTERVAL_S
+                self._pause = asyncio.get_running_loop().call_later(pause_s, self.resume)
+        return batch
 
 
 class OutputFollower:
@@ -95,9 +101,8 @@ class OutputFollower:
         self._has_idle = asyncio.Event()
         self._progressed = asyncio.Event()
         self._ready, self._failed = _Queue(), _Queue()
-        self._last_failure: dict[
-            str, int
-        ] = {}  # retries avoid this member, which may be stale or partitioned
+        # Retries avoid this member, which may be stale or partitioned.
+        self._last_failure: dict[str, int] = {}
 
     def follow(self, task_id: str, first_attempt: int = 1, offsets: tuple[int, int] = (0, 0)) -> None:
         """Poll a task from the next tick on, unless it is already followed.
@@ -129,6 +134,10 @@ class OutputFollower:
         """Fetch one attempt's output so far, even if it is still running, then emit `Done`."""
         self.finish(task_id, attempt, attempt)
         self._tasks[task_id].is_snapshot = True
+
+    def flush(self) -> None:
+        """Skip `BATCH_INTERVAL_S` once, because no other task is about to finish."""
+        self._ready.resume()
 
     def discard(self, task_id: str) -> None:
         """Stop following a task, without any further event."""
@@ -190,10 +199,11 @@ class OutputFollower:
         try:
             address = await failover.next()
             async with aclosing(
-                poll_output(self._router, address, cursors, consume=self._consume, probe_s=failover.rpc_s / 2)
+                read_updates(self._router, address, cursors, failover.rpc_s / 2, consume=self._consume)
             ) as responses:
                 async for updates in responses:
-                    yield self._apply(address, batch, updates)
+                    if updates:
+                        yield self._apply(address, batch, updates)
         except errors.RaftdError as error:
             for task in batch.values():
                 task.has_failed = True

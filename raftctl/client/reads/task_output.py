@@ -28,12 +28,6 @@ CONFIRM_IDLE_S = 0.1
 
 CONFIRM_TIMEOUT_S = 10.0
 
-IDLE_WAKEUP_S = 60.0
-"""How often a non-consuming reader wakes up on an idle stream."""
-
-POLL_IDLE_S = 0.5
-"""Probe a member after this long without a response to a poll. It may be frozen, or just waiting for a peer."""
-
 BACKOFF_RANGE_S = (0.5, 1.0)
 """The initial and maximum delay between failover rounds, long enough for a node to restart."""
 
@@ -136,50 +130,50 @@ async def read_stdout(router: Router, task: Task) -> bytes:
     )
 
 
-async def poll_output(
+async def read_updates(
     router: Router,
     address: str,
     cursors: Sequence[LogCursor],
+    probe_s: float,
     *,
+    follow: bool = False,
     consume: bool = False,
-    probe_s: float = timeouts.CLUSTER_PROBE_S,
 ) -> AsyncGenerator[list[LogUpdate], None]:
-    """Read the existing output after each cursor from one member, and yield the updates in each response.
+    """Send one ``Logs`` request. Yield each response's updates, and an empty list whenever the stream is idle.
 
     Args:
-        cursors: at most `MAX_LOG_CURSORS`.
-        consume: register as the consumer of `complete_output`. The caller must call `confirm_output`.
+        cursors: at most `MAX_LOG_CURSORS`, or one with `follow`.
         probe_s: the probe timeout. Increase it after failures: on a slow link, the probe waits behind the output.
+        follow: continue until the attempt finishes.
+        consume: register as the consumer of `complete_output`. The caller must call `confirm_output`.
 
     Raises:
         Unavailable: the member is down or frozen.
     """
-    responses = _stream(router, address, cursors, POLL_IDLE_S, follow=False, consume=consume)
-    async with contextlib.aclosing(responses):
-        async for updates in responses:
-            if updates:
-                yield updates
-            else:
-                await router.probe(address, probe_s)
-
-
-async def _stream(
-    router: Router, address: str, cursors: Sequence[LogCursor], idle_s: float, *, follow: bool, consume: bool
-) -> AsyncGenerator[list[LogUpdate], None]:
-    """Send one request. Yield each response's updates, and an empty list after `idle_s` without a response."""
     positions = list(cursors)
     request = pb.LogsRequest(cursors=map(_CURSOR.to_message, cursors), follow=follow, consume=consume)
+    idle_s = CONFIRM_IDLE_S if follow and consume else timeouts.OUTPUT_IDLE_S
     responses = router.stream(
         address, lambda s: s.output.Logs if consume else s.scheduler.Logs, request, idle_s
     )
+    probe_error = None  # raised only if the stream stays idle too, since the member may just be slow
     async with contextlib.aclosing(responses):
         async for response in responses:
-            updates = []
-            for message in () if response is None else response.updates:
-                update = _decode_update(message, positions[message.cursor_index])
-                positions[message.cursor_index] = update.cursor
-                updates.append(update)
-            yield updates
+            if response is not None:
+                probe_error, updates = None, []
+                for message in response.updates:
+                    update = _decode_update(message, positions[message.cursor_index])
+                    positions[message.cursor_index] = update.cursor
+                    updates.append(update)
+                yield updates
+            elif probe_error is not None:
+                raise probe_error
+            else:
+                yield []
+                try:
+                    await router.ensure_up(address, probe_s, timeouts.STREAM_IDLE_S if follow else 0.0)
+                except errors.Unavailable as error:
+                    probe_error = error
 
 
 def _decode_update(message: pb.LogUpdate, cursor: LogCursor) -> LogUpdate:
@@ -228,7 +222,7 @@ class AttemptReader:
             try:
                 address = await failover.next()
                 updates = _read_from(
-                    self._router, address, self.status.cursor, follow=follow, consume=consume
+                    self._router, address, self.status.cursor, failover.rpc_s, follow=follow, consume=consume
                 )
                 async with contextlib.aclosing(updates):
                     async for update in updates:
@@ -262,12 +256,11 @@ class AttemptReader:
 
 
 async def _read_from(
-    router: Router, address: str, cursor: LogCursor, *, follow: bool, consume: bool
+    router: Router, address: str, cursor: LogCursor, probe_s: float, *, follow: bool, consume: bool
 ) -> AsyncGenerator[LogUpdate, None]:
     """Yield one cursor's updates from one member. With `consume`, confirm them once the caller has processed them."""
     confirmed_bytes = 0
-    idle_s = CONFIRM_IDLE_S if consume else IDLE_WAKEUP_S
-    responses = _stream(router, address, [cursor], idle_s, follow=follow, consume=consume)
+    responses = read_updates(router, address, [cursor], probe_s, follow=follow, consume=consume)
     async with contextlib.aclosing(responses):
         async for updates in responses:
             for update in updates:

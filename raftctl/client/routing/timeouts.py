@@ -28,6 +28,9 @@ CLUSTER_PROBE_S = 1.0
 STREAM_IDLE_S = 2.0
 """Check a stream's health after this long without a message."""
 
+OUTPUT_IDLE_S = 0.5
+"""The same for task output. The member may be frozen, or just waiting for a peer or the task."""
+
 LEADER_WATCH_DELAY_S = 0.3
 """Start watching for a new leader once a request has been pending this long. Most complete sooner."""
 

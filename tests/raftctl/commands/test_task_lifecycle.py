@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import json
 import pickle
 import re
 import struct
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ from raftctl.cli.root import ALIASES
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
 from raftctl.client.errors import NoLeader
-from raftctl.client.models import LogChunk, Submission
+from raftctl.client.models import Submission
 from raftctl.commands.render import image
 from raftctl.commands.render.command import format_summary
 from raftd.errors import ExitCode
@@ -504,23 +503,11 @@ def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster
     )
 
 
-def test_output_is_fetched_together_printed_in_order_and_not_requested_if_there_is_none(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_logs_does_not_request_the_output_of_silent_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "1-4")
     for task_id, stdout in {"t1": b"1\n", "t2": b"", "t3": b"3\n", "t4": b"4\n"}.items():
         cluster.write(task_id, stdout)
         cluster.end(task_id)
-    logs, has_last = AsyncClient.logs, asyncio.Event()
-
-    async def last_first(client: AsyncClient, task_id: str, attempt: int) -> AsyncIterator[LogChunk]:
-        if task_id != "t4":
-            await asyncio.wait_for(has_last.wait(), 10)
-        async for chunk in logs(client, task_id, attempt=attempt):
-            yield chunk
-        has_last.set()
-
-    monkeypatch.setattr(AsyncClient, "logs", last_first)
     assert shell("logs", "j1").out == "1\n3\n4\n"
     assert {cursor.task_id for request in cluster.requests("Logs") for cursor in request.cursors} == {
         "t1",

@@ -6,11 +6,14 @@ import pickle
 import sys
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 from raftctl import Client, RaftExecutor
 from raftctl.client.calls import forwarding
+from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
+from raftctl.client.reads import output_follower
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.call_logging import encode_record
 from raftd.tasks.call_output import Diagnostic, encode
@@ -52,6 +55,71 @@ def test_whole_lines_arrive_while_the_call_runs(
     cluster.end("t1", inline=RESULT)
     assert future.result(DEADLINE_S) == 7
     assert stdout.getvalue() == "first\ncafé"
+
+
+def test_progress_bar_shows_its_latest_state(
+    cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stdout = replace_stdout(monkeypatch)
+    client.call(abs, 7)
+    cluster.write("t1", b"\r0%\r50%")
+    assert wait_until(stdout.getvalue, DEADLINE_S, "the bar") == "\r0%\r50%"
+
+
+def test_failing_log_handler_is_reported_and_does_not_fail_the_call(
+    cluster: ThreadedCluster, client: Client, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logging.getLogger("app"), "handlers", [logging.Handler()])  # `emit` is abstract
+    record = encode_record(logging.LogRecord("app", logging.ERROR, "job.py", 1, "logged", None, None))
+    future = client.call(abs, 7)
+    cluster.write("t1", stderr=b"".join(encode(record)))
+    cluster.end("t1", inline=RESULT)
+    assert future.result(DEADLINE_S) == 7
+    assert "NotImplementedError" in capsys.readouterr().err
+
+
+def test_last_call_does_not_wait_for_a_batch(
+    cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(output_follower, "BATCH_INTERVAL_S", 600.0)
+    futures = client.map(abs, [7, 7])
+    cluster.write("t1", b"one\n")
+    cluster.write("t2", b"two\n")
+    wait_until(
+        lambda: any(len(request.cursors) == 2 for request in cluster.requests("Logs")), DEADLINE_S, "a batch"
+    )
+    cluster.end("t1", inline=RESULT)
+    cluster.end("t2", inline=RESULT)
+    assert client.gather(futures, timeout=DEADLINE_S) == [7, 7]
+
+
+def test_map_does_not_mistake_slow_output_for_slow_calls(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take_chunks, later_chunks = ChunkCore.take_chunks, list[list[Any]]()
+
+    def grow_only_while_reading(core: ChunkCore[Any], now_s: float, *, may_grow: bool) -> list[Any]:
+        is_reading = bool(cluster.rpc_count("Logs"))
+        chunks = take_chunks(core, now_s, may_grow=may_grow and is_reading)
+        if is_reading:
+            later_chunks.append(chunks)
+        return chunks
+
+    monkeypatch.setattr(ChunkCore, "take_chunks", grow_only_while_reading)
+    monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 600.0)
+    monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", 600.0)
+    cluster.fail_rpcs("Logs", Failure("peer_unreachable"))
+    with RaftExecutor(cluster=cluster.endpoints) as executor:
+        executor.map(abs, range(8 * STRIPE_WIDTH))
+        wait_until(lambda: len(cluster.tasks) >= STRIPE_WIDTH, DEADLINE_S, "the first tasks")
+        cluster.write("t1", b"line\n")
+        cluster.end("t1", inline=pickle.dumps((0, 0.001)))
+        wait_until(lambda: len(later_chunks) >= 3, DEADLINE_S, "the window's timer")
+        has_grown = any(later_chunks)
+        cluster.fail_rpcs("Logs", None)
+        executor.shutdown(cancel_futures=True)
+    assert not has_grown
 
 
 def test_records_reach_handlers_and_other_readers_see_text(

@@ -91,6 +91,7 @@ async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
 
 @pytest.mark.ci
 @pytest.mark.cluster(size=3)
+@pytest.mark.usefixtures("_default_timeouts")
 async def test_reads_resume_on_another_member_when_one_freezes(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.start("t1", on="n2")

@@ -1,12 +1,15 @@
 """Reading task output through real members: batches, per-cursor errors, frozen nodes and missing output."""
 
+import asyncio
+from contextlib import aclosing
+
 import pytest
 
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
-from raftctl.client.reads import task_output
-from raftctl.client.reads.task_output import LogCursor, LogUpdate, poll_output
+from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
+from raftctl.client.routing import timeouts
 from raftd.scheduler.state.file_names import MAX_LOG_CURSORS
 from raftd.services.scheduler.output_reads import handler
 from raftd.tasks import call_output
@@ -17,11 +20,10 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 @pytest.fixture(autouse=True)
 def no_peer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handler, "FIRST_RESPONSE_S", 600.0)
-    monkeypatch.setattr(task_output, "POLL_IDLE_S", 600.0)
 
 
 async def poll(cluster: ThreadedCluster, client: AsyncClient, *cursors: LogCursor) -> list[LogUpdate]:
-    responses = poll_output(get_connection(client).router, cluster.nodes["n1"].address, cursors)
+    responses = read_updates(get_connection(client).router, cluster.nodes["n1"].address, cursors, probe_s=0.5)
     return [update async for updates in responses for update in updates]
 
 
@@ -69,11 +71,27 @@ async def test_cursor_count_is_limited(cluster: ThreadedCluster, count: int) -> 
 async def test_poll_detects_a_frozen_member(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(task_output, "POLL_IDLE_S", 0.01)
+    monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 0.01)
     cluster.pause("n1")
     async with make_client(cluster) as client:
         with pytest.raises(errors.Unavailable):
             await poll(cluster, client, LogCursor("t1"))
+
+
+@pytest.mark.cluster(3)
+@pytest.mark.ci
+async def test_followed_stream_leaves_a_frozen_member(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 0.1)
+    cluster.submit()
+    cluster.start("t1", on="n2")
+    cluster.write("t1", b"one")
+    async with make_client(cluster) as client, aclosing(client.logs("t1", follow=True)) as chunks:
+        assert (await anext(chunks)).data == b"one"
+        cluster.pause("n1")
+        cluster.write("t1", b"two")
+        assert (await asyncio.wait_for(anext(chunks), 30)).data == b"two"
 
 
 @pytest.mark.parametrize("kind", ["python", "shell"])
