@@ -267,7 +267,8 @@ async def _read_from(
                 yield update
                 cursor = update.cursor
             if consume and cursor.total_bytes - confirmed_bytes >= (CONFIRM_BYTES if updates else 1):
-                await confirm_output(router, address, cursor)
+                # An idle stream may mean a frozen member, so that confirmation doubles as a probe.
+                await confirm_output(router, address, cursor, CONFIRM_TIMEOUT_S if updates else probe_s)
                 confirmed_bytes = cursor.total_bytes
     if consume and cursor.total_bytes > confirmed_bytes:
         # Best effort: the caller already has all output, and the node eventually times out.
@@ -275,7 +276,9 @@ async def _read_from(
             await confirm_output(router, address, cursor)
 
 
-async def confirm_output(router: Router, address: str, cursor: LogCursor) -> None:
+async def confirm_output(
+    router: Router, address: str, cursor: LogCursor, timeout_s: float = CONFIRM_TIMEOUT_S
+) -> None:
     """Confirm everything before a cursor to the node that runs the attempt, which may then delete it."""
     confirmation = pb.ConfirmOutputRequest(
         task_id=cursor.task_id,
@@ -283,4 +286,4 @@ async def confirm_output(router: Router, address: str, cursor: LogCursor) -> Non
         stdout_bytes=cursor.stdout_offset,
         stderr_bytes=cursor.stderr_offset,
     )
-    await router.call_node(address, lambda s: s.scheduler.ConfirmOutput, confirmation, CONFIRM_TIMEOUT_S)
+    await router.call_node(address, lambda s: s.scheduler.ConfirmOutput, confirmation, timeout_s)

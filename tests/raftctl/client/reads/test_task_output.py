@@ -8,6 +8,7 @@ import pytest
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
+from raftctl.client.reads import task_output
 from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
 from raftctl.client.routing import timeouts
 from raftd.scheduler.state.file_names import MAX_LOG_CURSORS
@@ -80,14 +81,19 @@ async def test_poll_detects_a_frozen_member(
 
 @pytest.mark.cluster(3)
 @pytest.mark.ci
+@pytest.mark.parametrize("consume", [False, True])
 async def test_followed_stream_leaves_a_frozen_member(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, consume: bool
 ) -> None:
+    monkeypatch.setattr(task_output, "CONFIRM_TIMEOUT_S", 600.0)
     monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 0.1)
     cluster.submit()
     cluster.start("t1", on="n2")
     cluster.write("t1", b"one")
-    async with make_client(cluster) as client, aclosing(client.logs("t1", follow=True)) as chunks:
+    async with (
+        make_client(cluster) as client,
+        aclosing(client.logs("t1", follow=True, consume=consume)) as chunks,
+    ):
         assert (await anext(chunks)).data == b"one"
         cluster.pause("n1")
         cluster.write("t1", b"two")
