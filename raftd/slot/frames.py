@@ -1,8 +1,7 @@
 """The protocol between raftd and a slot: length-prefixed MessagePack frames over a socket pair.
 
-The two ends can run different versions during an upgrade, so the frames are frozen (docs/internals/formats.md). A task
-can write garbage to the socket, so each frame starts with ``MAGIC`` and the decoder resynchronizes on it. Paths are
-bytes because they need not be valid UTF-8.
+A task can write garbage to the socket, so each frame starts with ``MAGIC`` and the decoder resynchronizes on it. Paths
+are bytes because they need not be valid UTF-8.
 
 Attempts are dispatched through a separate queue (``QueueWriter``).
 """

@@ -243,21 +243,6 @@ def commands(name: str, command: Any) -> Iterator[tuple[str, list[str]]]:
         yield from commands(f"{name} {child}", command.get_command(None, child))
 
 
-def entry_points(modules: Iterable[str]) -> Inventory:
-    """Describe how many command-line arguments the ``main`` function of each module unpacks."""
-    return {
-        module: [
-            f"unpacks {len(statement.targets[0].elts)} values"
-            for function in parse(module).body
-            if isinstance(function, ast.FunctionDef) and function.name == "main"
-            for statement in function.body[:3]
-            if isinstance(statement, ast.Assign) and isinstance(statement.targets[0], ast.Tuple)
-        ]
-        for module in modules
-        if module in MODULES
-    }
-
-
 # --- literals ---------------------------------------------------------------------------------------------------------
 
 

@@ -10,12 +10,12 @@ from raftctl.cli.root import get_root
 from raftd import __version__
 from raftd.app.cli import app
 from tests.compatibility import inventory
-from tests.compatibility.generate.inventories import write_inventories, write_mixed_code
+from tests.compatibility.generate.inventories import write_inventories
 from tests.compatibility.inventory import Inventory, find_violations
 from tests.compatibility.releases import RELEASES, Release, release_fixture
 
 pytestmark = pytest.mark.timeout(900)  # includes generating the inventories
-release = release_fixture(write_inventories, write_mixed_code, level=pytest.mark.ci)
+release = release_fixture(write_inventories, level=pytest.mark.ci)
 
 
 def assert_compatible(release: Release, fixture: str, current: Inventory, *, may_move: bool = False) -> None:
@@ -46,13 +46,8 @@ def test_literals(release: Release, fixture: str) -> None:
     assert_compatible(release, fixture, inventory.literals()[fixture], may_move=True)
 
 
-@pytest.mark.parametrize("fixture", ["api", "mixed_interfaces"])
-def test_python_interfaces(release: Release, fixture: str) -> None:
-    assert_compatible(release, fixture, inventory.interfaces(release.load(fixture)))
-
-
-def test_entry_points_that_a_running_node_spawns(release: Release) -> None:
-    assert_compatible(release, "entry_points", inventory.entry_points(release.load("entry_points")))
+def test_public_api(release: Release) -> None:
+    assert_compatible(release, "api", inventory.interfaces(release.load("api")))
 
 
 def test_commands_and_options(release: Release) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from raftd import __version__
 from tests.compatibility.generate.cluster_files import write_cluster_files
-from tests.compatibility.generate.inventories import write_inventories, write_mixed_code
+from tests.compatibility.generate.inventories import write_inventories
 from tests.compatibility.generate.logs import write_logs
 from tests.compatibility.generate.samples import write_samples
 from tests.compatibility.releases import FIXTURES, Release
@@ -26,7 +26,6 @@ def main() -> None:
         release = Release(Path(staging, __version__))
         release.directory.mkdir()
         write_inventories(release)
-        write_mixed_code(release)
         write_samples(release)
         write_cluster_files(release)
         write_logs(release)

@@ -5,7 +5,6 @@ import inspect
 import re
 from collections.abc import Collection, Iterable, Iterator
 from importlib import import_module
-from importlib.metadata import distribution
 from pkgutil import resolve_name
 from typing import TypeVar
 
@@ -15,7 +14,6 @@ import raftctl
 from raftctl.cli.root import get_root
 from raftd.app.cli import app
 from tests.compatibility import inventory, sources
-from tests.compatibility.calls import run_submitter
 from tests.compatibility.inventory import Inventory
 from tests.compatibility.releases import Release
 
@@ -23,7 +21,7 @@ Node = TypeVar("Node", bound=ast.AST)
 
 # Whitespace-separated regular expressions for the end of an inventory name.
 STRUCTS = r"""
-    frames:(?!InterpreterOwner|Frame)\w+ cluster_record:\w+ call_output:(Diagnostic|Record) :Forwarding
+    cluster_record:\w+ call_output:(Diagnostic|Record) :Forwarding
     cluster.resource_split:(ResourceSplit|Share) cluster.up_options:_Settings bench.measurements:Finding
     submit.submission_file:(_RawGraph|_RawTask) dashboard.elections:(Election|Step) dashboard.logs:LogTail
     dashboard.recording:_Message discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
@@ -34,23 +32,23 @@ STRUCTS = r"""
     storage.wal:LogEnd tasks.surroundings:(MainProgram|Setup|Surroundings|_VersionHeader)
 """
 ENUMS = r"""
-    supervisor:\w+ replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
+    replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
     monitoring.raft_events:RaftEventKind rpc.permissions:AccessRole :ExplanationCode :ReasonCode
 """
 CONSTANTS = r"""
-    storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL|FD) :_?MAGIC :MARK
-    :PACKED_BLOB_BYTES :QUIET_TAG :DUMP_SIGNAL debugging:HEADER locations:([A-Z_]+|encode_item)
+    storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!frames):_?MAGIC :MARK
+    :PACKED_BLOB_BYTES :QUIET_TAG locations:([A-Z_]+|encode_item)
     :SCENE_PIN :UNWRAPPED client.map_input:_SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS
     discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
     backup.archive:(ABOUT|BLOBS|CHECKSUM|MISSING|ONE_MACHINE|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:INTERNAL_CODE
-    executor.supervisor:(FDS_COUNT|GUARD_NAME|_LAYOUT) monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
+    monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR
     state.file_names:(MAP_INPUT|NOT_IN_BACKUP|PROJECT|STDIN|SURROUNDINGS|_INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
-    scheduler.status:REMOVED slot.frames:(_REPORT_FILE|_SIZE)
-    slot.syscalls:(ADDED_SLOT_NAME|SLOT_MODULE|SLOT_NAME)
+    scheduler.status:REMOVED
+    slot.syscalls:SLOT_NAME
     storage.segment:(TEMP_NAME|_BASE|_ENTRY|_HARD_STATE|_HEADER|_HEADER_CHECKED|_SEGMENT_HEADER|_TAG)
     storage.snapshot_files:(SUFFIX|TEMP_SUFFIX|_BLOCK|_CRC|_HEADER|_TRAILER) storage.wal:_MARK
     tasks.call_warnings:_ONCE tasks.files:(PINNED_PREFIX|TASK_DIR) tasks.main_program:MEMBERS tasks.registry:GROUP
@@ -72,8 +70,6 @@ UNEXPORTED_API = (
     "raftctl.client.sync_client:BlockingAdministration",
 )
 """Classes that users reach only through an attribute."""
-ENTRY_POINTS = ("raftd.executor.supervisor", "raftd.slot.interpreter", "raftd.slot.main")
-"""The modules that a running node spawns."""
 
 
 def select(names: Collection[str], patterns: str) -> set[str]:
@@ -112,54 +108,6 @@ def public_api() -> Inventory:
             if not name.startswith("_") and (is_constant or getattr(value, "__module__", "") == module):
                 names.append(f"{module}:{name}")
     return inventory.interfaces(with_methods(names))
-
-
-def write_mixed_code(release: Release) -> None:
-    """Pin the imports whose two sides can be of different versions.
-
-    Only slots and interpreters matter. The node and its supervisor finish importing when they start.
-    """
-    pickled = set(run_submitter()["names"])
-    pickled_modules = {name.partition(":")[0] for name in pickled}
-    preloaded = sources.reachable(["raftd.slot.interpreter"], lambda edge: not edge.is_lazy)
-    in_slot = sources.reachable(["raftd.slot.main"], lambda edge: not edge.is_lazy)
-    loadable = sources.reachable(in_slot | pickled_modules, lambda edge: True)
-    lazy = loadable - in_slot
-    # Used by the startup code of an interpreter, and by installed scripts and task kinds.
-    names = {"raftd.slot.own_packages:import_first", "raftd.slot.interpreter:main", *pickled}
-    names |= {entry.value for entry in distribution("raft-scheduler").entry_points}
-    for module in loadable:
-        names |= {
-            f"{edge.module}:{edge.name}" for edge in sources.imports(module) if lazy & {module, edge.module}
-        }
-    names = {name for name in names if not name.startswith("raftctl:")}  # already pinned as public API
-
-    # Keep only the attributes that other modules use, and the parameter names that callers spell out.
-    attributes = {module: {node.attr for node in nodes([module], ast.Attribute)} for module in loadable}
-    calls = [
-        (ast.unparse(call.func), keyword.arg)
-        for call in nodes(loadable, ast.Call)
-        for keyword in call.keywords
-    ]
-    pinned = {}
-    for name in names:
-        used = set().union(*(attributes[module] for module in loadable - {name.partition(":")[0]}))
-        for member, facts in inventory.interfaces(with_methods([name])).items():
-            short_name = re.split("[.:]", member)[-1]
-            keywords = {keyword for callee, keyword in calls if callee.endswith(short_name)}
-            if member == name or short_name in used:
-                pinned[member] = [
-                    fact
-                    for fact in facts
-                    if not fact.startswith(".") or fact[1:] in used
-                    if " is " not in fact or fact.split()[-1] in keywords
-                ]
-    # The one shared object whose class is not imported by name.
-    setup = "raftd.tasks.surroundings:SETUP"
-    pinned |= {f"{setup}.{field}": [] for field in resolve_name(setup).__struct_fields__}
-    release.write("mixed_interfaces", pinned)
-    release.write("exports", {module: sorted(vars(import_module(module))) for module in loadable})
-    release.write("modules", {"preloaded": preloaded, "lazy": lazy})
 
 
 def shared_strings() -> Inventory:
@@ -203,4 +151,3 @@ def write_inventories(release: Release) -> None:
     release.write("strings", shared_strings())
     release.write("api", public_api())
     release.write("cli", dict(commands))
-    release.write("entry_points", inventory.entry_points(ENTRY_POINTS))

@@ -1,12 +1,10 @@
-"""Encodes sample pickles and messages for ``test_mixed_code.py``."""
+"""Encodes sample pickles and messages for ``test_samples.py``."""
 
 import logging
 import tempfile
 from pathlib import Path
 
-from raftd.executor.supervisor import ExitCause, Op, SupervisorMessage
 from raftd.security import attempt_tokens
-from raftd.slot import frames
 from raftd.tasks import call_logging, call_output, surroundings
 from tests.compatibility.calls import run_call, run_submitter
 from tests.compatibility.releases import Release
@@ -25,8 +23,6 @@ def write_samples(release: Release) -> None:
     key, blob = surroundings.encrypt(surroundings.Surroundings(cwd="/project", env={b"A": b"1"}))
     seal = attempt_tokens.new_seal(b"secret")
     messages = {
-        "supervisor": SupervisorMessage(Op.EXITED, 3, 4, 5, 6, ExitCause.EXPIRED).encode().hex(),
-        "frame": frames.encode(frames.StopRequest("1.2")).hex(),
         "environment": [{"RAFTD_SURROUNDINGS": key}, blob.decode()],
         "token": [seal.hex(), attempt_tokens.derive_token(b"secret", seal, 7, "1.2")],
         "output": b"".join(stderr).hex(),

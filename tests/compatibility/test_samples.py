@@ -1,22 +1,17 @@
-"""Current code that runs in one process with a release's code, or exchanges pickles and messages with it."""
+"""The pickles and messages that clients and nodes of different versions exchange."""
 
-from collections.abc import Collection, Iterable
 from pathlib import Path
 
 import pytest
 
 from raftctl.client import errors, pickling
-from raftd.executor import supervisor
 from raftd.security import attempt_tokens
-from raftd.slot import frames
 from raftd.tasks import call_output, call_warnings, surroundings
 from tests.compatibility.calls import run_call, run_submitter
-from tests.compatibility.generate.inventories import write_mixed_code
 from tests.compatibility.generate.samples import write_samples
 from tests.compatibility.releases import Release, release_fixture
-from tests.compatibility.sources import imports, reachable
 
-release = release_fixture(write_samples, write_mixed_code, level=pytest.mark.ci)
+release = release_fixture(write_samples, level=pytest.mark.ci)
 
 
 def test_old_calls_return_the_same_results(
@@ -43,44 +38,6 @@ def test_old_failure_carries_its_exception_and_warnings(
 
 def test_new_pickles_use_the_old_names(release: Release) -> None:
     assert run_submitter()["names"] == release.load("pickles")["names"]
-
-
-def lazily_imported(release: Release) -> set[str]:
-    """Return the current modules that a release's running slots may import."""
-    modules = release.load("modules")
-    return reachable(modules["lazy"], lambda edge: edge.module not in modules["preloaded"])
-
-
-def find_missing_imports(
-    release: Release, new_modules: Iterable[str], old_modules: Collection[str]
-) -> list[str]:
-    """List what the current ``new_modules`` need but a release's versions of ``old_modules`` do not provide."""
-    exports = release.load("exports")
-    return sorted(
-        f"{module} needs {edge.module}:{edge.name}"
-        for module in new_modules
-        for edge in imports(module)
-        if edge.module in old_modules
-        if edge.module not in exports or edge.name not in ("", *exports[edge.module])
-    )
-
-
-def test_lazily_imported_modules_work_in_an_old_slot(release: Release) -> None:
-    """After an installation over a running node, its slots load new files next to any of their old modules."""
-    assert find_missing_imports(release, lazily_imported(release), release.load("exports")) == []
-
-
-def test_supervisor_record(release: Release) -> None:
-    record = supervisor.SupervisorMessage(
-        supervisor.Op.EXITED, slot=3, serial=4, pid=5, value=6, cause=supervisor.ExitCause.EXPIRED
-    )
-    assert record.encode().hex() == release.load("messages")["supervisor"]
-
-
-def test_slot_frame(release: Release) -> None:
-    assert frames.Decoder().feed(bytes.fromhex(release.load("messages")["frame"])) == [
-        frames.StopRequest("1.2")
-    ]
 
 
 def test_encrypted_runtime_environment(release: Release, tmp_path: Path) -> None:
