@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from raftctl.client import pickling
-from raftd.scheduler.state.file_names import INLINE_BYTES
+from raftd.spec.file_names import INLINE_BYTES
 from raftd.tasks.context import current_context
 from raftd.tasks.failure import reading_input
 from raftd.tasks.pickle_parts import Part, part_of

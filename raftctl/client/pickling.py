@@ -22,7 +22,7 @@ from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleT
 from typing import Any, NamedTuple
 
 from raftctl.client.errors import ResultUnreadable
-from raftd.scheduler.state.file_names import INLINE_BYTES
+from raftd.spec.file_names import INLINE_BYTES
 from raftd.tasks.pickle_parts import known_part
 
 MAX_NAME_CHARS = 100

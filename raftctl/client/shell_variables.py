@@ -15,7 +15,7 @@ from collections.abc import Set as AbstractSet
 from itertools import dropwhile, pairwise
 
 from raftctl.client.shell_syntax import ESCAPED_DOLLAR, Word, parse_commands
-from raftd.scheduler.state.file_names import SHELLS
+from raftd.spec.file_names import SHELLS
 
 SLURM_PREFIX = "SLURM_ARRAY_"
 

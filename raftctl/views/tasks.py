@@ -29,7 +29,6 @@ from raftctl.client.models import (
     TaskState,
     Usage,
 )
-from raftctl.client.placeholders import from_utf8
 from raftctl.views import data, failures, resources, style
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.base.cron import format_timestamp
@@ -37,6 +36,7 @@ from raftd.base.explanation_codes import ExplanationCode
 from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
 from raftd.scheduler.state.resources import MIB, format_memory
+from raftd.spec.file_names import from_utf8
 
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 

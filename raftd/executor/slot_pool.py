@@ -27,7 +27,6 @@ from raftd.executor.supervisor import ExitCause
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput, OutputStore, last_line
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
-from raftd.scheduler.state.file_names import SURROUNDINGS
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import (
     Continue,
@@ -50,6 +49,7 @@ from raftd.slot.resource_limits import is_sigkill, status_reason
 from raftd.slot.shared_memory import remove_leaked
 from raftd.slot.syscalls import ProcessId, is_running, stop_interpreters
 from raftd.slot.work_dirs import remove_slot_files
+from raftd.spec.file_names import SURROUNDINGS
 from raftd.tasks import call_output
 
 log = logging.getLogger(__name__)

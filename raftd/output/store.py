@@ -38,7 +38,7 @@ from raftd.output.segments import (
     parse_segment_name,
     remove_or_warn,
 )
-from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
+from raftd.spec.file_names import STDOUT_RESULT_BYTES
 
 log = logging.getLogger(__name__)
 

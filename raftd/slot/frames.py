@@ -21,9 +21,9 @@ import msgspec
 from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.base.replacing import replacing
-from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
 from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
+from raftd.spec.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
 
 MAGIC = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")

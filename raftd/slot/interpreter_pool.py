@@ -17,7 +17,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from raftd.scheduler.state.file_names import PROJECT
 from raftd.slot import shared_memory, syscalls
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import Channel, Frame, InterpreterOwner, QueueReader, RunRequest, interpreter_owner
@@ -29,6 +28,7 @@ from raftd.slot.resource_limits import UsageMonitor
 from raftd.slot.stdio import task_fds
 from raftd.slot.syscalls import HASH_SEED
 from raftd.slot.work_dirs import remove_tree
+from raftd.spec.file_names import PROJECT
 from raftd.tasks.surroundings import MainProgram
 
 KEEP_ALIVE_MS = 60_000

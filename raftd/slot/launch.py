@@ -17,9 +17,9 @@ from functools import cache
 from msgspec.structs import replace
 
 from raftd.base import capacity
-from raftd.scheduler.state.file_names import PROJECT, from_utf8
 from raftd.slot import syscalls
 from raftd.slot.frames import RunRequest
+from raftd.spec.file_names import PROJECT, from_utf8
 from raftd.tasks import builtin, surroundings
 from raftd.tasks.context import TaskContext, TaskFailed
 from raftd.tasks.surroundings import Surroundings

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from raftd.base.measured import Measured, Usage
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, from_utf8
 from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
@@ -35,6 +34,7 @@ from raftd.slot.resource_limits import (
 )
 from raftd.slot.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
 from raftd.slot.work_dirs import visible_files
+from raftd.spec.file_names import PROJECT, SHELL_VARIABLE, from_utf8
 from raftd.tasks.context import TaskFailed
 
 _INTERRUPT_GRACE_MS = 500

@@ -10,7 +10,7 @@ import os
 import shlex
 from collections.abc import Sequence
 
-from raftd.scheduler.state.file_names import SHELLS, USER_SHELLS
+from raftd.spec.file_names import SHELLS, USER_SHELLS
 
 UTF_8_BOM, UTF_16_BOMS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
 

@@ -26,7 +26,7 @@ from typing import Any
 
 from raftd import __version__
 from raftd.errors import InvalidArguments
-from raftd.scheduler.state.file_names import from_utf8
+from raftd.spec.file_names import from_utf8
 from raftd.tasks import call_output, call_warnings, render
 from raftd.tasks.context import NotStarted, TaskCancelled, TaskContext, TaskFailed
 from raftd.tasks.kind import Args, TaskKind, task

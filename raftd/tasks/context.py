@@ -11,7 +11,7 @@ from io import RawIOBase
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from raftd.scheduler.state.file_names import STDIN
+from raftd.spec.file_names import STDIN
 from raftd.tasks.failure import NotStarted, TaskFailed, reading_input
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from raftd.errors import InvalidArguments
-from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import SURROUNDINGS_VARIABLE
 from raftd.tasks.context import TaskContext
 
 Args: TypeAlias = tuple[str, ...]

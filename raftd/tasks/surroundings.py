@@ -2,7 +2,7 @@
 
 Environment variables can hold secrets, so they must not appear in the log or in any response. The client stores the
 runtime environment as a blob, encrypted because any token holder can read blobs. The key exists only in the task record
-(``raftd.scheduler.state.file_names.SURROUNDINGS_VARIABLE``), and no response includes it.
+(``raftd.spec.file_names.SURROUNDINGS_VARIABLE``), and no response includes it.
 
 Calls need the program's own modules as they were at its first call. On a local cluster, the same blob therefore
 includes their source, excluding installed packages. Remote nodes cannot read the program's directory, so they receive
@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.base.paths import exists
-from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE, split_surroundings
+from raftd.spec.file_names import SURROUNDINGS_VARIABLE, split_surroundings
 from raftd.tasks.context import NotStarted, TaskFailed
 
 

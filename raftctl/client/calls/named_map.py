@@ -29,7 +29,7 @@ from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.file_names import MAP_INPUT
+from raftd.spec.file_names import MAP_INPUT
 from raftd.tasks.files import PINNED_PREFIX
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default

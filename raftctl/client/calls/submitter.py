@@ -26,7 +26,7 @@ from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.file_names import PROJECT
+from raftd.spec.file_names import PROJECT
 from raftd.tasks.chunks import EachRow
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default

@@ -31,7 +31,7 @@ from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
 from raftd.base.digests import digest_of
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.file_names import (
+from raftd.spec.file_names import (
     PRIVATE_CWD,
     PROJECT,
     RELOADS_VARIABLE,

@@ -22,7 +22,7 @@ from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftd.base.cancellation import cancel_and_wait
-from raftd.scheduler.state.file_names import MAX_LOG_CURSORS
+from raftd.spec.file_names import MAX_LOG_CURSORS
 
 POLL_INTERVAL_S = 1.0
 

@@ -18,7 +18,7 @@ from raftctl.client.placeholders import find_placeholders
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
-from raftd.scheduler.state.file_names import SHELLS
+from raftd.spec.file_names import SHELLS
 
 _PLACEHOLDER_PROGRAMS = ("find", "fd", "xargs", "parallel")
 """Programs that expand ``{}`` themselves."""

@@ -34,7 +34,7 @@ from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError, attach_filename
 from raftd.base.paths import exists, is_dir, is_file, lexists
-from raftd.scheduler.state.file_names import INLINE_BYTES, PROJECT, STDIN
+from raftd.spec.file_names import INLINE_BYTES, PROJECT, STDIN
 from raftd.tasks.files import check_pattern, list_special_files
 
 _PATH_LIKE = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)

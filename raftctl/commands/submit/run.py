@@ -35,7 +35,7 @@ from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-from raftd.scheduler.state.file_names import SHELL_VARIABLE, STDIN, from_utf8
+from raftd.spec.file_names import SHELL_VARIABLE, STDIN, from_utf8
 
 app = CommandGroup()
 

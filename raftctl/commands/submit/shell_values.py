@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from raftctl.client.models import ArrayRange, Value
 from raftctl.client.placeholders import MODIFIERS, fill, find_placeholders, placeholder_regex
 from raftctl.errors import UsageError
-from raftd.scheduler.state.file_names import NOUNSET_PREFIX
+from raftd.spec.file_names import NOUNSET_PREFIX
 
 _REFERENCE_FORMATS = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
 """Variable reference syntax, keyed by the quote that is open at the placeholder."""

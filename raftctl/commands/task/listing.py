@@ -16,8 +16,8 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState, now_ms
-from raftctl.client.placeholders import from_utf8
 from raftctl.errors import UsageError
+from raftd.spec.file_names import from_utf8
 
 DEFAULT_LIMIT = 100
 

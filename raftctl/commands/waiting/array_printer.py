@@ -17,7 +17,7 @@ from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.spool import Spool
 from raftctl.commands.waiting.task_output import is_repeated, print_task
 from raftctl.errors import CliError
-from raftd.scheduler.state.file_names import from_utf8
+from raftd.spec.file_names import from_utf8
 
 MAX_NAMED_TASKS = 20
 

@@ -32,7 +32,7 @@ from raftctl.commands.waiting.task_output import (
     last_lines,
     print_task,
 )
-from raftd.scheduler.state.file_names import MAX_LOG_CURSORS
+from raftd.spec.file_names import MAX_LOG_CURSORS
 
 UNAVAILABLE_TIMEOUT_S = 3.0
 """How long to retry output whose node is unreachable."""

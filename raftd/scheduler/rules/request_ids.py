@@ -20,7 +20,6 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph, Variant
-from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import (
     ArraySpec,
     Dependency,
@@ -32,6 +31,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Accepted, Rejection
+from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 
 IdempotentCommand: TypeAlias = Submit | Variant | SubmitGraph | Retry
 """Commands and merged submissions that carry a request id."""

@@ -16,17 +16,17 @@ from raftd.base.formats import FORMAT
 from raftd.scheduler.rules.membership import add_initial_members
 from raftd.scheduler.rules.nodes import node_lost
 from raftd.scheduler.state.commands import NodeLost
-from raftd.scheduler.state.file_names import (
-    NOT_IN_BACKUP,
-    SURROUNDINGS,
-    SURROUNDINGS_VARIABLE,
-    split_surroundings,
-)
 from raftd.scheduler.state.frozen import FrozenState
 from raftd.scheduler.state.members import Genesis
 from raftd.scheduler.state.model import Keys, Node, StopReason, Task, TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, as_task, pack
+from raftd.spec.file_names import (
+    NOT_IN_BACKUP,
+    SURROUNDINGS,
+    SURROUNDINGS_VARIABLE,
+    split_surroundings,
+)
 
 SKIPPED_IDS = 1_000_000
 """The old cluster may have allocated more ids after the backup. Skip them, so that no id refers to two tasks."""

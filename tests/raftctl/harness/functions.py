@@ -16,8 +16,8 @@ from typing import Self, cast
 
 import cloudpickle
 
-from raftd.scheduler.state.file_names import STDIN
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
+from raftd.spec.file_names import STDIN
 from raftd.tasks.context import TaskContext, current_context, set_current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.node import Node

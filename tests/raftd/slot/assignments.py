@@ -9,8 +9,8 @@ import cloudpickle
 from msgspec.structs import replace
 
 from raftd.scheduler.state.attach import Assignment
-from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.surroundings import Surroundings, encode_modules, encrypt
 from tests.raftd.executor.fakes import Rig, assignment

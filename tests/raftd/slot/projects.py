@@ -5,7 +5,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftd.scheduler.state.attach import Assignment
-from raftd.scheduler.state.file_names import PROJECT
+from raftd.spec.file_names import PROJECT
 from raftd.tasks.files import list_files, pack
 from tests.raftd.executor.fakes import Rig
 

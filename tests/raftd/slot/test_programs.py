@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
-from raftd.scheduler.state.file_names import SHELL_VARIABLE
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.syscalls import process_table
+from raftd.spec.file_names import SHELL_VARIABLE
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import Surroundings
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token

@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.base.reason_messages import describe_reason
-from raftd.scheduler.state.file_names import (
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.slot.frames import RunRequest
+from raftd.spec.file_names import (
     NOT_IN_BACKUP,
     PROJECT,
     RELOADS_VARIABLE,
     SURROUNDINGS,
     SURROUNDINGS_VARIABLE,
 )
-from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.frames import RunRequest
 from raftd.tasks import cipher
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import (

@@ -6,7 +6,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 from raftd.base.digests import digest_of
-from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings, read
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, TypeVarTuple
 
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.supervisor import ExitCause
-from raftd.scheduler.state.file_names import STDIN
 from raftd.slot.frames import (
     BlobResponse,
     EndReport,
@@ -26,6 +25,7 @@ from raftd.slot.frames import (
     StopRequest,
     StoreBlob,
 )
+from raftd.spec.file_names import STDIN
 from tests.raftd.executor.slot_world import FakeProcess
 from tests.verification.sim.blobs import file_content
 from tests.verification.sim.clock import MachineClock

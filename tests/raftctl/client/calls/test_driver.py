@@ -30,8 +30,8 @@ from raftctl.client.sync_client import Client
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
-from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
 from raftd.services.scheduler import run_stream
+from raftd.spec.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
 from tests.raftctl.harness.clients import make_client, shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure

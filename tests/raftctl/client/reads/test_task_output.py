@@ -11,8 +11,8 @@ from raftctl.client.connection import get_connection
 from raftctl.client.reads import task_output
 from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
 from raftctl.client.routing import timeouts
-from raftd.scheduler.state.file_names import MAX_LOG_CURSORS
 from raftd.services.scheduler.output_reads import handler
+from raftd.spec.file_names import MAX_LOG_CURSORS
 from raftd.tasks import call_output
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

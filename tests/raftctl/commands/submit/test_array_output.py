@@ -16,7 +16,7 @@ from raftctl.commands.waiting import follow, spool
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
-from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
+from raftd.spec.file_names import STDOUT_RESULT_BYTES
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.shell import BackgroundCommand, Shell

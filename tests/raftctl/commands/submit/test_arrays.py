@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftctl.commands.submit.arrays import parse_each, split_lines
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-from raftd.scheduler.state.file_names import from_utf8, to_utf8
+from raftd.spec.file_names import from_utf8, to_utf8
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 

@@ -12,7 +12,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS
+from raftd.spec.file_names import INLINE_BYTES, SURROUNDINGS
 from raftd.tasks.files import list_files, pack, unpack
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell

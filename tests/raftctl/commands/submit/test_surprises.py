@@ -11,7 +11,7 @@ from raftctl.client.models import Backoff
 from raftctl.commands.submit.option_values import parse_backoff
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
-from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
+from raftd.spec.file_names import STDOUT_RESULT_BYTES
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
