@@ -1,6 +1,6 @@
 """Per-attempt measurements, passed as one record from the slot to the replicated state.
 
-These records follow the schema evolution rules of ``raftd.scheduler.state.model``. They live here because every slot
+These records follow the schema evolution rules of ``raftd.spec.encoding``. They live here because every slot
 needs them, and importing the model would slow down slot startup.
 """
 

@@ -2,7 +2,7 @@
 
 Code branches only on codes and fields. Rules never store a sentence, so a message can be reworded without a new format:
 ``raftd.base.reason_messages`` renders it on each read. Like ``Measured``, the record follows the schema evolution
-rules of ``raftd.scheduler.state.model``, and lives here because slots need it.
+rules of ``raftd.spec.encoding``, and lives here because slots need it.
 """
 
 from __future__ import annotations

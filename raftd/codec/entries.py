@@ -1,6 +1,6 @@
 """Serialization of log entries: command batches, the genesis entry and membership changes.
 
-The encoding is derived from the record definitions (``raftd.scheduler.state.model.Record``); see
+The encoding is derived from the record definitions (``raftd.spec.encoding.Record``); see
 docs/internals/formats.md for the compatibility rules. A node must stop at an entry in an unknown format, because
 skipping it would make its state diverge permanently.
 """
@@ -24,7 +24,7 @@ from raftd.scheduler.state.commands import (
     RegisterNode,
 )
 from raftd.scheduler.state.members import Genesis
-from raftd.scheduler.state.model import Record, encode
+from raftd.spec.encoding import Record, encode
 
 
 class UndecodableEntry(UnknownFormat):

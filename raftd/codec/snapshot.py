@@ -24,15 +24,13 @@ from raftd.scheduler.state.model import (
     Job,
     LargeArray,
     Node,
-    Record,
     RequestRecord,
     Task,
     TaskSpec,
-    encode,
-    encoded_bytes,
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, pack, pack_request, unpack_request
+from raftd.spec.encoding import Record, encode, encoded_bytes
 
 _LENGTH_BYTES = 4
 _MAX_SLICE_BYTES = 1 << 30

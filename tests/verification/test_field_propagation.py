@@ -48,6 +48,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
 from raftd.scheduler.state.wall_clock import Dates
+from raftd.spec.encoding import Record, SparseRecord
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.scheduler.invariants import state_hash
 from tests.raftd.scheduler.world import SchedulerWorld
@@ -166,13 +167,13 @@ def record_types(module: types.ModuleType) -> list[type[Struct]]:
         for member in vars(module).values()
         if isinstance(member, type)
         and member.__module__.startswith(module.__name__)
-        and issubclass(member, model.Record)
+        and issubclass(member, Record)
     ]
 
 
 def test_every_field_of_every_record_has_a_route() -> None:
     records: set[Any] = {*record_types(model), *record_types(members), Measured}
-    records -= {*PARTS, model.Record, model.SparseRecord}
+    records -= {*PARTS, Record, SparseRecord}
     assert records == set(ROUTES)
     for record in records:
         listed = " ".join(ROUTES[record]).split()

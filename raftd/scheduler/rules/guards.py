@@ -22,10 +22,10 @@ from raftd.scheduler.state.model import (
     MAX_SLOTS,
     ArraySpec,
     TaskSpec,
-    encoded_bytes,
 )
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.resources import check_max_running, check_needs
+from raftd.spec.encoding import encoded_bytes
 
 T = TypeVar("T")
 

@@ -27,11 +27,11 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
     Value,
-    encoded_bytes,
 )
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import JobChange, TaskChange, TaskChanged
 from raftd.scheduler.state.sizes import values_bytes
+from raftd.spec.encoding import encoded_bytes
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
 """A task's spec, array index and parameter values."""

@@ -26,12 +26,12 @@ from raftd.scheduler.state.model import (
     FencingToken,
     Keys,
     NodeRole,
-    Record,
     Schedule,
     StopReason,
     TaskSpec,
     TaskState,
 )
+from raftd.spec.encoding import Record
 
 
 class Header(Record):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from raftd.scheduler.state.model import NodeRole, Record
+from raftd.scheduler.state.model import NodeRole
+from raftd.spec.encoding import Record
 
 Leader = tuple[str, str]
 """A leader's name and address."""

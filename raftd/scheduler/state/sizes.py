@@ -1,6 +1,6 @@
 """Size accounting for unfinished tasks (``InputSizes``) and finished tasks (``FinishedSizes``).
 
-Both measure encoded size (``model.encoded_bytes``), so new fields are counted automatically. Totals depend only on the
+Both measure encoded size (``encoded_bytes``), so new fields are counted automatically. Totals depend only on the
 records, not on the order of updates: a node restored from a snapshot must reject and evict the same tasks as its peers.
 """
 
@@ -14,7 +14,8 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, ArraySpec, Task, TaskSpec, Value, encoded_bytes
+from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, ArraySpec, Task, TaskSpec, Value
+from raftd.spec.encoding import encoded_bytes
 
 _get_spec = attrgetter("spec")
 _without_spec = partial(replace, spec=TaskSpec(""))

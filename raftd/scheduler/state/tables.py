@@ -21,7 +21,8 @@ from msgspec import Raw, Struct
 from msgspec.msgpack import Decoder
 from msgspec.structs import replace
 
-from raftd.scheduler.state.model import RequestRecord, Task, TaskSpec, TaskState, encode
+from raftd.scheduler.state.model import RequestRecord, Task, TaskSpec, TaskState
+from raftd.spec.encoding import encode
 
 R = TypeVar("R")
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from raftd.scheduler.state.model import Needs, Record, TaskSpec
+from raftd.scheduler.state.model import Needs, TaskSpec
+from raftd.spec.encoding import Record
 
 _TIME_STEPS_MS = (86_400_000, 3_600_000, 600_000, 60_000, 10_000)
 

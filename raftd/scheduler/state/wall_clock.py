@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from raftd.scheduler.state.model import Record
+from raftd.spec.encoding import Record
 
 MAX_READINGS = 100
 """Beyond this many readings, the oldest is evicted. Times before the oldest remaining reading use its offset."""

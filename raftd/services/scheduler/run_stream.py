@@ -27,10 +27,11 @@ from raftd.rpc.grpc_status import (
 )
 from raftd.rpc.principal import Principal, current_principal
 from raftd.scheduler.rules.request_ids import strip_owner
-from raftd.scheduler.state.model import Task, TaskState, encoded_bytes
+from raftd.scheduler.state.model import Task, TaskState
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
 from raftd.services.scheduler.submissions import SubmissionHandler
+from raftd.spec.encoding import encoded_bytes
 from raftd.wire.proto_mapper import parse_id
 from raftd.wire.stream import respond
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import MAX_REASON_CHARS, Reason, ReasonCode
-from raftd.scheduler.state.model import encoded_bytes
+from raftd.spec.encoding import encoded_bytes
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference/reasons.md"
 

@@ -81,8 +81,8 @@ from raftd.scheduler.state.model import (
     StopReason,
     TaskSpec,
     TaskState,
-    encode,
 )
+from raftd.spec.encoding import encode
 from tests.raftd.codec.golden_files import golden
 
 TOKEN = FencingToken(2, 2**64 - 1)

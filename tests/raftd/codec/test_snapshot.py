@@ -22,9 +22,9 @@ from raftd.scheduler.state.model import (
     FencingToken,
     Settings,
     TaskSpec,
-    encode,
 )
 from raftd.scheduler.state.replicated import State
+from raftd.spec.encoding import encode
 from tests.raftd.codec.golden_files import golden
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, submission

@@ -10,7 +10,6 @@ only while the cluster is running. ``State.dates`` converts it to wall-clock tim
 
 from raftd.scheduler.state.model.blobs import BlobName, BlobRecord, BlobRef
 from raftd.scheduler.state.model.credentials import SUBMITTING_ROLES, Invitation, Keys
-from raftd.scheduler.state.model.encoding import Record, SparseRecord, encode, encoded_bytes
 from raftd.scheduler.state.model.jobs import ArraySpec, Job, LargeArray, Parameter
 from raftd.scheduler.state.model.limits import (
     INLINE_PAYLOAD_BYTES,
@@ -53,7 +52,6 @@ __all__ = [
     "MAX_LABELS", "MAX_SLOTS", "MAX_TIME_MS", "SUBMITTING_ROLES", "WHOLE_GPU", "ArraySpec", "Attempt", "AttemptOutcome",
     "Backoff", "BlobName", "BlobRecord", "BlobRef", "Condition", "Dependency", "Dismissal", "Eligibility",
     "FencingToken", "Health", "Invitation", "Job", "JobId", "Keys", "LargeArray", "Needs", "Node", "NodeRole",
-    "Parameter", "PendingRetry", "Placement", "ReceivedFile", "Record", "RequestRecord", "RetryResult", "Schedule",
-    "Settings", "SparseRecord", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value", "encode",
-    "encoded_bytes",
+    "Parameter", "PendingRetry", "Placement", "ReceivedFile", "RequestRecord", "RetryResult", "Schedule", "Settings",
+    "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value",
 ]  # fmt: skip

@@ -4,7 +4,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from raftd.scheduler.state.model.encoding import Record
+from raftd.spec.encoding import Record
 
 
 class BlobRef(Record):

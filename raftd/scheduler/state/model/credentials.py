@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.scheduler.state.model.encoding import Record
+from raftd.spec.encoding import Record
 
 SUBMITTING_ROLES = ("submitter", "operator")
 

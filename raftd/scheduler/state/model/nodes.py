@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from itertools import chain
 
-from raftd.scheduler.state.model.encoding import Record
+from raftd.spec.encoding import Record
 
 
 class Health(IntEnum):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from raftd.scheduler.state.model.encoding import SparseRecord
+from raftd.spec.encoding import SparseRecord
 
 
 class Placement(IntEnum):

@@ -2,7 +2,8 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from raftd.scheduler.state.model import TaskSpec, encode
+from raftd.scheduler.state.model import TaskSpec
+from raftd.spec.encoding import encode
 from tests.support.threads import frequent_thread_switches
 
 
