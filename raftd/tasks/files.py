@@ -32,8 +32,8 @@ from typing import TYPE_CHECKING, BinaryIO, TypeAlias
 from raftd.base.paths import exists, is_dir, is_file, is_symlink, lexists, list_names
 from raftd.base.replacing import replacing
 from raftd.errors import InvalidArguments
-from raftd.scheduler.state.model import MAX_FILE_NAME_CHARS, MAX_FILES
 from raftd.spec.file_names import PROJECT, STDIN, without_index
+from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES
 from raftd.tasks.failure import TaskFailed, reading_input
 
 if TYPE_CHECKING:

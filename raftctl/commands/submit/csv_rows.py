@@ -9,9 +9,10 @@ from raftctl import views
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.client.placeholders import MAX_KIND_CHARS, find_placeholders
+from raftctl.client.placeholders import find_placeholders
 from raftctl.commands.submit.option_values import read_input
 from raftctl.errors import UsageError
+from raftd.spec.limits import MAX_KIND_CHARS
 
 _MAX_STORED_COLUMNS = 16
 """Tasks store their whole row for listings. In wider tables, they store only the first and referenced columns."""

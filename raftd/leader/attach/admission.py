@@ -28,10 +28,11 @@ from raftd.scheduler.rules.guards import MAX_KINDS, MAX_NAME_CHARS
 from raftd.scheduler.rules.nodes import still_leaving_error
 from raftd.scheduler.state.attach import Hello
 from raftd.scheduler.state.commands import Command, ForgetNode, RegisterNode
-from raftd.scheduler.state.model import MAX_LABELS, MAX_SLOTS, Health, Node, NodeRole
+from raftd.scheduler.state.model import Health, Node, NodeRole
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.validation.commands import validate_command
 from raftd.security.attempt_tokens import SECRET_BYTES
+from raftd.spec.limits import MAX_LABELS, MAX_SLOTS
 
 TIME_LIMIT_DRIFT_MS = 1_000
 """A worker re-registers once its time limit differs from the recorded one by this much.

@@ -29,7 +29,7 @@ from raftd.scheduler.reads.queries import node_assignments
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Heartbeat, Renewal, Stop, Welcome
 from raftd.scheduler.state.capacity import total_capacity
 from raftd.scheduler.state.commands import NodeLost
-from raftd.scheduler.state.model import MAX_DURATION_MS, Health, Node, Task
+from raftd.scheduler.state.model import Health, Node, Task
 from raftd.scheduler.state.replies import (
     Assigned,
     Effect,
@@ -41,6 +41,7 @@ from raftd.scheduler.state.replies import (
 from raftd.scheduler.state.resources import MIB
 from raftd.security.attempt_tokens import new_seal
 from raftd.spec.file_names import STDIN
+from raftd.spec.limits import MAX_DURATION_MS
 
 log = logging.getLogger(__name__)
 

@@ -9,9 +9,10 @@ from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.guards import MAX_NAME_CHARS
 from raftd.scheduler.rules.nodes import dismiss_worker
 from raftd.scheduler.state.commands import Invite, Uninvite
-from raftd.scheduler.state.model import MAX_DURATION_MS, SUBMITTING_ROLES, Dismissal, Invitation, TaskState
+from raftd.scheduler.state.model import SUBMITTING_ROLES, Dismissal, Invitation, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, ClusterChange, NodeUpdated, Rejection, Reply, Uninvited
+from raftd.spec.limits import MAX_DURATION_MS
 
 MAX_INVITATIONS = 1_000
 

@@ -26,16 +26,7 @@ from raftd.scheduler.state.commands import (
     SetLabels,
     SetWaiting,
 )
-from raftd.scheduler.state.model import (
-    MAX_LABELS,
-    MAX_TIME_MS,
-    AttemptOutcome,
-    Dismissal,
-    Eligibility,
-    Health,
-    Node,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, Dismissal, Eligibility, Health, Node, TaskState
 from raftd.scheduler.state.node_slots import NodeSlots
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import (
@@ -48,6 +39,7 @@ from raftd.scheduler.state.replies import (
     Reply,
     WaitingChanged,
 )
+from raftd.spec.limits import MAX_LABELS, MAX_TIME_MS
 
 OUT_OF_MEMORY_WINDOW_MS = 60_000
 """A node loss within this window after an out-of-memory report from its host is attributed to that event. The window

@@ -25,9 +25,6 @@ from raftd.scheduler.rules.blob_records import is_valid_ref, record_holders
 from raftd.scheduler.state.capacity import free_capacity
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.state.model import (
-    MAX_FILE_NAME_CHARS,
-    MAX_FILES,
-    MAX_TIME_MS,
     Attempt,
     AttemptOutcome,
     Backoff,
@@ -60,6 +57,7 @@ from raftd.scheduler.state.replies import (
     task_not_found,
 )
 from raftd.scheduler.state.resources import MAX_MEMORY_MIB, MIB
+from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES, MAX_TIME_MS
 
 # --- state transitions and retry policy -------------------------------------------------------------------------------
 

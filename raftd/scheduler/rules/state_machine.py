@@ -91,9 +91,9 @@ from raftd.scheduler.state.commands import (
     Vacate,
 )
 from raftd.scheduler.state.members import Genesis
-from raftd.scheduler.state.model import MAX_TIME_MS
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, ClusterChange, ComparisonDue, Effect, Reply
+from raftd.spec.limits import MAX_TIME_MS
 
 
 def _compare_states(ctx: ApplyContext, _command: CompareStates) -> ComparisonDue:

@@ -17,7 +17,6 @@ from raftd.base.reasons import Reason
 from raftd.scheduler.rules.cancellation import cancel_uncreated, finish_pending
 from raftd.scheduler.rules.dependencies import Resolution, update_template
 from raftd.scheduler.state.model import (
-    MAX_TIME_MS,
     ArraySpec,
     Dependency,
     Job,
@@ -32,6 +31,7 @@ from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import JobChange, TaskChange, TaskChanged
 from raftd.scheduler.state.sizes import values_bytes
 from raftd.spec.encoding import encoded_bytes
+from raftd.spec.limits import MAX_TIME_MS
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
 """A task's spec, array index and parameter values."""

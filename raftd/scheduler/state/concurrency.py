@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from raftd.scheduler.state.model import MAX_TIME_MS
 from raftd.scheduler.state.ordered_keys import OrderedKeys
 from raftd.scheduler.state.task_class import TaskClass
+from raftd.spec.limits import MAX_TIME_MS
 
 
 @dataclass(slots=True)

@@ -14,8 +14,9 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, ArraySpec, Task, TaskSpec, Value
+from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec, Value
 from raftd.spec.encoding import encoded_bytes
+from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 
 _get_spec = attrgetter("spec")
 _without_spec = partial(replace, spec=TaskSpec(""))

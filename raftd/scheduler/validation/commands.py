@@ -16,10 +16,10 @@ from raftd.scheduler.rules.guards import (
 from raftd.scheduler.rules.retention import guard_purge
 from raftd.scheduler.rules.settings import guard_setting
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.model import MAX_DURATION_MS
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.resources import check_labels
 from raftd.scheduler.validation.submissions import validate_graph, validate_retry, validate_submit
+from raftd.spec.limits import MAX_DURATION_MS
 
 MAX_BLOB_NAME_CHARS = 255
 

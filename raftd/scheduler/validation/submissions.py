@@ -24,18 +24,10 @@ from raftd.scheduler.rules.upstream_files import (
     with_edges,
 )
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
-from raftd.scheduler.state.model import (
-    MAX_FILES,
-    MAX_GRACE_MS,
-    MAX_KIND_CHARS,
-    MAX_LABELS,
-    Condition,
-    Dependency,
-    Needs,
-    TaskSpec,
-)
+from raftd.scheduler.state.model import Condition, Dependency, Needs, TaskSpec
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.resources import check_needs
+from raftd.spec.limits import MAX_FILES, MAX_GRACE_MS, MAX_KIND_CHARS, MAX_LABELS
 
 MAX_REQUEST_ID_CHARS = 128
 MAX_RETRIES = 1_000_000

@@ -39,15 +39,7 @@ from raftd.scheduler.rules.submission import accepts_all, validate_request
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, submission_count
 from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.model import (
-    INLINE_PAYLOAD_BYTES,
-    MAX_TIME_MS,
-    ArraySpec,
-    BlobRef,
-    RetryResult,
-    Schedule,
-    TaskSpec,
-)
+from raftd.scheduler.state.model import ArraySpec, BlobRef, RetryResult, Schedule, TaskSpec
 from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, Reply
@@ -71,6 +63,7 @@ from raftd.services.scheduler.validation import (
     request_specs,
     validate_ownership,
 )
+from raftd.spec.limits import INLINE_PAYLOAD_BYTES, MAX_TIME_MS
 
 MAX_CONCURRENT_SUBMITS = 1_000
 """Submit RPCs beyond this limit are rejected immediately (load shedding).

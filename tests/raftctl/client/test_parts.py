@@ -19,8 +19,8 @@ from raftctl.client.parts import PickledCall, pickle_call
 from raftctl.client.sync_client import Client
 from raftd.errors import BlobNotFound
 from raftd.scheduler.state.commands import ForgetBlobs
-from raftd.scheduler.state.model import MAX_FILES
 from raftd.spec.file_names import INLINE_BYTES
+from raftd.spec.limits import MAX_FILES
 from raftd.tasks.pickles import stamp
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure

@@ -12,7 +12,7 @@ from raftd.base.addresses import split_address
 from raftd.base.config import SETTINGS, NodeConfig, is_loopback, split_reachable_address
 from raftd.errors import ConfigError
 from raftd.scheduler.rules import guards
-from raftd.scheduler.state import model
+from raftd.spec.limits import MAX_LABELS, MAX_SLOTS
 
 DATA = {"data_dir": "/data"}
 
@@ -213,7 +213,7 @@ def test_a_small_container_on_a_large_machine_gets_few_slots(monkeypatch: pytest
 
 
 def test_settings_and_records_have_the_same_limits_for_labels() -> None:
-    assert config.MAX_LABELS == model.MAX_LABELS
+    assert config.MAX_LABELS == MAX_LABELS
     assert addresses.MAX_TEXT_CHARS == guards.MAX_TEXT_CHARS
     assert load({**DATA, "slots": 0}, {}, None).slots == 0
-    assert config_error({"slots": -1}).endswith(f" to {model.MAX_SLOTS}")
+    assert config_error({"slots": -1}).endswith(f" to {MAX_SLOTS}")

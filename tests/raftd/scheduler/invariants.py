@@ -14,7 +14,6 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.state.indexes import Indexes, blob_key, referenced_blobs, task_key
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
-    MAX_TIME_MS,
     WHOLE_GPU,
     Eligibility,
     FencingToken,
@@ -30,6 +29,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Assigned, NodeChanged, TaskChange, TaskChanged
 from raftd.scheduler.state.resources import parse_memory_mib
 from raftd.scheduler.state.tables import RequestTable, unpack_request
+from raftd.spec.limits import MAX_TIME_MS
 
 Tasks = Mapping[int, Task]
 """All tasks by id."""

@@ -31,7 +31,6 @@ from raftd.scheduler.state.commands import (
     SubmitGraph,
 )
 from raftd.scheduler.state.model import (
-    INLINE_PAYLOAD_BYTES,
     ArraySpec,
     Backoff,
     Condition,
@@ -42,6 +41,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
+from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from tests.verification.sim.clock import EPOCH_MS
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.network import Host

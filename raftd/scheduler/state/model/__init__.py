@@ -11,17 +11,6 @@ only while the cluster is running. ``State.dates`` converts it to wall-clock tim
 from raftd.scheduler.state.model.blobs import BlobName, BlobRecord, BlobRef
 from raftd.scheduler.state.model.credentials import SUBMITTING_ROLES, Invitation, Keys
 from raftd.scheduler.state.model.jobs import ArraySpec, Job, LargeArray, Parameter
-from raftd.scheduler.state.model.limits import (
-    INLINE_PAYLOAD_BYTES,
-    MAX_DURATION_MS,
-    MAX_FILE_NAME_CHARS,
-    MAX_FILES,
-    MAX_GRACE_MS,
-    MAX_KIND_CHARS,
-    MAX_LABELS,
-    MAX_SLOTS,
-    MAX_TIME_MS,
-)
 from raftd.scheduler.state.model.nodes import Dismissal, Eligibility, Health, Node, NodeRole
 from raftd.scheduler.state.model.settings import Placement, Settings
 from raftd.scheduler.state.model.tasks import (
@@ -48,10 +37,9 @@ from raftd.scheduler.state.model.tasks import (
 )
 
 __all__ = [
-    "INLINE_PAYLOAD_BYTES", "MAX_DURATION_MS", "MAX_FILES", "MAX_FILE_NAME_CHARS", "MAX_GRACE_MS", "MAX_KIND_CHARS",
-    "MAX_LABELS", "MAX_SLOTS", "MAX_TIME_MS", "SUBMITTING_ROLES", "WHOLE_GPU", "ArraySpec", "Attempt", "AttemptOutcome",
-    "Backoff", "BlobName", "BlobRecord", "BlobRef", "Condition", "Dependency", "Dismissal", "Eligibility",
-    "FencingToken", "Health", "Invitation", "Job", "JobId", "Keys", "LargeArray", "Needs", "Node", "NodeRole",
-    "Parameter", "PendingRetry", "Placement", "ReceivedFile", "RequestRecord", "RetryResult", "Schedule", "Settings",
-    "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value",
+    "SUBMITTING_ROLES", "WHOLE_GPU", "ArraySpec", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord",
+    "BlobRef", "Condition", "Dependency", "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job",
+    "JobId", "Keys", "LargeArray", "Needs", "Node", "NodeRole", "Parameter", "PendingRetry", "Placement",
+    "ReceivedFile", "RequestRecord", "RetryResult", "Schedule", "Settings", "StopReason", "Task", "TaskId", "TaskSpec",
+    "TaskState", "Value",
 ]  # fmt: skip

@@ -14,7 +14,6 @@ from raftd.scheduler.state.commands import (
     Vacate,
 )
 from raftd.scheduler.state.model import (
-    MAX_TIME_MS,
     ArraySpec,
     AttemptOutcome,
     Dependency,
@@ -24,6 +23,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Affected, Expired, Rejection, TaskChange, TaskChanged
+from raftd.spec.limits import MAX_TIME_MS
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 P, F = TaskState.PENDING, TaskState.FAILED

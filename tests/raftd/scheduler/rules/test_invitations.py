@@ -15,8 +15,9 @@ from raftd.scheduler.state.commands import (
     SetEligibility,
     Uninvite,
 )
-from raftd.scheduler.state.model import MAX_DURATION_MS, Eligibility, Invitation, NodeRole, TaskState
+from raftd.scheduler.state.model import Eligibility, Invitation, NodeRole, TaskState
 from raftd.scheduler.state.replies import Affected, NodeUpdated, Uninvited
+from raftd.spec.limits import MAX_DURATION_MS
 from tests.raftd.scheduler.world import SchedulerWorld, registration
 
 DIGEST = b"digest"

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from raftd.base.reasons import Reason
 from raftd.scheduler.state import tables
 from raftd.scheduler.state.model import (
-    MAX_TIME_MS,
     Attempt,
     AttemptOutcome,
     Backoff,
@@ -20,6 +19,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.tables import SharedSpecTask, TaskTable, as_task, pack, unpack
+from raftd.spec.limits import MAX_TIME_MS
 from tests.support import EFFORT
 
 ENDS = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)

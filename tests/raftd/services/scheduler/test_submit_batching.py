@@ -14,10 +14,11 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import local_context
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import SetSettings, Submit
-from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import ready, submit
 
