@@ -20,7 +20,7 @@ from raftctl.client.sync_client import BlockingAdministration
 from raftd.app import cli as raftd_cli
 from raftd.base.config import ENVIRONMENT_PREFIX, SETTINGS
 from raftd.scheduler.rules.settings import SETTING_RANGES
-from raftd.scheduler.state.model import Settings
+from raftd.spec.settings import Settings
 
 logger = logging.getLogger(__name__)
 

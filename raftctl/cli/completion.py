@@ -28,7 +28,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW
 from raftctl.discovery.find import locate
 from raftd.errors import RaftdError
-from raftd.scheduler.state.model import Settings
+from raftd.spec.settings import Settings
 
 FILES_EXIT_CODE = 3
 TIMEOUT_S = 3.0

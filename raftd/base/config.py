@@ -1,7 +1,7 @@
 """Node configuration from flags, environment variables and a TOML file, in that order of precedence.
 
 All values are validated once, here. Cluster-wide settings (limits, retention, leases) must agree on all nodes, so they
-are replicated instead: see ``raftd.scheduler.state.model.Settings``.
+are replicated instead: see ``raftd.spec.settings.Settings``.
 """
 
 import difflib

@@ -20,7 +20,7 @@ from msgspec.structs import fields
 
 from raftd.base.formats import FORMAT
 from raftd.scheduler.state.commands import SetSettings
-from raftd.scheduler.state.model import Settings
+from raftd.spec.settings import Settings
 
 _SETTING_NAMES = Settings.__struct_fields__
 

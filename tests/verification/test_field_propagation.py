@@ -49,6 +49,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
 from raftd.scheduler.state.wall_clock import Dates
 from raftd.spec.encoding import Record, SparseRecord
+from raftd.spec.settings import Settings
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.scheduler.invariants import state_hash
 from tests.raftd.scheduler.world import SchedulerWorld
@@ -103,7 +104,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "operator_labels drain_deadline_ms reserved out_of_memory_at_ms waiting added_slots ended_at_ms "
         "invitation dismissal temporary ends_at_ms stopped forget_at_ms down_at_ms": STORAGE_STEPS,
     },
-    model.Settings: {
+    Settings: {
         "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
         "tasks_kept_ms max_attempts_kept crash_limit lease_ms ageing_ms placement max_dependencies max_graph "
         "reserve_depth blob_retention_ms client_timeout_ms max_queue_bytes max_queue_memory_bytes "
@@ -299,7 +300,7 @@ def state_with(record: Any) -> State:
             state.jobs.put(record.id, record)
         case model.Node():
             state.nodes[record.name] = record
-        case model.Settings():
+        case Settings():
             state.settings = record
         case model.RequestRecord():
             state.requests.add(record)
@@ -443,7 +444,7 @@ PLAIN: dict[type, Any] = {
     Dependency: Dependency(1),
     Job: JOB,
     model.Node: replace(populate(model.Node), executing=(None, None), reserved=()),
-    model.Settings: model.Settings(),
+    Settings: Settings(),
     model.RequestRecord: model.RequestRecord("r", b"digest", 1, 1, None, 5, has_age=False),
     model.BlobRecord: model.BlobRecord(model.BlobRef("ab" * 32, 1), ("n1",)),
     model.BlobName: model.BlobName("scene", "cd" * 32),

@@ -35,7 +35,6 @@ from raftd.scheduler.state.model import (
     Job,
     Needs,
     Node,
-    Settings,
     StopReason,
     Task,
     TaskSpec,
@@ -58,6 +57,7 @@ from raftd.scheduler.state.replies import (
 )
 from raftd.scheduler.state.resources import MAX_MEMORY_MIB, MIB
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES, MAX_TIME_MS
+from raftd.spec.settings import Settings
 
 # --- state transitions and retry policy -------------------------------------------------------------------------------
 

@@ -10,9 +10,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import SetSettings, UseFormat
-from raftd.scheduler.state.model import Placement, Settings
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import ClusterChange, Rejection, Reply, SettingsUpdated
+from raftd.spec.settings import Placement, Settings
 
 _DAY_MS = 24 * 3_600_000
 

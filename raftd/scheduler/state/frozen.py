@@ -14,12 +14,12 @@ from raftd.scheduler.state.model import (
     LargeArray,
     Node,
     PendingRetry,
-    Settings,
     Task,
 )
 from raftd.scheduler.state.tables import PackedTask
 from raftd.scheduler.state.wall_clock import Dates
 from raftd.spec.encoding import Record
+from raftd.spec.settings import Settings
 
 
 class Counters(Record):

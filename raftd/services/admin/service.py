@@ -31,7 +31,7 @@ from raftd.scheduler.state.commands import (
     SetLabels,
     SetSettings,
 )
-from raftd.scheduler.state.model import Eligibility, Settings
+from raftd.scheduler.state.model import Eligibility
 from raftd.scheduler.state.replies import NodeUpdated
 from raftd.services.admin.invitations import InvitationMixin
 from raftd.services.admin.key_rotation import KeyRotationMixin
@@ -39,6 +39,7 @@ from raftd.services.admin.raft_inspection import RaftInspectionMixin
 from raftd.services.member_service import on_leader
 from raftd.services.scheduler.worker_responses import sanitize_errors, sanitize_info
 from raftd.spec.limits import MAX_DURATION_MS
+from raftd.spec.settings import Settings
 from raftd.transport.channels import NODE_KEY, hex_id
 from raftd.transport.member_client import NODE_INFO
 

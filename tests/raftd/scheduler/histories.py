@@ -78,13 +78,13 @@ from raftd.scheduler.state.model import (
     Needs,
     NodeRole,
     Schedule,
-    Settings,
     StopReason,
     TaskSpec,
     TaskState,
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.membership import validate_changes
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import (
     GENESIS,

@@ -52,7 +52,6 @@ from raftd.scheduler.state.model import (
     Needs,
     NodeRole,
     RetryResult,
-    Settings,
     StopReason,
     Task,
     TaskSpec,
@@ -61,6 +60,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
 from raftd.scheduler.validation.commands import validate_command
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.support.reasons import task_error
 

@@ -14,7 +14,7 @@ from msgspec import structs
 from raftd.codec.entries import encode_genesis
 from raftd.raft.types import Config, Entry, EntryType
 from raftd.scheduler.state.members import Genesis, Member
-from raftd.scheduler.state.model import Settings
+from raftd.spec.settings import Settings
 
 CLUSTER_ID = 0xC1
 DATA_DIR = "/data"

@@ -40,8 +40,6 @@ from raftd.scheduler.state.model import (
     Dependency,
     Eligibility,
     FencingToken,
-    Placement,
-    Settings,
     StopReason,
     Task,
     TaskSpec,
@@ -64,6 +62,7 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
+from raftd.spec.settings import Placement, Settings
 from tests.verification.sim.trace import Trace
 
 CommandResults = Sequence[tuple[Command, Reply]]

@@ -12,8 +12,9 @@ from raftd.errors import RaftdError
 from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.state.commands import Cancel, Command, SetEligibility, SetLabels, SetPaused, SetSettings
 from raftd.scheduler.state.indexes import tasks_for_job
-from raftd.scheduler.state.model import Eligibility, Health, Node, Placement
+from raftd.scheduler.state.model import Eligibility, Health, Node
 from raftd.scheduler.state.replicated import State
+from raftd.spec.settings import Placement
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.network import Host
 

@@ -4,8 +4,9 @@ import pytest
 
 from raftd.scheduler.rules.request_ids import graph_digest, retry_digest
 from raftd.scheduler.state.commands import Cancel, GraphEdge, GraphTask, Retry, SubmitGraph
-from raftd.scheduler.state.model import Condition, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.model import Condition, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted
+from raftd.spec.settings import Settings
 from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario

@@ -12,7 +12,6 @@ from raftd.scheduler.state.model.blobs import BlobName, BlobRecord, BlobRef
 from raftd.scheduler.state.model.credentials import SUBMITTING_ROLES, Invitation, Keys
 from raftd.scheduler.state.model.jobs import ArraySpec, Job, LargeArray, Parameter
 from raftd.scheduler.state.model.nodes import Dismissal, Eligibility, Health, Node, NodeRole
-from raftd.scheduler.state.model.settings import Placement, Settings
 from raftd.scheduler.state.model.tasks import (
     WHOLE_GPU,
     Attempt,
@@ -39,7 +38,6 @@ from raftd.scheduler.state.model.tasks import (
 __all__ = [
     "SUBMITTING_ROLES", "WHOLE_GPU", "ArraySpec", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord",
     "BlobRef", "Condition", "Dependency", "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job",
-    "JobId", "Keys", "LargeArray", "Needs", "Node", "NodeRole", "Parameter", "PendingRetry", "Placement",
-    "ReceivedFile", "RequestRecord", "RetryResult", "Schedule", "Settings", "StopReason", "Task", "TaskId", "TaskSpec",
-    "TaskState", "Value",
+    "JobId", "Keys", "LargeArray", "Needs", "Node", "NodeRole", "Parameter", "PendingRetry", "ReceivedFile",
+    "RequestRecord", "RetryResult", "Schedule", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value",
 ]  # fmt: skip

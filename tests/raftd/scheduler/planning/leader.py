@@ -5,8 +5,9 @@ from __future__ import annotations
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks, plan
 from raftd.scheduler.planning.prefetch import Prefetcher, plan_retractions
 from raftd.scheduler.state.commands import Command
-from raftd.scheduler.state.model import Settings, StopReason
+from raftd.scheduler.state.model import StopReason
 from raftd.scheduler.state.replies import Effect, Rejection
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from raftd.scheduler.state.model import Needs, Settings
+from raftd.scheduler.state.model import Needs
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld
 
 LABELS = (("gpus", "0,1"), ("mem", "8G"))

@@ -7,14 +7,8 @@ from msgspec.structs import replace
 
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, next_wakeup_ms, plan
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy
-from raftd.scheduler.state.model import (
-    AttemptOutcome,
-    Eligibility,
-    Placement,
-    Settings,
-    StopReason,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, Eligibility, StopReason, TaskState
+from raftd.spec.settings import Placement, Settings
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support import EFFORT
 

@@ -28,14 +28,13 @@ from raftd.scheduler.state.model import (
     AttemptOutcome,
     FencingToken,
     Health,
-    Placement,
-    Settings,
     StopReason,
     TaskSpec,
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.task_class import classify
+from raftd.spec.settings import Placement, Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support import EFFORT

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftd.scheduler.reads import job_progress
-from raftd.scheduler.state.model import Settings
 from raftd.scheduler.state.replicated import State
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld
 
 

@@ -15,11 +15,11 @@ from raftd.scheduler.state.model import (
     BlobRef,
     Condition,
     Dependency,
-    Settings,
     TaskSpec,
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 SAMPLES = ArraySpec.each({"sample": list("abc")})

@@ -11,14 +11,9 @@ from raftd.scheduler.state.commands import (
     GraphEdge,
     GraphTask,
 )
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    Condition,
-    Dependency,
-    Settings,
-    TaskSpec,
-)
+from raftd.scheduler.state.model import ArraySpec, Condition, Dependency, TaskSpec
 from raftd.scheduler.state.replicated import State
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline, each, whole_job
 from tests.raftd.scheduler.world import graph

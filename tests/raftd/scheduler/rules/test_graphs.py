@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 
 from raftd.scheduler.rules import dependencies
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, SubmitGraph
-from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection
 from raftd.scheduler.validation.submissions import find_cycle
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph
 
 NOOP = TaskSpec("noop")

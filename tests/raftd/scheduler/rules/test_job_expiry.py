@@ -4,14 +4,8 @@ import pytest
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.state.commands import GraphTask
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    AttemptOutcome,
-    BlobRef,
-    Dependency,
-    Settings,
-    TaskSpec,
-)
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, BlobRef, Dependency, TaskSpec
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 
 KEPT_MS = Settings().tasks_kept_ms

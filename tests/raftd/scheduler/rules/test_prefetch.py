@@ -8,7 +8,6 @@ from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     FencingToken,
-    Settings,
     StopReason,
     TaskSpec,
     TaskState,
@@ -24,6 +23,7 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     Vacated,
 )
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 

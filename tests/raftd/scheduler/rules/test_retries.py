@@ -31,11 +31,11 @@ from raftd.scheduler.state.model import (
     Dependency,
     Needs,
     RetryResult,
-    Settings,
     TaskSpec,
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline, whole_job
 from tests.raftd.scheduler.world import graph, job_resubmission, resubmission
 from tests.support import EFFORT

@@ -5,8 +5,9 @@ from msgspec.structs import fields
 
 from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.state.commands import SetSettings
-from raftd.scheduler.state.model import Placement, Settings, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Rejection, SettingsUpdated
+from raftd.spec.settings import Placement, Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 

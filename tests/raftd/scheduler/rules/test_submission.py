@@ -7,11 +7,12 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest
 from raftd.scheduler.state.commands import GraphTask, Purge, Submit
-from raftd.scheduler.state.model import ArraySpec, Backoff, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.model import ArraySpec, Backoff, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection, TaskChange, TaskChanged
 from raftd.spec.encoding import encode
 from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.invariants import request_records
 from tests.raftd.scheduler.world import START_MS, SchedulerWorld, submission

@@ -21,11 +21,11 @@ from raftd.scheduler.state.model import (
     BlobRef,
     Condition,
     Dependency,
-    Settings,
     TaskSpec,
     TaskState,
 )
 from raftd.scheduler.state.replies import Accepted, Rejection, Vacated
+from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 from tests.support import EFFORT
 

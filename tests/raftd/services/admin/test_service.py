@@ -28,8 +28,9 @@ from raftd.scheduler.state.commands import (
     Occupy,
     OccupyNew,
 )
-from raftd.scheduler.state.model import Eligibility, NodeRole, Settings
+from raftd.scheduler.state.model import Eligibility, NodeRole
 from raftd.scheduler.state.replies import NodeChanged
+from raftd.spec.settings import Settings
 from raftd.transport.channels import USER_KEY
 from raftd.transport.peer_client import RpcFailed
 from tests.raftd.scheduler.world import registration
