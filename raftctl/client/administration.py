@@ -16,7 +16,7 @@ from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.sender import Sender
 from raftd.backup.archive import BackupReport
 from raftd.pb import admin_pb2 as admin
-from raftd.scheduler.state.resources import check_labels
+from raftd.spec.resources import check_labels
 
 # Hints for `OutcomeUnknown`: the commands that show whether a change took effect.
 

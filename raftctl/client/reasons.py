@@ -9,7 +9,7 @@ from typing import Protocol
 from raftctl.base.hints import prog
 from raftctl.client.errors import TaskFailed
 from raftd.base.reasons import ReasonCode
-from raftd.scheduler.state.resources import format_memory, rounded_up
+from raftd.spec.resources import format_memory, rounded_up
 
 _MAX_DIGITS = 18
 

@@ -10,7 +10,7 @@ from raftctl.client.errors import EVICTED, Rejected
 from raftctl.client.routing.sender import Sender
 from raftctl.client.wire import decode_refusal
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.resources import new_needs
+from raftd.spec.resources import new_needs
 from raftd.wire.proto_mapper import ProtoMapper
 
 _REQUEUED = ProtoMapper(m.Requeued, pb.RetryResult, only_record=["id", "error"], only_message=["skip_error"])

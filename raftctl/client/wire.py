@@ -22,8 +22,7 @@ from raftctl.client.placeholders import fill, reject_path_traversal, validate_se
 from raftd.base import cron
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.model import Needs
-from raftd.scheduler.state.resources import check_max_running, new_needs
+from raftd.spec.resources import Needs, check_max_running, new_needs
 from raftd.wire.proto_mapper import ProtoMapper
 
 # `runtime_env` attaches the environment separately, to keep its values out of the Raft log.

@@ -13,8 +13,8 @@ from raftd.base import capacity
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import read_labels
 from raftd.errors import InvalidRequest
-from raftd.scheduler.state import resources
-from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL
+from raftd.spec import resources
+from raftd.spec.resources import GPUS_LABEL, MEMORY_LABEL
 
 
 class Share(Record):

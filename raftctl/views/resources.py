@@ -4,8 +4,7 @@ from collections.abc import Sequence
 
 from raftctl.base.text import pluralize
 from raftctl.client.models import Needs, NodeRow, Task
-from raftd.scheduler.state.model import WHOLE_GPU
-from raftd.scheduler.state.resources import format_gpus, format_memory
+from raftd.spec.resources import WHOLE_GPU, format_gpus, format_memory
 
 
 def format_requests(needs: Needs) -> str:

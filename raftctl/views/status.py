@@ -32,7 +32,7 @@ from raftctl.views.headline import build_headline, join_names
 from raftctl.views.occupancy import classify_nodes, describe_fault, find_unhealthy, list_warnings
 from raftctl.views.style import STATE_STYLES
 from raftctl.views.tasks import format_last_run, format_next_run
-from raftd.scheduler.state.resources import format_gpus, format_memory
+from raftd.spec.resources import format_gpus, format_memory
 
 MAX_FAILURES = 5
 FAILURE_WINDOW_MS = 3_600_000

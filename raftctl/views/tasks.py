@@ -35,8 +35,8 @@ from raftd.base.cron import format_timestamp
 from raftd.base.explanation_codes import ExplanationCode
 from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
-from raftd.scheduler.state.resources import MIB, format_memory
 from raftd.spec.file_names import from_utf8
+from raftd.spec.resources import MIB, format_memory
 
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 

@@ -43,9 +43,9 @@ from raftd.errors import (
     UnknownFormat,
 )
 from raftd.monitoring.json_log import JsonFormatter
-from raftd.scheduler.state.resources import PYTHON_LABEL, check_labels
 from raftd.security.join_file import WORKER, JoinFile
 from raftd.slot.syscalls import boottime_ms, exclude_suspend
+from raftd.spec.resources import PYTHON_LABEL, check_labels
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import EntryFailed
 from raftd.tasks.builtin import PYTHON_VERSION

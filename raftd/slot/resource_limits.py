@@ -36,7 +36,7 @@ Counting a process's pages costs about 30 ms per GiB.
 
 def memory_request_reason(used_bytes: int, requested_bytes: int) -> Reason:
     """Return the failure reason for an attempt that exceeded its memory request."""
-    from raftd.scheduler.state.resources import MIB, format_memory  # slow to import
+    from raftd.spec.resources import MIB, format_memory  # slow to import
 
     used, requested = format_memory(used_bytes / MIB), format_memory(requested_bytes / MIB)
     used = f"more than {used}" if used == requested else used

@@ -49,6 +49,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
 from raftd.scheduler.state.wall_clock import Dates
 from raftd.spec.encoding import Record, SparseRecord
+from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.scheduler.invariants import state_hash
@@ -144,7 +145,7 @@ PARTS = {
     model.RetryResult,
     model.ArraySpec,
     model.Backoff,
-    model.Needs,
+    Needs,
     Usage,
     model.Parameter,
     model.Schedule,

@@ -22,7 +22,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.errors import CliError, UsageError
 from raftd.base.durability import remove_file
 from raftd.base.paths import exists
-from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL, parse_gpus
+from raftd.spec.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL, parse_gpus
 
 DRAIN_POLL_S = 0.25
 """Longer than the default poll interval, because a drain can take hours and every poll hits the leader."""

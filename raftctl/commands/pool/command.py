@@ -21,8 +21,8 @@ from raftctl.commands.submit.option_values import parse_pair
 from raftctl.discovery.target import NAME_PATTERN
 from raftctl.errors import UsageError
 from raftd.base.paths import exists
-from raftd.scheduler.state.resources import MAX_GPUS, MEMORY_LABEL, check_labels, parse_memory_mib
 from raftd.security import join_file
+from raftd.spec.resources import MAX_GPUS, MEMORY_LABEL, check_labels, parse_memory_mib
 
 app = CommandGroup()
 

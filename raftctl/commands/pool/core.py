@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftctl.client.models import POOL_LABEL, TICKET_LABEL, NodeRow
-from raftd.scheduler.state.resources import PYTHON_LABEL
+from raftd.spec.resources import PYTHON_LABEL
 
 MAX_PENDING = 4
 """The maximum number of allocations queued in the engine."""

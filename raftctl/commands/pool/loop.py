@@ -21,7 +21,7 @@ from raftctl.commands.pool.core import Plan, Pool
 from raftctl.commands.pool.engines import CommandFailed, EngineClient, WorkerSpec
 from raftctl.errors import CliError, UsageError
 from raftd.errors import RaftdError, Unavailable
-from raftd.scheduler.state.resources import GPUS_LABEL
+from raftd.spec.resources import GPUS_LABEL
 
 MAX_BACKOFF_S = 900.0
 

@@ -10,7 +10,7 @@ from raftctl.cli.input_files import read_file, read_stdin
 from raftctl.client.models import ArrayRange, Backoff, Submission
 from raftctl.errors import UsageError
 from raftd.errors import InvalidRequest
-from raftd.scheduler.state.resources import new_needs
+from raftd.spec.resources import new_needs
 
 _INDEXES_PATTERN = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::0*([1-9]\d{0,17}))?)?"
 _MAX_INDEXES = 1_000_000

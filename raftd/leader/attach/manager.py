@@ -38,10 +38,10 @@ from raftd.scheduler.state.replies import (
     NodeChanged,
     StopRequested,
 )
-from raftd.scheduler.state.resources import MIB
 from raftd.security.attempt_tokens import new_seal
 from raftd.spec.file_names import STDIN
 from raftd.spec.limits import MAX_DURATION_MS
+from raftd.spec.resources import MIB
 
 log = logging.getLogger(__name__)
 

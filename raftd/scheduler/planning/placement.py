@@ -20,9 +20,10 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.capacity import FreeCapacity, can_run, filter_waiting, free_capacity
 from raftd.scheduler.state.indexes import node_load
-from raftd.scheduler.state.model import Needs, Node, Task, TaskSpec
+from raftd.scheduler.state.model import Node, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass
+from raftd.spec.resources import Needs
 from raftd.spec.settings import Placement
 
 SlotTarget = tuple[str, int, int, tuple[int, ...]]

@@ -15,11 +15,11 @@ from raftd.errors import InvalidRequest
 from raftd.scheduler.planning.planner import due_tasks
 from raftd.scheduler.state.capacity import FreeCapacity, unfit_reasons
 from raftd.scheduler.state.indexes import key_task_id
-from raftd.scheduler.state.model import Eligibility, Health, Needs, Node, NodeRole, TaskId
+from raftd.scheduler.state.model import Eligibility, Health, Node, NodeRole, TaskId
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.resources import check_labels
 from raftd.scheduler.state.task_class import TaskClass
 from raftd.spec.limits import MAX_LABELS, MAX_SLOTS
+from raftd.spec.resources import Needs, check_labels
 
 MAX_WORKERS = 32
 """Cap on the estimate, because computing it blocks the node. Pools request only a few workers at a time anyway."""

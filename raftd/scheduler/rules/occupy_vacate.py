@@ -33,7 +33,6 @@ from raftd.scheduler.state.model import (
     FencingToken,
     Health,
     Job,
-    Needs,
     Node,
     StopReason,
     Task,
@@ -55,8 +54,8 @@ from raftd.scheduler.state.replies import (
     Vacated,
     task_not_found,
 )
-from raftd.scheduler.state.resources import MAX_MEMORY_MIB, MIB
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES, MAX_TIME_MS
+from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Needs
 from raftd.spec.settings import Settings
 
 # --- state transitions and retry policy -------------------------------------------------------------------------------

@@ -13,17 +13,19 @@ from functools import lru_cache
 
 from raftd.base.durations import format_duration
 from raftd.errors import InvalidRequest
-from raftd.scheduler.state.model import WHOLE_GPU, Eligibility, Health, Needs, Node
+from raftd.scheduler.state.model import Eligibility, Health, Node
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.resources import (
+from raftd.scheduler.state.task_class import TaskClass
+from raftd.spec.resources import (
     GPUS_LABEL,
     MEMORY_LABEL,
     PYTHON_LABEL,
+    WHOLE_GPU,
+    Needs,
     format_memory,
     parse_gpus,
     parse_memory_mib,
 )
-from raftd.scheduler.state.task_class import TaskClass
 
 
 class FreeCapacity:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from raftd.scheduler.state.model import Needs, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
 from raftd.spec.encoding import Record
+from raftd.spec.resources import Needs
 
 _TIME_STEPS_MS = (86_400_000, 3_600_000, 600_000, 60_000, 10_000)
 

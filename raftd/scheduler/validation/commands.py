@@ -17,9 +17,9 @@ from raftd.scheduler.rules.retention import guard_purge
 from raftd.scheduler.rules.settings import guard_setting
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.replies import Rejection
-from raftd.scheduler.state.resources import check_labels
 from raftd.scheduler.validation.submissions import validate_graph, validate_retry, validate_submit
 from raftd.spec.limits import MAX_DURATION_MS
+from raftd.spec.resources import check_labels
 
 MAX_BLOB_NAME_CHARS = 255
 

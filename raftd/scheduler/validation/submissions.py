@@ -24,10 +24,10 @@ from raftd.scheduler.rules.upstream_files import (
     with_edges,
 )
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
-from raftd.scheduler.state.model import Condition, Dependency, Needs, TaskSpec
+from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
 from raftd.scheduler.state.replies import Rejection
-from raftd.scheduler.state.resources import check_needs
 from raftd.spec.limits import MAX_FILES, MAX_GRACE_MS, MAX_KIND_CHARS, MAX_LABELS
+from raftd.spec.resources import Needs, check_needs
 
 MAX_REQUEST_ID_CHARS = 128
 MAX_RETRIES = 1_000_000

@@ -19,11 +19,12 @@ from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.reads.job_progress import active_jobs, job_title, list_progress, paused_count
 from raftd.scheduler.state.attach import AttemptProgress
 from raftd.scheduler.state.capacity import free_capacity, total_capacity
-from raftd.scheduler.state.model import WHOLE_GPU, Attempt, Node, Task
+from raftd.scheduler.state.model import Attempt, Node, Task
 from raftd.scheduler.state.placeholders import task_title
 from raftd.scheduler.state.replicated import State
 from raftd.services.member_service import MemberService
 from raftd.services.ownership import is_hidden, redact, redact_spec
+from raftd.spec.resources import WHOLE_GPU
 
 LIST_BYTES = 1024 * 1024
 """The size limit for each task list in a ``Status`` response, which must fit into one gRPC message."""

@@ -14,9 +14,9 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.planning import planner
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Command, Header, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, Needs, TaskSpec
+from raftd.scheduler.state.model import AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply
-from raftd.scheduler.state.resources import new_needs
+from raftd.spec.resources import Needs, new_needs
 from scripts.lib.bench.clusters import print_result
 from tests.raftd.scheduler.world import GENESIS, START_MS, registration, submission
 

@@ -13,7 +13,7 @@ import pytest
 
 from raftctl import Client, Condition, Dependency, Graph, GraphTask, Submission, TaskState
 from raftctl.client import errors, pickling
-from raftd.scheduler.state.resources import new_needs
+from raftd.spec.resources import new_needs
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until

@@ -75,7 +75,6 @@ from raftd.scheduler.state.model import (
     FencingToken,
     Health,
     Keys,
-    Needs,
     NodeRole,
     Schedule,
     StopReason,
@@ -84,6 +83,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.membership import validate_changes
+from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import (

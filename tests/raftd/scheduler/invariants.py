@@ -14,11 +14,9 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.state.indexes import Indexes, blob_key, referenced_blobs, task_key
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
-    WHOLE_GPU,
     Eligibility,
     FencingToken,
     Health,
-    Needs,
     Node,
     RequestRecord,
     Task,
@@ -27,9 +25,9 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.name_index import NameIndex
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Assigned, NodeChanged, TaskChange, TaskChanged
-from raftd.scheduler.state.resources import parse_memory_mib
 from raftd.scheduler.state.tables import RequestTable, unpack_request
 from raftd.spec.limits import MAX_TIME_MS
+from raftd.spec.resources import WHOLE_GPU, Needs, parse_memory_mib
 
 Tasks = Mapping[int, Task]
 """All tasks by id."""

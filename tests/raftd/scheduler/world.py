@@ -49,7 +49,6 @@ from raftd.scheduler.state.model import (
     Dependency,
     Eligibility,
     FencingToken,
-    Needs,
     NodeRole,
     RetryResult,
     StopReason,
@@ -60,6 +59,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
 from raftd.scheduler.validation.commands import validate_command
+from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.support.reasons import task_error

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.scheduler.state.resources import MIB
+from raftd.spec.resources import MIB
 from tests.raftd.executor.fakes import Rig, token
 from tests.raftd.executor.slot_processes import shell
 from tests.raftd.slot.assignments import call

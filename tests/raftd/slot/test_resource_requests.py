@@ -10,8 +10,8 @@ import pytest
 from raftd.base.capacity import AMD, NVIDIA
 from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.scheduler.state.resources import MIB
 from raftd.slot.syscalls import is_running, process_id, process_table
+from raftd.spec.resources import MIB
 from tests.raftd.executor.fakes import WAIT_S, assignment, token
 from tests.raftd.slot.assignments import call
 from tests.raftd.slot.small_node import PID, Node, function, program

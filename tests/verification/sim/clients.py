@@ -35,13 +35,13 @@ from raftd.scheduler.state.model import (
     Backoff,
     Condition,
     Dependency,
-    Needs,
     Schedule,
     TaskSpec,
     TaskState,
 )
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
+from raftd.spec.resources import Needs
 from tests.verification.sim.clock import EPOCH_MS
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.network import Host

@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import Cancel, SetLabels
-from raftd.scheduler.state.model import Needs, TaskSpec, TaskState
+from raftd.scheduler.state.model import TaskSpec, TaskState
+from raftd.spec.resources import Needs
 from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario

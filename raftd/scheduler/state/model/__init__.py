@@ -13,7 +13,6 @@ from raftd.scheduler.state.model.credentials import SUBMITTING_ROLES, Invitation
 from raftd.scheduler.state.model.jobs import ArraySpec, Job, LargeArray, Parameter
 from raftd.scheduler.state.model.nodes import Dismissal, Eligibility, Health, Node, NodeRole
 from raftd.scheduler.state.model.tasks import (
-    WHOLE_GPU,
     Attempt,
     AttemptOutcome,
     Backoff,
@@ -21,7 +20,6 @@ from raftd.scheduler.state.model.tasks import (
     Dependency,
     FencingToken,
     JobId,
-    Needs,
     PendingRetry,
     ReceivedFile,
     RequestRecord,
@@ -36,8 +34,8 @@ from raftd.scheduler.state.model.tasks import (
 )
 
 __all__ = [
-    "SUBMITTING_ROLES", "WHOLE_GPU", "ArraySpec", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord",
-    "BlobRef", "Condition", "Dependency", "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job",
-    "JobId", "Keys", "LargeArray", "Needs", "Node", "NodeRole", "Parameter", "PendingRetry", "ReceivedFile",
-    "RequestRecord", "RetryResult", "Schedule", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value",
+    "SUBMITTING_ROLES", "ArraySpec", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord", "BlobRef",
+    "Condition", "Dependency", "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job", "JobId",
+    "Keys", "LargeArray", "Node", "NodeRole", "Parameter", "PendingRetry", "ReceivedFile", "RequestRecord",
+    "RetryResult", "Schedule", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value",
 ]  # fmt: skip

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.scheduler.state.model import Needs
+from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld
 

@@ -7,9 +7,9 @@ import pytest
 from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.rules import limits
 from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
-from raftd.scheduler.state.model import ArraySpec, Needs, TaskSpec, TaskState
+from raftd.scheduler.state.model import ArraySpec, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
-from raftd.scheduler.state.resources import rounded_up
+from raftd.spec.resources import Needs, rounded_up
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
 from tests.raftd.scheduler.planning.leader import Leader, place_in_batch

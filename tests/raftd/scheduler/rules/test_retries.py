@@ -29,12 +29,12 @@ from raftd.scheduler.state.model import (
     BlobRef,
     Condition,
     Dependency,
-    Needs,
     RetryResult,
     TaskSpec,
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline, whole_job
 from tests.raftd.scheduler.world import graph, job_resubmission, resubmission

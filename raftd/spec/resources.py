@@ -11,7 +11,7 @@ from math import ceil
 
 from raftd.base.addresses import GPU_NAME
 from raftd.errors import InvalidRequest
-from raftd.scheduler.state.model import WHOLE_GPU, Needs
+from raftd.spec.encoding import Record
 
 MEMORY_LABEL = "mem"
 """Advertises a node's memory, such as ``64G``."""
@@ -21,6 +21,9 @@ GPUS_LABEL = "gpus"
 
 PYTHON_LABEL = "python"
 """Advertises the Python version that runs calls on a node, such as ``3.12``."""
+
+WHOLE_GPU = 1_000
+"""Milli-GPUs per GPU."""
 
 MIB = 1 << 20
 MAX_MEMORY_MIB = 1 << 30
@@ -32,6 +35,20 @@ MAX_RUNNING = (1 << 32) - 1
 
 _UNITS_MIB = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
 _NAME = r"(?a)\w[\w.:/-]{0,63}"
+
+
+class Needs(Record):
+    """A task's resource requests other than slots. ``check_needs`` validates them.
+
+    Attributes:
+        milli_gpus: thousandths of a GPU: either whole GPUs or a fraction of one.
+        limits: cluster-wide concurrency limits as (name, n), sorted by name. The task starts only while fewer than n
+            tasks with that limit are running.
+    """
+
+    memory_mib: int = 0
+    milli_gpus: int = 0
+    limits: tuple[tuple[str, int], ...] = ()
 
 
 def parse_memory_mib(text: str) -> int:

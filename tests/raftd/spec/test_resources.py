@@ -5,9 +5,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftd.scheduler.state.commands import SetLabels
-from raftd.scheduler.state.model import Needs, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Rejection
-from raftd.scheduler.state.resources import MAX_MEMORY_MIB, format_memory, parse_memory_mib, rounded_up
+from raftd.spec.resources import MAX_MEMORY_MIB, Needs, format_memory, parse_memory_mib, rounded_up
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
