@@ -22,13 +22,8 @@ from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
 from raftd.base.explanation_codes import ExplanationCode
 from raftd.errors import RaftdError, TaskNotFound
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    Backoff,
-    BlobRef,
-    FencingToken,
-    Value,
-)
+from raftd.scheduler.state.model import Backoff, BlobRef, FencingToken
+from raftd.spec.arrays import ArraySpec, Value
 
 __all__ = [
     "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat", "Change",

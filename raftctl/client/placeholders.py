@@ -15,8 +15,8 @@ from itertools import pairwise, product
 from raftctl.base.hints import prog
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.shell_variables import VariableScanner
-from raftd.scheduler.state.model import ArraySpec
 from raftd.scheduler.state.placeholders import MODIFIERS, fill, format_values, placeholder_regex, placeholders
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.file_names import PRIVATE_CWD, from_utf8
 from raftd.spec.limits import MAX_KIND_CHARS
 

@@ -156,7 +156,7 @@ def test_each_error_parameter_exists_in_the_sdk_and_the_cli() -> None:
     sdk = (
         "raftctl/client/**/*.py",
         "raftctl/cluster/local_cluster.py",
-        "raftd/scheduler/state/model/jobs.py",
+        "raftd/spec/arrays.py",
     )
     nodes = [node for _, nodes in modules(*sdk) for node in nodes]
     arguments = {node.arg for node in nodes if isinstance(node, ast.arg)}

@@ -48,6 +48,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
 from raftd.scheduler.state.wall_clock import Dates
+from raftd.spec.arrays import ArraySpec, Parameter, Value
 from raftd.spec.encoding import Record, SparseRecord
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
@@ -143,13 +144,13 @@ PARTS = {
     model.BlobRef,
     model.ReceivedFile,
     model.RetryResult,
-    model.ArraySpec,
+    ArraySpec,
     model.Backoff,
     Needs,
     Usage,
-    model.Parameter,
+    Parameter,
     model.Schedule,
-    model.Value,
+    Value,
 }
 
 
@@ -449,7 +450,7 @@ PLAIN: dict[type, Any] = {
     model.RequestRecord: model.RequestRecord("r", b"digest", 1, 1, None, 5, has_age=False),
     model.BlobRecord: model.BlobRecord(model.BlobRef("ab" * 32, 1), ("n1",)),
     model.BlobName: model.BlobName("scene", "cd" * 32),
-    model.LargeArray: model.LargeArray(1, "r", TASK.spec, model.ArraySpec(0, 9), (), 0),
+    model.LargeArray: model.LargeArray(1, "r", TASK.spec, ArraySpec(0, 9), (), 0),
     model.Invitation: model.Invitation("anna", "operator", b"digest"),
     model.PendingRetry: model.PendingRetry("r", None, "anna", 0, (1,)),
     model.Keys: model.Keys(),

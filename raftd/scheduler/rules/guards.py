@@ -15,8 +15,9 @@ from msgspec.structs import replace
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.state.commands import RegisterNode, Submit, SubmitGraph
-from raftd.scheduler.state.model import ArraySpec, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_DURATION_MS, MAX_KIND_CHARS, MAX_LABELS, MAX_SLOTS
 from raftd.spec.resources import check_max_running, check_needs

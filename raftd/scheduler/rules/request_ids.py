@@ -20,9 +20,10 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph, Variant
-from raftd.scheduler.state.model import ArraySpec, Dependency, RequestRecord, RetryResult, TaskSpec
+from raftd.scheduler.state.model import Dependency, RequestRecord, RetryResult, TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Accepted, Rejection
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encode
 from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.spec.settings import Settings

@@ -52,15 +52,10 @@ from raftd.scheduler.rules.upstream_files import (
     with_task_ids,
 )
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    Condition,
-    Dependency,
-    TaskSpec,
-    TaskState,
-)
+from raftd.scheduler.state.model import Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Accepted, Merged, Rejection, Reply
+from raftd.spec.arrays import ArraySpec
 
 _NOT_MERGEABLE = Rejection("invalid_request", "these submissions must be checked one by one")
 

@@ -16,20 +16,11 @@ from msgspec.structs import replace
 from raftd.base.reasons import Reason
 from raftd.scheduler.rules.cancellation import cancel_uncreated, finish_pending
 from raftd.scheduler.rules.dependencies import Resolution, update_template
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    Dependency,
-    Job,
-    LargeArray,
-    Schedule,
-    Task,
-    TaskSpec,
-    TaskState,
-    Value,
-)
+from raftd.scheduler.state.model import Dependency, Job, LargeArray, Schedule, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import JobChange, TaskChange, TaskChanged
 from raftd.scheduler.state.sizes import values_bytes
+from raftd.spec.arrays import ArraySpec, Value
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_TIME_MS
 

@@ -17,7 +17,6 @@ from raftd.base.formats import FORMAT, RELEASE
 from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.reasons import Reason
 from raftd.scheduler.state.model import (
-    ArraySpec,
     AttemptOutcome,
     BlobRef,
     Condition,
@@ -31,6 +30,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import Record
 
 

@@ -6,7 +6,8 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 
-from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec, Value
+from raftd.scheduler.state.model import Task, TaskSpec
+from raftd.spec.arrays import ArraySpec, Value
 from raftd.spec.file_names import NOUNSET_PREFIX, from_utf8
 
 MAX_TITLE_CHARS = 256

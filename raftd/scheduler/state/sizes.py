@@ -14,7 +14,8 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec, Value
+from raftd.scheduler.state.model import Task, TaskSpec
+from raftd.spec.arrays import ArraySpec, Value
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 

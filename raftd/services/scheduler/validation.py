@@ -20,12 +20,13 @@ from raftd.scheduler.rules.limits import expanded_bytes, validate_array, validat
 from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, input_sources
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.capacity import python_mismatch
-from raftd.scheduler.state.model import ArraySpec, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.placeholders import has_placeholder
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
+from raftd.spec.arrays import ArraySpec
 from raftd.tasks.files import check_files
 
 MAX_SUBMISSIONS = 10_000

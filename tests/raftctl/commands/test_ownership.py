@@ -9,7 +9,7 @@ import pytest
 from raftctl import Client
 from raftd.errors import Refused
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.model import ArraySpec
+from raftd.spec.arrays import ArraySpec
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell, use_invitation
 

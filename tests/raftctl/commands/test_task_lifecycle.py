@@ -24,7 +24,7 @@ from raftctl.commands.render.command import format_summary
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import SetLabels
-from raftd.scheduler.state.model import ArraySpec
+from raftd.spec.arrays import ArraySpec
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.harness.shell import BackgroundCommand, CommandResult, Shell

@@ -12,7 +12,7 @@ from raftctl.client.routing import timeouts
 from raftctl.dashboard import feed as feeds
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
-from raftd.scheduler.state.model import ArraySpec
+from raftd.spec.arrays import ArraySpec
 from tests.raftctl.dashboard.fake_page import TIMEOUT_S, open_feed, submit
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually

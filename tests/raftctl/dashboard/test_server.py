@@ -12,7 +12,8 @@ from raftctl.client.models import Dependency, Submission
 from raftctl.dashboard.standalone import STATIC_DIR
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Submit
-from raftd.scheduler.state.model import ArraySpec, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
+from raftd.spec.arrays import ArraySpec
 from raftd.tasks.builtin import PYTHON_VERSION
 from tests.raftctl.dashboard.fake_browser import HOST, PORT, SAME_ORIGIN_HEADERS, open_browser
 from tests.raftctl.harness.clients import make_client

@@ -2,7 +2,7 @@
 
 from raftctl.dashboard.state import dump_state
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.model import ArraySpec
+from raftd.spec.arrays import ArraySpec
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 

@@ -29,11 +29,12 @@ from raftd.codec.api import encode_task
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec
+from raftd.scheduler.state.model import Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.security import join_file
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.file_names import SURROUNDINGS
 from raftd.storage.identity import Identity
 from raftd.tasks import surroundings

@@ -14,8 +14,9 @@ from raftd.errors import BlobUnreadable, DiskFull
 from raftd.scheduler.rules.retries import explain_skip
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, RecordBlob
-from raftd.scheduler.state.model import ArraySpec, Invitation, TaskSpec
+from raftd.scheduler.state.model import Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from tests.raftd.blobs.fakes import store_replica
 from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission

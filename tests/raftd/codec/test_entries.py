@@ -68,7 +68,6 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import (
-    ArraySpec,
     AttemptOutcome,
     Backoff,
     BlobRef,
@@ -82,6 +81,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encode
 from tests.raftd.codec.golden_files import golden
 

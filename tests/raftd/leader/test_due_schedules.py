@@ -24,16 +24,9 @@ from raftd.scheduler.state.commands import (
     Submit,
     Uninvite,
 )
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    BlobRef,
-    Dependency,
-    Eligibility,
-    Schedule,
-    TaskSpec,
-    TaskState,
-)
+from raftd.scheduler.state.model import BlobRef, Dependency, Eligibility, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection, TaskChanged
+from raftd.spec.arrays import ArraySpec
 from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
 from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, graph, resubmission, submission
 from tests.support import EFFORT

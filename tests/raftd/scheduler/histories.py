@@ -65,7 +65,6 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
-    ArraySpec,
     AttemptOutcome,
     Backoff,
     BlobRef,
@@ -83,6 +82,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.membership import validate_changes
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants

@@ -42,7 +42,6 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import (
-    ArraySpec,
     Attempt,
     AttemptOutcome,
     BlobRef,
@@ -59,6 +58,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
 from raftd.scheduler.validation.commands import validate_command
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants

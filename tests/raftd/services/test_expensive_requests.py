@@ -12,9 +12,9 @@ import pytest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.model import ArraySpec
 from raftd.security.tls import store_name
 from raftd.services.scheduler import submissions
+from raftd.spec.arrays import ArraySpec
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
 

@@ -254,11 +254,7 @@ MUTANTS = (
     Mutant(
         "accept a column without values",
         "a rule refuses what it cannot apply",
-        (
-            Edit(
-                "raftd/scheduler/state/model/jobs.py", "int(0 < count == previous)", "int(count == previous)"
-            ),
-        ),
+        (Edit("raftd/spec/arrays.py", "int(0 < count == previous)", "int(count == previous)"),),
         checks=(TESTS,),
         tests=("tests/verification/generated/test_generated.py",),
     ),

@@ -7,8 +7,9 @@ from typing import cast
 
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Command, Submit
-from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec, TaskState
+from raftd.scheduler.state.model import Task, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Reply
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Settings
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.machine import SimulatedNode

@@ -9,7 +9,8 @@ import pytest
 from raftd.base.config import NodeConfig
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Submit
-from raftd.scheduler.state.model import ArraySpec, TaskSpec, TaskState
+from raftd.scheduler.state.model import TaskSpec, TaskState
+from raftd.spec.arrays import ArraySpec
 from tests.verification.sim.loop import Process, sleep
 from tests.verification.sim.plan import Plan
 from tests.verification.sim.world import SimulatedWorld

@@ -6,7 +6,8 @@ import pytest
 
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Submit
-from raftd.scheduler.state.model import ArraySpec, TaskSpec, TaskState
+from raftd.scheduler.state.model import TaskSpec, TaskState
+from raftd.spec.arrays import ArraySpec
 from tests.support import EFFORT
 from tests.verification.sim.executor import SlotProcess
 from tests.verification.sim.scenario import Scenario

@@ -10,7 +10,7 @@ only while the cluster is running. ``State.dates`` converts it to wall-clock tim
 
 from raftd.scheduler.state.model.blobs import BlobName, BlobRecord, BlobRef
 from raftd.scheduler.state.model.credentials import SUBMITTING_ROLES, Invitation, Keys
-from raftd.scheduler.state.model.jobs import ArraySpec, Job, LargeArray, Parameter
+from raftd.scheduler.state.model.jobs import Job, LargeArray
 from raftd.scheduler.state.model.nodes import Dismissal, Eligibility, Health, Node, NodeRole
 from raftd.scheduler.state.model.tasks import (
     Attempt,
@@ -30,12 +30,11 @@ from raftd.scheduler.state.model.tasks import (
     TaskId,
     TaskSpec,
     TaskState,
-    Value,
 )
 
 __all__ = [
-    "SUBMITTING_ROLES", "ArraySpec", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord", "BlobRef",
-    "Condition", "Dependency", "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job", "JobId",
-    "Keys", "LargeArray", "Node", "NodeRole", "Parameter", "PendingRetry", "ReceivedFile", "RequestRecord",
-    "RetryResult", "Schedule", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value",
+    "SUBMITTING_ROLES", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord", "BlobRef", "Condition",
+    "Dependency", "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job", "JobId", "Keys",
+    "LargeArray", "Node", "NodeRole", "PendingRetry", "ReceivedFile", "RequestRecord", "RetryResult", "Schedule",
+    "StopReason", "Task", "TaskId", "TaskSpec", "TaskState",
 ]  # fmt: skip

@@ -9,7 +9,7 @@ from raftctl.client.calls.progress import TaskProgress
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
-from raftd.scheduler.state.model import ArraySpec
+from raftd.spec.arrays import ArraySpec
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.support.waiting import wait_until

@@ -7,7 +7,8 @@ from collections import Counter
 import pytest
 
 from raftd.scheduler.planning.planner import InFlight
-from raftd.scheduler.state.model import ArraySpec, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.leader import Leader, place_in_batch

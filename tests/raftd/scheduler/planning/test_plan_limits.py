@@ -16,7 +16,8 @@ from raftd.scheduler.planning.planner import (
 )
 from raftd.scheduler.planning.prefetch import OVERDUE_MS
 from raftd.scheduler.state.commands import Command, Expire, Occupy
-from raftd.scheduler.state.model import ArraySpec, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
+from raftd.spec.arrays import ArraySpec
 from tests.raftd.scheduler.planning.leader import Leader, make_leader
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support.profiling import count_calls

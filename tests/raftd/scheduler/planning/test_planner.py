@@ -23,17 +23,10 @@ from raftd.scheduler.state.commands import (
     Occupy,
     UseFormat,
 )
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    AttemptOutcome,
-    FencingToken,
-    Health,
-    StopReason,
-    TaskSpec,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, FencingToken, Health, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.task_class import classify
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Placement, Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission

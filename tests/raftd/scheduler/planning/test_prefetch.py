@@ -12,14 +12,8 @@ from raftd.scheduler.planning.prefetch import (
     RunTimeEstimator,
 )
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, OccupyNew
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    AttemptOutcome,
-    Eligibility,
-    StopReason,
-    TaskSpec,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, Eligibility, StopReason, TaskSpec, TaskState
+from raftd.spec.arrays import ArraySpec
 from tests.raftd.scheduler.planning.leader import make_leader, place_in_batch
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

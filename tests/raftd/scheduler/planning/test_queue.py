@@ -13,8 +13,9 @@ from raftd.scheduler.state.commands import (
     SetSettings,
     Vacate,
 )
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Dependency, StopReason, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Dependency, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Affected, Expired, Rejection, TaskChange, TaskChanged
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.limits import MAX_TIME_MS
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission

@@ -7,8 +7,9 @@ import pytest
 from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.rules import limits
 from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
-from raftd.scheduler.state.model import ArraySpec, TaskSpec, TaskState
+from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.resources import Needs, rounded_up
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls

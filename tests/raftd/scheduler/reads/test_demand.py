@@ -6,7 +6,8 @@ import pytest
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.reads.demand import MAX_WORKERS, WorkerOffer, estimate_demand
-from raftd.scheduler.state.model import ArraySpec, Dependency, TaskSpec
+from raftd.scheduler.state.model import Dependency, TaskSpec
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.resources import Needs
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

@@ -7,7 +7,8 @@ import pytest
 
 from raftd.scheduler.reads.names import MAX_CONFLICTS, NameMatch, resolve_name
 from raftd.scheduler.state.commands import GraphTask
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Job, Task, TaskSpec
+from raftd.scheduler.state.model import AttemptOutcome, Job, Task, TaskSpec
+from raftd.spec.arrays import ArraySpec
 from tests.raftd.scheduler.world import SchedulerWorld, graph, submission
 
 

@@ -6,8 +6,9 @@ from hypothesis import strategies as st
 
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.search import TaskMatcher
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, StopReason, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.placeholders import task_args
+from raftd.spec.arrays import ArraySpec
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 

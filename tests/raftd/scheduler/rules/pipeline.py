@@ -9,16 +9,9 @@ from raftd.scheduler.state.commands import (
     Command,
     Submit,
 )
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    AttemptOutcome,
-    BlobRef,
-    Condition,
-    Dependency,
-    TaskSpec,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

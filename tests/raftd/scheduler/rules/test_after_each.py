@@ -11,8 +11,9 @@ from raftd.scheduler.state.commands import (
     GraphEdge,
     GraphTask,
 )
-from raftd.scheduler.state.model import ArraySpec, Condition, Dependency, TaskSpec
+from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
 from raftd.scheduler.state.replicated import State
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline, each, whole_job

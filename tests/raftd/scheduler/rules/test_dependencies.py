@@ -6,8 +6,9 @@ from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules import dependencies
 from raftd.scheduler.state.commands import Cancel, Expire, Occupy
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import JobChanged, Rejection, TaskChange, TaskChanged
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

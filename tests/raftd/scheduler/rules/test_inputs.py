@@ -10,9 +10,10 @@ from msgspec.structs import replace
 from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.commands import Purge, RecordBlob, SetPriority
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, BlobRef, TaskSpec
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Rejection
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission

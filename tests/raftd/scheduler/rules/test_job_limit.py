@@ -19,8 +19,9 @@ from raftd.scheduler.planning.prefetch import Prefetcher
 from raftd.scheduler.reads.demand import WorkerOffer, estimate_demand
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Expire, Occupy, SetPaused, SetPriority, SetSettings
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, submission
 

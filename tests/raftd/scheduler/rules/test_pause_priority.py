@@ -5,8 +5,9 @@ from __future__ import annotations
 from raftd.scheduler.reads import job_progress
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Expire, Occupy, SetPaused
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, StopReason, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Affected
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

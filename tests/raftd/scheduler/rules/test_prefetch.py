@@ -4,14 +4,7 @@ import pytest
 
 from raftd.scheduler.reads import queries
 from raftd.scheduler.state.commands import MarkStopping, Occupy, OccupyNew, Vacate
-from raftd.scheduler.state.model import (
-    ArraySpec,
-    AttemptOutcome,
-    FencingToken,
-    StopReason,
-    TaskSpec,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, FencingToken, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import (
     Assigned,
     JobChanged,
@@ -23,6 +16,7 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     Vacated,
 )
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

@@ -24,7 +24,6 @@ from raftd.scheduler.state.commands import (
     Vacate,
 )
 from raftd.scheduler.state.model import (
-    ArraySpec,
     AttemptOutcome,
     BlobRef,
     Condition,
@@ -34,6 +33,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.arrays import ArraySpec
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline, whole_job

@@ -10,8 +10,9 @@ from raftd.codec.entries import decode_batch, encode_batch
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state import tables
 from raftd.scheduler.state.commands import Batch, Command, Header, Occupy, Submit, Vacate
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, TaskSpec
+from raftd.scheduler.state.model import AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply
+from raftd.spec.arrays import ArraySpec
 from tests.raftd.scheduler.world import GENESIS, START_MS, registration, submission
 
 TASKS = 4_000

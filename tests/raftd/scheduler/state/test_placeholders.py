@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.scheduler.reads.queries import build_assignment
-from raftd.scheduler.state.model import ArraySpec, TaskSpec, Value
+from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.placeholders import MAX_TITLE_CHARS, MODIFIERS, fill, task_args, task_title
+from raftd.spec.arrays import ArraySpec, Value
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 NAMES = st.text("ab{}$.*\\", max_size=3)

@@ -11,8 +11,9 @@ from msgspec import structs
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.state import tables
 from raftd.scheduler.state.commands import Batch, Header
-from raftd.scheduler.state.model import ArraySpec, Parameter, Task, TaskSpec
+from raftd.scheduler.state.model import Task, TaskSpec
 from raftd.scheduler.state.replicated import State
+from raftd.spec.arrays import ArraySpec, Parameter
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 from tests.support.profiling import count_calls
