@@ -22,8 +22,8 @@ from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
 from raftd.base.explanation_codes import ExplanationCode
 from raftd.errors import RaftdError, TaskNotFound
-from raftd.scheduler.state.model import Backoff, BlobRef, FencingToken
 from raftd.spec.arrays import ArraySpec, Value
+from raftd.spec.records import Backoff, BlobRef, FencingToken
 
 __all__ = [
     "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat", "Change",

@@ -39,7 +39,6 @@ from raftd.raft.ready import Transition
 from raftd.raft.types import NodeId
 from raftd.rpc.server import RpcServer, Services
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.model import BlobRef
 from raftd.services.admin.service import AdminService
 from raftd.services.admin.signing_keys import SigningKeys
 from raftd.services.blobs import BlobsService
@@ -48,6 +47,7 @@ from raftd.services.forwarding import Forwarder
 from raftd.services.member_service import ServingMember
 from raftd.services.revocation import MemberVerifier
 from raftd.services.scheduler.service import SchedulerService
+from raftd.spec.records import BlobRef
 from raftd.storage.directory import DataDirectory
 from raftd.storage.writer_thread import StorageThread
 from raftd.transport.channels import RemoteNode

@@ -28,8 +28,8 @@ from raftd.raft.types import Configuration
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.frozen import FrozenState
 from raftd.scheduler.state.members import Genesis, Member
-from raftd.scheduler.state.model import BlobRef
 from raftd.scheduler.state.replicated import State
+from raftd.spec.records import BlobRef
 from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
 from raftd.storage.snapshot_files import open_snapshots
 

@@ -68,7 +68,8 @@ from raftd.errors import (
 from raftd.scheduler.reads.blob_replication import quorum_size
 from raftd.scheduler.rules.blob_records import LOST_BLOB_HINT
 from raftd.scheduler.state.commands import DropCopies, SetUnreadable
-from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord
+from raftd.spec.records import BlobRef
 
 log = logging.getLogger(__name__)
 

@@ -50,7 +50,7 @@ from raftd.blobs.ref import (
     split_frames,
 )
 from raftd.errors import BlobNotFound, DiskFull, RaftdError, StorageError, Unavailable
-from raftd.scheduler.state.model import BlobRef
+from raftd.spec.records import BlobRef
 
 log = logging.getLogger(__name__)
 

@@ -42,7 +42,8 @@ from raftd.blobs.ref import (
     compute_ref,
 )
 from raftd.errors import BlobNotFound
-from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord
+from raftd.spec.records import BlobRef
 
 GROUP_BYTES = 1024 * 1024
 GROUP_COUNT = 500

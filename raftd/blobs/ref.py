@@ -17,7 +17,7 @@ from raftd.errors import (
     PayloadTooLarge,
     Unavailable,
 )
-from raftd.scheduler.state.model import BlobRef
+from raftd.spec.records import BlobRef
 
 FRAME_BYTES = 256 * 1024
 """The default frame size for reading a blob. Transfers adapt it (``raftd.base.frame_size``)."""

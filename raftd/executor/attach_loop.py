@@ -51,8 +51,9 @@ from raftd.scheduler.state.attach import (
     Welcome,
 )
 from raftd.scheduler.state.members import Leader
-from raftd.scheduler.state.model import FencingToken, StopReason
+from raftd.scheduler.state.model import StopReason
 from raftd.security.attempt_tokens import SECRET_BYTES
+from raftd.spec.records import FencingToken
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from raftd.base.capacity import NVIDIA
 from raftd.base.config import NodeConfig
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.scheduler.state.members import Leader
-from raftd.scheduler.state.model import BlobRef
+from raftd.spec.records import BlobRef
 
 
 @dataclass(frozen=True, slots=True)

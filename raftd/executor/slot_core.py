@@ -64,7 +64,8 @@ from raftd.executor.slot_states import (
     SlotState,
 )
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptEnded
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.records import BlobRef, FencingToken
 
 IDLE_TIMEOUT_MS = 10_000
 """Idle timeout for an added slot's process, which is kept warm because another attempt often follows."""

@@ -30,9 +30,9 @@ from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.segments import remove_or_warn
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
-from raftd.scheduler.state.model import BlobRef
 from raftd.slot import syscalls
 from raftd.slot.frames import BlobResponse, Decoder, Frame, OutputPipes, QueueWriter, encode
+from raftd.spec.records import BlobRef
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.records import BlobRef, FencingToken
 
 STOP_OUTCOMES = {
     StopReason.CANCELLED: AttemptOutcome.CANCELLED,

@@ -8,9 +8,10 @@ from collections.abc import Iterable, Sequence
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.state.attach import AttemptLease, LeasePolicy, LeaseTable
 from raftd.scheduler.state.commands import NodeLost
-from raftd.scheduler.state.model import Attempt, FencingToken, Health, Node
+from raftd.scheduler.state.model import Attempt, Health, Node
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Effect, NodeChange, NodeChanged
+from raftd.spec.records import FencingToken
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,9 @@ from raftd.node.raft_node import RaftNode
 from raftd.scheduler.reads.blob_replication import next_voters
 from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.model import BlobRecord, BlobRef, Health
+from raftd.scheduler.state.model import BlobRecord, Health
 from raftd.scheduler.state.replicated import State
+from raftd.spec.records import BlobRef
 from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 

@@ -26,7 +26,8 @@ from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads.blob_replication import live_voters, under_replicated
 from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
 from raftd.scheduler.state.commands import ForgetBlobs
-from raftd.scheduler.state.model import BlobRecord, FencingToken
+from raftd.scheduler.state.model import BlobRecord
+from raftd.spec.records import FencingToken
 
 log = logging.getLogger(__name__)
 

@@ -56,11 +56,12 @@ from raftd.scheduler.state.commands import (
     SetUnreadable,
 )
 from raftd.scheduler.state.indexes import blob_key, referenced_blobs
-from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replies import Affected, Named, Recorded, Rejection, Reply
 from raftd.scheduler.state.tables import as_task
 from raftd.services.forwarding import was_forwarded
 from raftd.services.member_service import MemberService, ServingMember, on_leader
+from raftd.spec.records import BlobRef
 from raftd.transport.peer_blobs import decode_chunk, decode_ref, encode_chunk, encode_ref
 from raftd.transport.peer_client import Purpose, RpcFailed
 

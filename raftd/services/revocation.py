@@ -9,10 +9,11 @@ from raftd.rpc.grpc_status import local_context
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
 from raftd.scheduler.rules.nodes import invitation_error, still_leaving_error
-from raftd.scheduler.state.model import FencingToken, Invitation, Task
+from raftd.scheduler.state.model import Invitation, Task
 from raftd.security import attempt_tokens
 from raftd.security.join_file import WORKER
 from raftd.services.member_service import ServingMember
+from raftd.spec.records import FencingToken
 
 
 class MemberVerifier(CredentialVerifier):

@@ -14,7 +14,8 @@ from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
-from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord
+from raftd.spec.records import BlobRef
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import CONNECT_TIMEOUT_S, PeerClient, Purpose, RpcFailed, wrap_rpc_error
 from raftd.wire.stream import upload

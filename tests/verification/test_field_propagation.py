@@ -50,6 +50,7 @@ from raftd.scheduler.state.tables import pack, unpack
 from raftd.scheduler.state.wall_clock import Dates
 from raftd.spec.arrays import ArraySpec, Parameter, Value
 from raftd.spec.encoding import Record, SparseRecord
+from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.codec.formats import previous_format
@@ -140,12 +141,12 @@ MOVED: dict[type[Struct], str] = {
 
 # Small values that are tested only as parts of the records in `ROUTES`.
 PARTS = {
-    model.FencingToken,
-    model.BlobRef,
+    FencingToken,
+    BlobRef,
     model.ReceivedFile,
     model.RetryResult,
     ArraySpec,
-    model.Backoff,
+    Backoff,
     Needs,
     Usage,
     Parameter,
@@ -432,7 +433,7 @@ def populate(record: type[Struct], *, only_required: bool = False) -> Any:
     return record(**values)
 
 
-ATTEMPT = Attempt(1, "n1", 0, 1, model.FencingToken(1, 1), 1)
+ATTEMPT = Attempt(1, "n1", 0, 1, FencingToken(1, 1), 1)
 JOB = Job(1, "", "noop", 0, 1, 2, 2, 0, 0, 0, 0, 0, False, 5, 0, 1)
 TASK = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 5, 0, (), 0, 0, 0, None, None, 0, 1)
 MEMBER = members.Member("n1", 1, "a:1")
@@ -448,7 +449,7 @@ PLAIN: dict[type, Any] = {
     model.Node: replace(populate(model.Node), executing=(None, None), reserved=()),
     Settings: Settings(),
     model.RequestRecord: model.RequestRecord("r", b"digest", 1, 1, None, 5, has_age=False),
-    model.BlobRecord: model.BlobRecord(model.BlobRef("ab" * 32, 1), ("n1",)),
+    model.BlobRecord: model.BlobRecord(BlobRef("ab" * 32, 1), ("n1",)),
     model.BlobName: model.BlobName("scene", "cd" * 32),
     model.LargeArray: model.LargeArray(1, "r", TASK.spec, ArraySpec(0, 9), (), 0),
     model.Invitation: model.Invitation("anna", "operator", b"digest"),

@@ -16,10 +16,11 @@ from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_result
 from raftd.scheduler.state.attach import AttachDown, AttachUp, AttemptEnded, Waiting
 from raftd.scheduler.state.commands import SetWaiting, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.encoding import encoded_bytes
+from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.settings import Settings
 from raftd.tasks.files import check_name as check_file_name
 

@@ -12,9 +12,10 @@ from raftd.base.background import BackgroundTasks
 from raftd.errors import RaftdError, Unavailable
 from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptProgress, Hello
-from raftd.scheduler.state.model import FencingToken, Task
+from raftd.scheduler.state.model import Task
 from raftd.security.attempt_tokens import derive_token
 from raftd.spec.encoding import encoded_bytes
+from raftd.spec.records import FencingToken
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,8 @@ import re
 import secrets
 from dataclasses import dataclass
 
-from raftd.scheduler.state.model import FencingToken, Invitation
+from raftd.scheduler.state.model import Invitation
+from raftd.spec.records import FencingToken
 
 _INVITATION = re.compile(rb"(invited-[a-z]+-([A-Za-z0-9._-]{1,64})-[0-9a-f]{32})@([0-9]{1,18})")
 _ATTEMPT = re.compile(rb"attempt-t([0-9]{1,18})-([0-9]{1,18})\.([0-9]{1,18})-[0-9a-f]{32}")

@@ -44,10 +44,11 @@ from raftd.scheduler.state.commands import (
     UseFormat,
 )
 from raftd.scheduler.state.indexes import due_ids, key_order, key_task_id
-from raftd.scheduler.state.model import FencingToken, Health, StopReason, Task, TaskState
+from raftd.scheduler.state.model import Health, StopReason, Task, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass, classify
 from raftd.spec.limits import MAX_TIME_MS
+from raftd.spec.records import FencingToken
 
 MAX_COMMANDS = 512
 """Maximum number of commands per plan. The next plan picks up the rest."""

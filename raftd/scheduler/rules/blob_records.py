@@ -21,10 +21,11 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.members import FIRST_EPOCH
-from raftd.scheduler.state.model import BlobName, BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobName, BlobRecord
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, Named, Recorded, Rejection, Reply
 from raftd.spec.file_names import without_index
+from raftd.spec.records import BlobRef
 
 MAX_BLOB_BYTES = 1 << 50
 MAX_NAMES = 1_000_000

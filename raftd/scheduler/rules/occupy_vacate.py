@@ -27,10 +27,7 @@ from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.state.model import (
     Attempt,
     AttemptOutcome,
-    Backoff,
-    BlobRef,
     Eligibility,
-    FencingToken,
     Health,
     Job,
     Node,
@@ -55,6 +52,7 @@ from raftd.scheduler.state.replies import (
     task_not_found,
 )
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES, MAX_TIME_MS
+from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Needs
 from raftd.spec.settings import Settings
 

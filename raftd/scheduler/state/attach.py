@@ -24,8 +24,9 @@ from raftd import __version__
 from raftd.base.formats import FORMAT
 from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.reasons import Reason
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, JobId, StopReason, TaskId
+from raftd.scheduler.state.model import AttemptOutcome, JobId, StopReason, TaskId
 from raftd.spec.encoding import Record
+from raftd.spec.records import BlobRef, FencingToken
 
 MAX_ATTEMPT_LEASE_MS = 600_000
 """Cap on an attempt lease, unless the node lease is longer. Bounds the failover delay when a node is lost."""

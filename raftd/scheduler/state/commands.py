@@ -18,11 +18,9 @@ from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.reasons import Reason
 from raftd.scheduler.state.model import (
     AttemptOutcome,
-    BlobRef,
     Condition,
     Dependency,
     Eligibility,
-    FencingToken,
     Keys,
     NodeRole,
     Schedule,
@@ -32,6 +30,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import Record
+from raftd.spec.records import BlobRef, FencingToken
 
 
 class Header(Record):

@@ -14,7 +14,8 @@ from msgspec import Struct
 from raftd.base.reasons import Reason
 from raftd.errors import RaftdError, from_code
 from raftd.scheduler.state.members import MemberRecord
-from raftd.scheduler.state.model import Attempt, BlobRef, FencingToken, Job, Node, StopReason, Task, TaskState
+from raftd.scheduler.state.model import Attempt, Job, Node, StopReason, Task, TaskState
+from raftd.spec.records import BlobRef, FencingToken
 
 
 class Rejection(Struct, frozen=True, gc=False):

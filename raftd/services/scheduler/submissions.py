@@ -39,7 +39,7 @@ from raftd.scheduler.rules.submission import accepts_all, validate_request
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, submission_count
 from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.model import BlobRef, RetryResult, Schedule, TaskSpec
+from raftd.scheduler.state.model import RetryResult, Schedule, TaskSpec
 from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, Reply
@@ -65,6 +65,7 @@ from raftd.services.scheduler.validation import (
 )
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES, MAX_TIME_MS
+from raftd.spec.records import BlobRef
 
 MAX_CONCURRENT_SUBMITS = 1_000
 """Submit RPCs beyond this limit are rejected immediately (load shedding).

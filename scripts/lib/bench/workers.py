@@ -25,10 +25,11 @@ from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_core import SlotCore
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
-from raftd.scheduler.state.model import AttemptOutcome, FencingToken, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.security import join_file
 from raftd.security.tls import TlsConfig
 from raftd.slot.syscalls import boottime_ms
+from raftd.spec.records import FencingToken
 from raftd.storage.key_files import read_certificate, read_trusted
 from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import LocalNode

@@ -12,9 +12,10 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.restore import redact_environments
 from raftd.scheduler.rules.state_machine import ApplyResult
 from raftd.scheduler.state.commands import Batch, Command, Header, SetSettings, Submit, UseFormat, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Dependency, TaskSpec
+from raftd.scheduler.state.model import AttemptOutcome, Dependency, TaskSpec
 from raftd.scheduler.state.replies import Reply
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher, state_tables
 from tests.raftd.codec.formats import describe
 from tests.raftd.scheduler.histories import Entry, play, reread

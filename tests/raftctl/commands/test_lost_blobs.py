@@ -18,7 +18,8 @@ from raftd.errors import ExitCode
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import DropCopies
-from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord
+from raftd.spec.records import BlobRef
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 from tests.support.waiting import eventually, wait_until

@@ -30,9 +30,10 @@ from raftd.errors import PeerUnreachable, RaftdError
 from raftd.scheduler.reads import blob_replication
 from raftd.scheduler.state.commands import Command, RecordBlob
 from raftd.scheduler.state.members import MemberRecord, Standing
-from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
+from raftd.spec.records import BlobRef
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.read_errors import FlakyFile
 

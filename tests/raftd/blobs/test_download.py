@@ -11,7 +11,8 @@ import pytest
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import PACKED_BLOB_BYTES, BadDigest, compute_ref
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
-from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord
+from raftd.spec.records import BlobRef
 from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, store_replica
 from tests.support.waiting import eventually
 

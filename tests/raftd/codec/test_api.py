@@ -13,9 +13,10 @@ from raftd.codec.api import (
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import GraphEdge, GraphTask
-from raftd.scheduler.state.model import Attempt, Condition, Dependency, FencingToken, TaskSpec, TaskState
+from raftd.scheduler.state.model import Attempt, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.wall_clock import Dates
 from raftd.spec.file_names import SURROUNDINGS_VARIABLE
+from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld, graph, submission
 
 DATES = Dates()

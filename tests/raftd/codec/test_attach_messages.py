@@ -21,7 +21,8 @@ from raftd.scheduler.state.attach import (
     Waiting,
     Welcome,
 )
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.records import BlobRef, FencingToken
 from tests.support.reasons import task_error
 
 TOKEN = FencingToken(3, 17)

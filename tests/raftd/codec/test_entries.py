@@ -69,12 +69,9 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import (
     AttemptOutcome,
-    Backoff,
-    BlobRef,
     Condition,
     Dependency,
     Eligibility,
-    FencingToken,
     Keys,
     NodeRole,
     StopReason,
@@ -83,6 +80,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encode
+from raftd.spec.records import Backoff, BlobRef, FencingToken
 from tests.raftd.codec.golden_files import golden
 
 TOKEN = FencingToken(2, 2**64 - 1)

@@ -14,10 +14,11 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.scheduler.state.commands import SetPriority
 from raftd.scheduler.state.members import MemberRecord, Standing
-from raftd.scheduler.state.model import Attempt, AttemptOutcome, BlobRef, FencingToken, TaskSpec
+from raftd.scheduler.state.model import Attempt, AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encode
+from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.settings import Settings
 from tests.raftd.codec.golden_files import golden
 from tests.raftd.scheduler import invariants

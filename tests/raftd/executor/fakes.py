@@ -30,7 +30,8 @@ from raftd.scheduler.state.attach import (
     Stop,
     Welcome,
 )
-from raftd.scheduler.state.model import BlobRef, FencingToken, StopReason
+from raftd.scheduler.state.model import StopReason
+from raftd.spec.records import BlobRef, FencingToken
 from tests.support.waiting import eventually
 
 WAIT_S = 30.0

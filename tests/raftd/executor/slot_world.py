@@ -15,8 +15,9 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import EndReport, Frame, ProcessExited, RunRequest, StopAcknowledged
+from raftd.spec.records import BlobRef
 from tests.raftd.executor.fakes import assignment, token
 from tests.support.reasons import task_error
 

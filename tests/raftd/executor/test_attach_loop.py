@@ -23,7 +23,8 @@ from raftd.errors import (
 from raftd.executor.attach_loop import MAX_INFLIGHT_REPORTS, AttachLoop
 from raftd.executor.config import ExecutorConfig
 from raftd.scheduler.state.attach import AttachDown, AttemptEnded, AttemptLease, Hello, Renewal
-from raftd.scheduler.state.model import AttemptOutcome, FencingToken
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.records import FencingToken
 from tests.raftd.executor.fakes import (
     FakeClock,
     FakeLeader,

@@ -15,7 +15,8 @@ from raftd.executor.slot_core import (
     TERM_MARGIN_MS,
 )
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.records import BlobRef
 from tests.raftd.executor.fakes import assignment, token
 from tests.raftd.executor.slot_world import GRACE_MS, LEASE_MS, SlotWorld
 

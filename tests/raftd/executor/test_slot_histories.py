@@ -10,7 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftd.executor.slot_states import STOP_OUTCOMES
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.records import BlobRef
 from tests.raftd.executor.slot_world import LEASE_MS, SlotWorld
 from tests.support import EFFORT
 

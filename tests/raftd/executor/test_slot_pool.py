@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from raftd.base.digests import digest_of
 from raftd.base.reason_messages import describe_reason
 from raftd.errors import BlobNotFound, LogsGone, QueueFull, StorageError, Unavailable
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import StopRequest
+from raftd.spec.records import BlobRef
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.raftd.executor.process_fixtures import Family
 from tests.raftd.executor.slot_processes import (

@@ -13,7 +13,8 @@ from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES, compute_ref
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.commands import NodeLost
-from raftd.scheduler.state.model import BlobRef, TaskSpec
+from raftd.scheduler.state.model import TaskSpec
+from raftd.spec.records import BlobRef
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, store_replica
 from tests.raftd.scheduler.world import submission
 from tests.support.waiting import eventually

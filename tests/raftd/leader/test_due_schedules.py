@@ -24,9 +24,10 @@ from raftd.scheduler.state.commands import (
     Submit,
     Uninvite,
 )
-from raftd.scheduler.state.model import BlobRef, Dependency, Eligibility, Schedule, TaskSpec, TaskState
+from raftd.scheduler.state.model import Dependency, Eligibility, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection, TaskChanged
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef
 from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
 from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, graph, resubmission, submission
 from tests.support import EFFORT

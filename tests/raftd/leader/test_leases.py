@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.scheduler.state.attach import AttemptLease, LeasePolicy, LeaseTable
-from raftd.scheduler.state.model import FencingToken
+from raftd.spec.records import FencingToken
 
 POLICY = LeasePolicy(lease_ms=6_000, drift_permille=10, margin_ms=500)
 N1, N2 = ("n1", 1), ("n2", 1)

@@ -15,7 +15,8 @@ from raftd.scheduler.state.attach import (
     Heartbeat,
     Hello,
 )
-from raftd.scheduler.state.model import AttemptOutcome, FencingToken
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.records import FencingToken
 from tests.raftd.node.cluster import Member
 
 

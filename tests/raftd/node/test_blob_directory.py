@@ -9,7 +9,7 @@ import pytest
 from raftd.errors import Unavailable
 from raftd.node.blob_directory import AppliedDirectory
 from raftd.scheduler.state.commands import RecordBlob
-from raftd.scheduler.state.model import BlobRef
+from raftd.spec.records import BlobRef
 from tests.raftd.node.cluster import MemberCluster
 from tests.support.waiting import eventually
 

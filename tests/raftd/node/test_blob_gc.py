@@ -11,8 +11,8 @@ import pytest
 from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.node.blob_gc import IDLE_MS, INTERVAL_S, BlobGarbageCollector, WorkerGarbageCollector
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
-from raftd.scheduler.state.model import FencingToken
 from raftd.scheduler.state.replicated import State
+from raftd.spec.records import FencingToken
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, local_blobs, store_replica
 
 NAMES = ("n1", "n2")

@@ -33,7 +33,6 @@ from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     Eligibility,
-    FencingToken,
     Health,
     Node,
     NodeRole,
@@ -51,6 +50,7 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
+from raftd.spec.records import FencingToken
 from tests.raftd.node.cluster import MemberCluster
 from tests.raftd.scheduler.rules.submissions import numbered_submissions
 from tests.support.waiting import eventually

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 
 from raftd.rpc.authentication.tokens import AttemptId
-from raftd.scheduler.state.model import FencingToken
+from raftd.spec.records import FencingToken
 from raftd.transport.channels import Metadata, RemoteNode, rpc_metadata
 from raftd.wire.stream import WRITE_FAILED
 from tests.raftd.services.servers import CLUSTER

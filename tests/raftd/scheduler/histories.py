@@ -66,12 +66,9 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
     AttemptOutcome,
-    Backoff,
-    BlobRef,
     Condition,
     Dependency,
     Eligibility,
-    FencingToken,
     Health,
     Keys,
     NodeRole,
@@ -83,6 +80,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.membership import validate_changes
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants

@@ -13,20 +13,13 @@ from itertools import pairwise
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.state.indexes import Indexes, blob_key, referenced_blobs, task_key
 from raftd.scheduler.state.members import Standing
-from raftd.scheduler.state.model import (
-    Eligibility,
-    FencingToken,
-    Health,
-    Node,
-    RequestRecord,
-    Task,
-    TaskState,
-)
+from raftd.scheduler.state.model import Eligibility, Health, Node, RequestRecord, Task, TaskState
 from raftd.scheduler.state.name_index import NameIndex
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Assigned, NodeChanged, TaskChange, TaskChanged
 from raftd.scheduler.state.tables import RequestTable, unpack_request
 from raftd.spec.limits import MAX_TIME_MS
+from raftd.spec.records import FencingToken
 from raftd.spec.resources import WHOLE_GPU, Needs, parse_memory_mib
 
 Tasks = Mapping[int, Task]

@@ -14,18 +14,10 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.state_machine import OutOfOrder, StateMachine
 from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, SetSettings
 from raftd.scheduler.state.members import Standing
-from raftd.scheduler.state.model import (
-    AttemptOutcome,
-    BlobRecord,
-    BlobRef,
-    Condition,
-    Dependency,
-    FencingToken,
-    NodeRole,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, BlobRecord, Condition, Dependency, NodeRole, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged, Rejection
+from raftd.spec.records import BlobRef, FencingToken
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.histories import (
     Change,

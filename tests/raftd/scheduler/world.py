@@ -44,10 +44,8 @@ from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import (
     Attempt,
     AttemptOutcome,
-    BlobRef,
     Dependency,
     Eligibility,
-    FencingToken,
     NodeRole,
     RetryResult,
     StopReason,
@@ -59,6 +57,7 @@ from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
 from raftd.scheduler.validation.commands import validate_command
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants

@@ -25,7 +25,6 @@ from raftd.output.store import OutputStore
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc.server import RpcServer, Services
-from raftd.scheduler.state.model import FencingToken
 from raftd.services.admin.service import AdminService
 from raftd.services.admin.signing_keys import SigningKeys
 from raftd.services.consensus import ConsensusService
@@ -33,6 +32,7 @@ from raftd.services.forwarding import Forwarder
 from raftd.services.member_service import ServingMember
 from raftd.services.revocation import MemberVerifier
 from raftd.services.scheduler.service import SchedulerService
+from raftd.spec.records import FencingToken
 from raftd.storage.directory import DataDirectory
 from raftd.tasks import registry
 from raftd.tasks.registry import Registry

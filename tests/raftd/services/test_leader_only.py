@@ -12,7 +12,8 @@ from raftd.base.formats import FORMAT
 from raftd.errors import NoLeader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment, AttachDown
-from raftd.scheduler.state.model import FencingToken, Invitation
+from raftd.scheduler.state.model import Invitation
+from raftd.spec.records import FencingToken
 from raftd.transport.channels import RemoteNode, rpc_metadata
 from raftd.wire.stream import Stream
 from tests.raftd.node.cluster import CLUSTER_ID

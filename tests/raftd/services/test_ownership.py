@@ -17,10 +17,10 @@ from raftd.base.digests import digest_of
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.model import Backoff
 from raftd.security.tls import store_name
 from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.spec.arrays import ArraySpec, Parameter
+from raftd.spec.records import Backoff
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
 from tests.support.logs_rpc import logs_request, read_data, read_error_code

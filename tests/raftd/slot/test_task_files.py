@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.log_files import LogFiles
+from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings

@@ -59,7 +59,7 @@ from raftd.scheduler.state.commands import (
     SubmitGraph,
     Vacate,
 )
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Condition, Dependency, Eligibility, TaskSpec
+from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, Eligibility, TaskSpec
 from raftd.scheduler.state.ordered_keys import OrderedKeys
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Rejection, Reply
@@ -70,6 +70,7 @@ from raftd.services.member_service import ServingMember
 from raftd.services.scheduler import attempt_list
 from raftd.services.scheduler import service as task_calls
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef
 from raftd.wire.stream import MAX_MESSAGE_BYTES
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.histories import SMALL, Entry, Historian, play, reread

@@ -26,8 +26,9 @@ from raftd.node.blob_directory import REQUEST_TIMEOUT_S, AppliedDirectory
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.state.commands import Command, ForgetBlobs, RecordBlob
-from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replies import Recorded, Reply
+from raftd.spec.records import BlobRef
 from tests.support.read_errors import FlakyFile
 from tests.verification.sim.disk import SimulatedDisk
 from tests.verification.sim.network import Host

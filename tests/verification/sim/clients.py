@@ -30,10 +30,11 @@ from raftd.scheduler.state.commands import (
     Submit,
     SubmitGraph,
 )
-from raftd.scheduler.state.model import Backoff, Condition, Dependency, Schedule, TaskSpec, TaskState
+from raftd.scheduler.state.model import Condition, Dependency, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
+from raftd.spec.records import Backoff
 from raftd.spec.resources import Needs
 from tests.verification.sim.clock import EPOCH_MS
 from tests.verification.sim.loop import sleep

@@ -39,7 +39,6 @@ from raftd.scheduler.state.model import (
     Condition,
     Dependency,
     Eligibility,
-    FencingToken,
     StopReason,
     Task,
     TaskSpec,
@@ -62,6 +61,7 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
+from raftd.spec.records import FencingToken
 from raftd.spec.settings import Placement, Settings
 from tests.verification.sim.trace import Trace
 

@@ -16,7 +16,7 @@ from raftd.codec.entries import decode_batch
 from raftd.raft.types import Entry, EntryType
 from raftd.scheduler.rules.submit_batching import split_replies, submission_count, unmerge
 from raftd.scheduler.state.commands import Command, OccupyNew, Retry, Submit, SubmitGraph, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import (
     Accepted,
@@ -31,6 +31,7 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     Vacated,
 )
+from raftd.spec.records import FencingToken
 from tests.verification.sim.plan import Plan
 from tests.verification.sim.reference_scheduler import ModelViolation, ReferenceScheduler
 from tests.verification.sim.trace import Trace

@@ -21,8 +21,9 @@ from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import AttemptState
 from raftd.output.store import OutputStore
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import Frame, RunRequest
+from raftd.spec.records import BlobRef, FencingToken
 from tests.raftd.executor.slot_world import check_agreement
 from tests.verification.sim.blobs import NodeBlobs, file_content
 from tests.verification.sim.executor import SlotProcess, Supervisor

@@ -8,7 +8,8 @@ import pytest
 
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Submit
-from raftd.scheduler.state.model import BlobRef, Health, TaskSpec, TaskState
+from raftd.scheduler.state.model import Health, TaskSpec, TaskState
+from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.verification.sim.blobs import GRACE_S, NodeBlobs
 from tests.verification.sim.loop import sleep

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
 from raftd.scheduler.state import model
+from raftd.spec.records import BlobRef
 from tests.raftd.backup.contents import BackupContents
 from tests.verification.workload import ledger
 from tests.verification.workload.checker import OnlineChecker, Sample
@@ -111,7 +112,7 @@ def backup_task(
     task = model.Task(
         task_id, model.TaskSpec("shell"), state, None, None, "", 0, 0, (), 0, 0, 0, None, None, 0, 0
     )
-    return replace(task, output_files=(("a", model.BlobRef(digest, 1)),))
+    return replace(task, output_files=(("a", BlobRef(digest, 1)),))
 
 
 @pytest.mark.parametrize(

@@ -8,17 +8,15 @@ Fields named ``*_at_ms`` hold cluster time, with 0 meaning "not yet". Cluster ti
 only while the cluster is running. ``State.dates`` converts it to wall-clock time.
 """
 
-from raftd.scheduler.state.model.blobs import BlobName, BlobRecord, BlobRef
+from raftd.scheduler.state.model.blobs import BlobName, BlobRecord
 from raftd.scheduler.state.model.credentials import SUBMITTING_ROLES, Invitation, Keys
 from raftd.scheduler.state.model.jobs import Job, LargeArray
 from raftd.scheduler.state.model.nodes import Dismissal, Eligibility, Health, Node, NodeRole
 from raftd.scheduler.state.model.tasks import (
     Attempt,
     AttemptOutcome,
-    Backoff,
     Condition,
     Dependency,
-    FencingToken,
     JobId,
     PendingRetry,
     ReceivedFile,
@@ -33,8 +31,7 @@ from raftd.scheduler.state.model.tasks import (
 )
 
 __all__ = [
-    "SUBMITTING_ROLES", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord", "BlobRef", "Condition",
-    "Dependency", "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job", "JobId", "Keys",
-    "LargeArray", "Node", "NodeRole", "PendingRetry", "ReceivedFile", "RequestRecord", "RetryResult", "Schedule",
-    "StopReason", "Task", "TaskId", "TaskSpec", "TaskState",
+    "SUBMITTING_ROLES", "Attempt", "AttemptOutcome", "BlobName", "BlobRecord", "Condition", "Dependency", "Dismissal",
+    "Eligibility", "Health", "Invitation", "Job", "JobId", "Keys", "LargeArray", "Node", "NodeRole", "PendingRetry",
+    "ReceivedFile", "RequestRecord", "RetryResult", "Schedule", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState",
 ]  # fmt: skip

@@ -1,24 +1,9 @@
-"""Blob references, replica locations and names."""
+"""Blob replica locations and names."""
 
-from typing import Annotated, NamedTuple
-
-from msgspec import Meta
+from typing import NamedTuple
 
 from raftd.spec.encoding import Record
-
-
-class BlobRef(Record):
-    """A content-addressed reference to a blob.
-
-    Attributes:
-        digest: BLAKE3, as 64 lower-case hex digits.
-        mode, modified_ns: for task output files only, the permissions and the modification time in Unix nanoseconds.
-    """
-
-    digest: str
-    size_bytes: Annotated[int, Meta(ge=0)]
-    mode: int = 0
-    modified_ns: int = 0
+from raftd.spec.records import BlobRef
 
 
 class ReplicaSet(NamedTuple):

@@ -44,15 +44,9 @@ from raftd.scheduler.state.attach import (
     Stop,
     Welcome,
 )
-from raftd.scheduler.state.model import (
-    AttemptOutcome,
-    BlobRef,
-    FencingToken,
-    NodeRole,
-    StopReason,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, NodeRole, StopReason, TaskState
 from raftd.scheduler.state.replies import Accepted
+from raftd.spec.records import BlobRef, FencingToken
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.executors import FakeExecutor

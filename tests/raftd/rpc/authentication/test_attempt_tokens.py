@@ -14,9 +14,9 @@ from raftd.pb.admin_pb2 import MembersRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.rpc.authentication.tokens import AttemptId
 from raftd.scheduler.state.commands import Occupy
-from raftd.scheduler.state.model import FencingToken
 from raftd.security.attempt_tokens import derive_token, new_seal
 from raftd.services.revocation import MemberVerifier
+from raftd.spec.records import FencingToken
 from raftd.transport.channels import open_channel
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.node import Node

@@ -23,10 +23,11 @@ from raftd.scheduler.state.commands import (
     Occupy,
     UseFormat,
 )
-from raftd.scheduler.state.model import AttemptOutcome, FencingToken, Health, StopReason, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Health, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.task_class import classify
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import FencingToken
 from raftd.spec.settings import Placement, Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission

@@ -9,9 +9,10 @@ from raftd.scheduler.state.commands import (
     Command,
     Submit,
 )
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Condition, Dependency, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

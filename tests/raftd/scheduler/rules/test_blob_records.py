@@ -8,10 +8,11 @@ from raftd.codec.api import encode_task
 from raftd.scheduler.reads.queries import build_assignment, list_blobs
 from raftd.scheduler.rules.blob_records import is_unused
 from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Affected, Named
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.file_names import name_for_index
+from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

@@ -6,7 +6,7 @@ from raftd.base.measured import Measured
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.state.commands import Cancel, MarkStopping, Occupy, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, Dependency, FencingToken, StopReason, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Dependency, StopReason, TaskState
 from raftd.scheduler.state.replies import (
     Affected,
     JobChange,
@@ -16,6 +16,7 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
+from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld
 
 

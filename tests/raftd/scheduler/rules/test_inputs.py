@@ -10,11 +10,12 @@ from msgspec.structs import replace
 from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.commands import Purge, RecordBlob, SetPriority
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, TaskSpec
+from raftd.scheduler.state.model import AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Rejection
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
+from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

@@ -4,8 +4,9 @@ import pytest
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.state.commands import GraphTask
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Dependency, TaskSpec
+from raftd.scheduler.state.model import AttemptOutcome, Dependency, TaskSpec
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 

@@ -8,7 +8,7 @@ from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind, RecordBlob
 from raftd.scheduler.state.members import MemberRecord, Standing
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Eligibility, NodeRole, TaskState
 from raftd.scheduler.state.replies import (
     Lost,
     MembersChanged,
@@ -19,6 +19,7 @@ from raftd.scheduler.state.replies import (
     Rejection,
 )
 from raftd.scheduler.validation.membership import validate_changes
+from raftd.spec.records import BlobRef
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, registration
 

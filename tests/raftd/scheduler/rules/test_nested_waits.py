@@ -5,8 +5,9 @@ from __future__ import annotations
 from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Occupy, OccupyNew, SetWaiting, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 

@@ -13,8 +13,9 @@ from raftd.scheduler.state.commands import (
     SetEligibility,
     SetLabels,
 )
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, StopReason, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Eligibility, NodeRole, StopReason, TaskState
 from raftd.scheduler.state.replies import Marked, NodeChange, NodeChanged, NodeDeleted, NodeUpdated, Rejection
+from raftd.spec.records import BlobRef
 from tests.raftd.scheduler.world import SchedulerWorld
 
 READY, CORDONED, DRAINING = Eligibility.READY, Eligibility.CORDONED, Eligibility.DRAINING

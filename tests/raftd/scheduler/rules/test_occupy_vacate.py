@@ -8,7 +8,7 @@ from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_FIRST_MS
 from raftd.scheduler.state.commands import NodeLost, Occupy, RecordBlob, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import (
     Assigned,
     Occupied,
@@ -19,6 +19,7 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     Vacated,
 )
+from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

@@ -4,7 +4,7 @@ import pytest
 
 from raftd.scheduler.reads import queries
 from raftd.scheduler.state.commands import MarkStopping, Occupy, OccupyNew, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, FencingToken, StopReason, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import (
     Assigned,
     JobChanged,
@@ -17,6 +17,7 @@ from raftd.scheduler.state.replies import (
     Vacated,
 )
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import FencingToken
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

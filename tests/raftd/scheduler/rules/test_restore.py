@@ -8,16 +8,9 @@ from raftd.scheduler.rules.blob_records import is_missing_from_backup
 from raftd.scheduler.rules.restore import SKIPPED_IDS
 from raftd.scheduler.state.commands import Invite, NameBlob, RecordBlob, SetSettings
 from raftd.scheduler.state.members import Genesis, Member
-from raftd.scheduler.state.model import (
-    AttemptOutcome,
-    BlobRef,
-    Eligibility,
-    Health,
-    StopReason,
-    TaskSpec,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, Eligibility, Health, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.records import BlobRef
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

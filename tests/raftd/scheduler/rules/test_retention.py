@@ -3,8 +3,9 @@
 from typing import Any
 
 from raftd.scheduler.state.commands import Cancel
-from raftd.scheduler.state.model import BlobRef, Dependency, TaskSpec
+from raftd.scheduler.state.model import Dependency, TaskSpec
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

@@ -25,7 +25,6 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import (
     AttemptOutcome,
-    BlobRef,
     Condition,
     Dependency,
     RetryResult,
@@ -34,6 +33,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline, whole_job

@@ -7,12 +7,13 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest
 from raftd.scheduler.state.commands import GraphTask, Purge, Submit
-from raftd.scheduler.state.model import Backoff, TaskSpec, TaskState
+from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection, TaskChange, TaskChanged
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encode
 from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.spec.records import Backoff
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.invariants import request_records

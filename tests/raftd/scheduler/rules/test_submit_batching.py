@@ -11,9 +11,10 @@ from raftd.scheduler.planning.planner import InFlight, Observations, PlanningVie
 from raftd.scheduler.rules.submission import accepts_all
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, unmerge
 from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
-from raftd.scheduler.state.model import BlobRef, Dependency, TaskState
+from raftd.scheduler.state.model import Dependency, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef
 from raftd.spec.resources import Needs
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants

@@ -7,15 +7,9 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.occupy_vacate import CHARGES, TRANSITIONS, Charge, backoff_ms, splitmix64
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, Vacate
-from raftd.scheduler.state.model import (
-    AttemptOutcome,
-    FencingToken,
-    Schedule,
-    StopReason,
-    TaskSpec,
-    TaskState,
-)
+from raftd.scheduler.state.model import AttemptOutcome, Schedule, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 P, R, S, F, C, W = (

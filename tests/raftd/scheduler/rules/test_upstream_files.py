@@ -15,9 +15,10 @@ from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.rules import retention, upstream_files
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import ForgetBlobs, GraphEdge, GraphTask, Purge, RecordBlob
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Condition, Dependency, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection, Vacated
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 from tests.support import EFFORT

@@ -8,8 +8,9 @@ from raftd.scheduler.planning.planner import InFlight, Observations, PlanningVie
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.nodes import LOST_WORKER_TTL_MS
 from raftd.scheduler.state.commands import ForgetNode, NodeLost, RecordBlob, RegisterNode
-from raftd.scheduler.state.model import BlobRef, Eligibility, NodeRole, TaskSpec, TaskState
+from raftd.scheduler.state.model import Eligibility, NodeRole, TaskSpec, TaskState
 from raftd.scheduler.state.task_class import classify
+from raftd.spec.records import BlobRef
 from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import START_MS, SchedulerWorld, registration, submission
 

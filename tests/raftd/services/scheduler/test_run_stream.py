@@ -23,8 +23,9 @@ from raftd.errors import Overloaded
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
 from raftd.scheduler.state.commands import Cancel
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler import run_stream, submissions, validation
+from raftd.spec.records import BlobRef
 from raftd.wire.stream import Stream
 from tests.raftd.blobs.fakes import FakeSmallBlobs
 from tests.raftd.node.cluster import CLUSTER_ID
