@@ -15,21 +15,9 @@ from itertools import pairwise, product
 from raftctl.base.hints import prog
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.shell_variables import VariableScanner
-from raftd.scheduler.state.placeholders import MODIFIERS, fill, format_values, placeholder_regex, placeholders
 from raftd.spec.arrays import ArraySpec
-from raftd.spec.file_names import PRIVATE_CWD, from_utf8
-from raftd.spec.limits import MAX_KIND_CHARS
-
-# Re-exported from raftd for the rest of raftctl.
-__all__ = [
-    "MAX_KIND_CHARS",
-    "MODIFIERS",
-    "fill",
-    "format_values",
-    "from_utf8",
-    "placeholder_regex",
-    "placeholders",
-]
+from raftd.spec.file_names import PRIVATE_CWD
+from raftd.spec.placeholders import MODIFIERS, placeholder_regex, placeholders
 
 _PREFIXED_SYNTAX = (
     (r"\$", r".*"),  # shell: ${HOME}

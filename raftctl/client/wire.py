@@ -18,10 +18,11 @@ from raftctl.base.identifiers import MAX_RANGE, is_selector
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_node
-from raftctl.client.placeholders import fill, reject_path_traversal, validate_separators, validate_templates
+from raftctl.client.placeholders import reject_path_traversal, validate_separators, validate_templates
 from raftd.base import cron
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.placeholders import fill
 from raftd.spec.resources import Needs, check_max_running, new_needs
 from raftd.wire.proto_mapper import ProtoMapper
 

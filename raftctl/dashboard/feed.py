@@ -21,13 +21,13 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.nodes import RaftEvent
-from raftctl.client.placeholders import format_values
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, find_elections
 from raftctl.dashboard.logs import LogTail, read_logs
 from raftctl.dashboard.state import dump_state
 from raftctl.views.failure_groups import shorten_reason
 from raftd.base.cancellation import cancel_and_wait
+from raftd.spec.placeholders import format_values
 
 POLL_INTERVAL_S = 0.7
 BATCH_DELAY_S = 0.2

@@ -9,8 +9,8 @@ from rich.text import Text
 
 from raftctl.base.text import sanitize
 from raftctl.client.models import Task
-from raftctl.client.placeholders import format_values
 from raftctl.views.failure_groups import FailureGroup, shorten_reason
+from raftd.spec.placeholders import format_values
 
 MAX_GROUPS = 10
 _MAX_EXAMPLES = 3

@@ -36,8 +36,8 @@ from raftd.scheduler.reads import queries
 from raftd.scheduler.state.commands import Submit, SubmitGraph
 from raftd.scheduler.state.indexes import blob_key, referenced_blobs
 from raftd.scheduler.state.model import BlobRecord
-from raftd.scheduler.state.placeholders import array_title
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.task_text import array_title
 from raftd.spec.records import BlobRef
 from raftd.storage.directory import BLOBS_DIRECTORY, LOCK_FILE, acquire_lock, check_initialised
 from raftd.storage.errors import EntryFailed

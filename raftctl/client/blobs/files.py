@@ -21,9 +21,9 @@ from raftctl.errors import attach_filename
 from raftd.base.durability import sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing
-from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.spec.file_names import PROJECT, name_for_index, without_index
 from raftd.spec.limits import MAX_FILES
+from raftd.spec.placeholders import fill, has_placeholder
 from raftd.tasks.files import (
     TASK_DIR,
     archive_entries,

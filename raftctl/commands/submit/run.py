@@ -17,7 +17,6 @@ from raftctl.cli.programs import guess_argv, looks_unsplit
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Submission
-from raftctl.client.placeholders import fill
 from raftctl.client.wire import validate_submission
 from raftctl.commands.submit.common_mistakes import warn_detached, warn_interactive, warn_literal_placeholder
 from raftctl.commands.submit.run_program import AttachedProgram
@@ -36,6 +35,7 @@ from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 from raftd.spec.file_names import SHELL_VARIABLE, STDIN, from_utf8
+from raftd.spec.placeholders import fill
 
 app = CommandGroup()
 

@@ -9,9 +9,10 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
 from raftctl.client.models import ArrayRange, Value
-from raftctl.client.placeholders import MODIFIERS, fill, find_placeholders, placeholder_regex
+from raftctl.client.placeholders import find_placeholders
 from raftctl.errors import UsageError
 from raftd.spec.file_names import NOUNSET_PREFIX
+from raftd.spec.placeholders import MODIFIERS, fill, placeholder_regex
 
 _REFERENCE_FORMATS = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
 """Variable reference syntax, keyed by the quote that is open at the placeholder."""

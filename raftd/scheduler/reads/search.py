@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import Task
-from raftd.scheduler.state.placeholders import task_title
+from raftd.scheduler.state.task_text import task_title
 
 MAX_PATTERN_CHARS = 1_000
 

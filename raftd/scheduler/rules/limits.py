@@ -8,13 +8,13 @@ from typing import TypeVar
 from raftd.scheduler.rules.blob_records import guard_ref
 from raftd.scheduler.rules.guards import guard_array
 from raftd.scheduler.state.model import TaskSpec
-from raftd.scheduler.state.placeholders import has_placeholder, placeholders
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.sizes import input_sizes, values_bytes
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.file_names import MAP_INPUT
+from raftd.spec.placeholders import has_placeholder, placeholders
 from raftd.spec.settings import Settings
 
 T = TypeVar("T")

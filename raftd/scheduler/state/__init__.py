@@ -1,5 +1,4 @@
 """The replicated state: records, commands, replies, tables and indexes.
 
-Start with ``model``, then read ``replicated``. Clients also import ``model``, ``file_names``, ``resources`` and
-``placeholders``.
+Start with ``model``, then read ``replicated``. The records shared with clients are in ``raftd.spec``.
 """

@@ -20,8 +20,8 @@ from raftd.scheduler.reads.job_progress import active_jobs, job_title, list_prog
 from raftd.scheduler.state.attach import AttemptProgress
 from raftd.scheduler.state.capacity import free_capacity, total_capacity
 from raftd.scheduler.state.model import Attempt, Node, Task
-from raftd.scheduler.state.placeholders import task_title
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.task_text import task_title
 from raftd.services.member_service import MemberService
 from raftd.services.ownership import is_hidden, redact, redact_spec
 from raftd.spec.resources import WHOLE_GPU

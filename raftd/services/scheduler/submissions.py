@@ -40,7 +40,6 @@ from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, 
 from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import RetryResult, Schedule, TaskSpec
-from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, Reply
 from raftd.scheduler.state.task_class import classify
@@ -65,6 +64,7 @@ from raftd.services.scheduler.validation import (
 )
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES, MAX_TIME_MS
+from raftd.spec.placeholders import fill, has_placeholder
 from raftd.spec.records import BlobRef
 
 MAX_CONCURRENT_SUBMITS = 1_000

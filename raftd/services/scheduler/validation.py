@@ -21,12 +21,12 @@ from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, input_sourc
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.capacity import python_mismatch
 from raftd.scheduler.state.model import TaskSpec
-from raftd.scheduler.state.placeholders import has_placeholder
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
 from raftd.spec.arrays import ArraySpec
+from raftd.spec.placeholders import has_placeholder
 from raftd.tasks.files import check_files
 
 MAX_SUBMISSIONS = 10_000

@@ -14,9 +14,9 @@ import pytest
 from raftctl.client.models import ArrayRange
 from raftctl.commands.submit.shell_values import build_shell_argv
 from raftctl.errors import UsageError
-from raftd.scheduler.state.placeholders import fill
 from raftd.slot.scripts import with_shell
 from raftd.spec.arrays import Value
+from raftd.spec.placeholders import fill
 
 SHELLS = ["sh", "bash", pytest.param("zsh", marks=pytest.mark.requires("zsh"))]
 VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""

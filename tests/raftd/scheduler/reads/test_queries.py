@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.search import TaskMatcher
 from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, TaskState
-from raftd.scheduler.state.placeholders import task_args
+from raftd.scheduler.state.task_text import task_args
 from raftd.spec.arrays import ArraySpec
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

@@ -15,8 +15,8 @@ from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.state.model import Dependency, TaskSpec, TaskState
-from raftd.scheduler.state.placeholders import task_args
 from raftd.scheduler.state.replies import Accepted
+from raftd.scheduler.state.task_text import task_args
 from raftd.spec.arrays import ArraySpec
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

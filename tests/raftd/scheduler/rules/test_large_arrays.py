@@ -6,8 +6,8 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.reads.queries import TaskCounts, count_tasks
 from raftd.scheduler.state.commands import Expire, SetPriority
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
-from raftd.scheduler.state.placeholders import task_args
 from raftd.scheduler.state.replies import Affected
+from raftd.scheduler.state.task_text import task_args
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission

@@ -16,8 +16,8 @@ from raftd.errors import NotLeader
 from raftd.node.change_feed import Change, Page
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Command, SetSettings
-from raftd.scheduler.state.placeholders import MAX_TITLE_CHARS
 from raftd.scheduler.state.replies import Reply, TaskChanged
+from raftd.scheduler.state.task_text import MAX_TITLE_CHARS
 from raftd.scheduler.state.wall_clock import Dates
 from raftd.services.scheduler import service, submissions, validation
 from raftd.services.scheduler import watch as watchers
