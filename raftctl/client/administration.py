@@ -14,9 +14,9 @@ from raftctl.client.reads.raft_watch import RaftWatcher
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.sender import Sender
-from raftd.backup.archive import BackupReport
 from raftd.pb import admin_pb2 as admin
 from raftd.spec.resources import check_labels
+from raftd.wire.backup_archive import BackupReport
 
 # Hints for `OutcomeUnknown`: the commands that show whether a change took effect.
 

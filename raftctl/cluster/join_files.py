@@ -58,7 +58,7 @@ def prepare(
     """
     source = ""
     if backup is not None:
-        from raftd.backup.archive import RestoreSource
+        from raftd.wire.backup_archive import RestoreSource
 
         source = str(RestoreSource(now_ms(), backup.checksum, Path(backup.path.name)))
     members = join_file.prepare(cluster, addresses, allow, source, names)

@@ -17,7 +17,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.backups import IDLE_TIMEOUT_S
 from raftctl.errors import UsageError
 from raftctl.views.data import dump_fields
-from raftd.backup.archive import BackupReport
+from raftd.wire.backup_archive import BackupReport
 
 app = CommandGroup()
 

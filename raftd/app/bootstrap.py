@@ -34,7 +34,7 @@ from raftd.storage.directory import (
 from raftd.storage.identity import Identity
 
 if TYPE_CHECKING:
-    from raftd.backup.archive import RestoreSource
+    from raftd.wire.backup_archive import RestoreSource
 
 log = logging.getLogger(__name__)
 
@@ -112,8 +112,8 @@ def _bootstrap(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner) 
 
 def _verify_backup(config: NodeConfig, join_file: JoinFile) -> RestoreSource:
     """Return the backup to restore from, after verifying it in full."""
-    from raftd.backup.archive import RestoreSource  # slow to import and rarely needed
     from raftd.backup.restore import check_restorable
+    from raftd.wire.backup_archive import RestoreSource  # slow to import and rarely needed
 
     backup = RestoreSource.parse(join_file.backup, config.join_file.parent)
     log.info("verifying backup %s", backup.path)

@@ -1,7 +1,7 @@
 """Online backups, created by a single member.
 
 The state is frozen up front, so the backup is a consistent point-in-time image. Blobs are read locally or fetched from
-their holders. ``raftd.backup.archive`` defines the format.
+their holders. ``raftd.wire.backup_archive`` defines the format.
 """
 
 from __future__ import annotations
@@ -18,8 +18,6 @@ from typing import TypeAlias
 from msgspec.structs import replace as replace_record
 
 import raftd
-from raftd.backup import archive
-from raftd.backup.archive import About
 from raftd.blobs.local import BlobReader, split_groups
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import BlobNotFound, BlobUnreadable
@@ -30,6 +28,8 @@ from raftd.scheduler.state.indexes import result_blobs
 from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
+from raftd.wire import backup_archive
+from raftd.wire.backup_archive import About
 
 STATE_PART_BYTES = 1024 * 1024
 """The state is streamed in parts of about this size, because tar needs a member's size before its data."""
@@ -90,24 +90,24 @@ class BackupCreator:
         async with aclosing(self._encode_members(manifest, frozen, allow_missing)) as members:
             async for chunk in members:
                 buffer += chunk
-                if len(buffer) >= archive.CHUNK_BYTES:
+                if len(buffer) >= backup_archive.CHUNK_BYTES:
                     hasher.update(buffer)
                     yield bytes(buffer)
                     buffer.clear()
         hasher.update(buffer)
-        yield bytes(buffer) + archive.encode_trailer(hasher.hexdigest())
+        yield bytes(buffer) + backup_archive.encode_trailer(hasher.hexdigest())
 
     async def _encode_members(
         self, manifest: About, frozen: FrozenState, allow_missing: bool
     ) -> AsyncGenerator[bytes, None]:
-        yield archive.encode_manifest(manifest)
+        yield backup_archive.encode_manifest(manifest)
         async with aclosing(_rechunk(encode_snapshot(frozen))) as parts:
             part_index = 0
             async for part in parts:
-                yield archive.encode_member(f"{archive.STATE}/{part_index:08}", part)
+                yield backup_archive.encode_member(f"{backup_archive.STATE}/{part_index:08}", part)
                 part_index += 1
         if self._one_machine:
-            yield archive.encode_member(archive.ONE_MACHINE, b"")
+            yield backup_archive.encode_member(backup_archive.ONE_MACHINE, b"")
         missing: list[str] = []
         async with aclosing(self._encode_blobs(frozen, missing)) as blobs:
             async for chunk in blobs:
@@ -122,7 +122,9 @@ class BackupCreator:
                 hint="allow a backup without them; to recover them: raftctl doctor",
                 parameter="allow_missing",
             )
-        yield archive.encode_member(archive.MISSING, "".join(f"{digest}\n" for digest in missing).encode())
+        yield backup_archive.encode_member(
+            backup_archive.MISSING, "".join(f"{digest}\n" for digest in missing).encode()
+        )
 
     async def _encode_blobs(self, frozen: FrozenState, missing: list[str]) -> AsyncGenerator[bytes, None]:
         """Encode all blobs, appending the digests of unavailable ones to ``missing``."""
@@ -134,11 +136,11 @@ class BackupCreator:
             missing += [record.ref.digest for record in group if record.ref not in readable]
             for reader in readers:
                 async with aclosing(reader):
-                    name, size_bytes = f"{archive.BLOBS}/{reader.ref.digest}", reader.ref.size_bytes
-                    yield archive.encode_header(name, size_bytes)
+                    name, size_bytes = f"{backup_archive.BLOBS}/{reader.ref.digest}", reader.ref.size_bytes
+                    yield backup_archive.encode_header(name, size_bytes)
                     async for frame in reader:
                         yield frame
-                yield archive.padding(size_bytes)
+                yield backup_archive.padding(size_bytes)
 
 
 def _build_manifest(state: State, *, without_results: bool) -> About:

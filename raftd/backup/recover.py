@@ -16,7 +16,6 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-from raftd.backup.archive import BackupReport, check_replaceable, create_backup, finish_backup
 from raftd.backup.create import BackupCreator
 from raftd.backup.log_merge import MergedLog, merge_logs
 from raftd.backup.salvage_log import START
@@ -43,6 +42,7 @@ from raftd.storage.directory import BLOBS_DIRECTORY, LOCK_FILE, acquire_lock, ch
 from raftd.storage.errors import EntryFailed
 from raftd.storage.identity import Identity, read_identity
 from raftd.storage.snapshot_files import MAX_BLOCK_BYTES, open_snapshot
+from raftd.wire.backup_archive import BackupReport, check_replaceable, create_backup, finish_backup
 
 MAX_LISTED = 20
 """The maximum number of tasks, blobs or entries in the text report. ``-o json`` lists all of them."""

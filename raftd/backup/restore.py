@@ -14,8 +14,6 @@ from functools import partial
 from itertools import chain, groupby
 from pathlib import Path
 
-from raftd.backup import archive
-from raftd.backup.archive import RestoreSource
 from raftd.base.digests import Hash
 from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
@@ -32,6 +30,8 @@ from raftd.scheduler.state.replicated import State
 from raftd.spec.records import BlobRef
 from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
 from raftd.storage.snapshot_files import open_snapshots
+from raftd.wire import backup_archive
+from raftd.wire.backup_archive import RestoreSource
 
 _Blobs = Iterable[tuple[str, int, Iterable[bytes]]]
 """(Digest, size, chunks) for each blob."""
@@ -60,14 +60,14 @@ def restore_backup(
     _write_snapshot(fs, data_dir, state, term)
 
 
-def check_restorable(path: Path) -> archive.BackupReport:
+def check_restorable(path: Path) -> backup_archive.BackupReport:
     """Validate a backup by restoring it in memory, and return its summary.
 
-    Anyone can produce a valid checksum, so ``archive.check_backup`` alone does not prove that a backup is usable.
+    Anyone can produce a valid checksum, so ``backup_archive.check_backup`` alone does not prove that a backup is usable.
 
-    Raises like ``archive.read_backup``.
+    Raises like ``backup_archive.read_backup``.
     """
-    summary = archive.check_backup(path)
+    summary = backup_archive.check_backup(path)
     genesis = Genesis(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
     source = RestoreSource(0, summary.checksum, path)
     try:
@@ -77,7 +77,9 @@ def check_restorable(path: Path) -> archive.BackupReport:
     except (UnknownFormat, MemoryError):
         raise
     except Exception as error:  # inconsistent records can fail anywhere in the state machine
-        raise archive.corrupt_error(path, f"its contents cannot be restored: {str(error)!r:.200}") from error
+        raise backup_archive.corrupt_error(
+            path, f"its contents cannot be restored: {str(error)!r:.200}"
+        ) from error
     return summary
 
 
@@ -86,13 +88,13 @@ def _initial_state(
 ) -> FrozenState:
     """Return the new cluster's initial state. ``store`` returns the blobs' digests."""
     reader = source.members()
-    manifest = archive.decode_manifest(source.path, next(reader))
+    manifest = backup_archive.decode_manifest(source.path, next(reader))
     state: State | None = None
     stored: set[str] = set()
     for section, members in groupby(reader, lambda member: member.section):
-        if section == archive.STATE:
+        if section == backup_archive.STATE:
             state = decode_snapshot(chain.from_iterable(member.chunks() for member in members))
-        elif section == archive.BLOBS:
+        elif section == backup_archive.BLOBS:
             blobs = ((member.name, member.size_bytes, member.chunks()) for member in members)
             stored |= store(blobs)
     if state is None:

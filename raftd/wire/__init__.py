@@ -1,1 +1,1 @@
-"""Protocol code shared by nodes and clients: protobuf mapping and long-lived gRPC streams."""
+"""Protocol code shared by nodes and clients: protobuf mapping, long-lived gRPC streams and the backup format."""

@@ -27,7 +27,6 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.find import find_endpoints
 from raftctl.errors import CliError
 from raftd.app.cli import exit_code
-from raftd.backup.archive import encode_header, encode_manifest, encode_member
 from raftd.backup.restore import check_restorable
 from raftd.base import config
 from raftd.base.filesystem import RealFileSystem
@@ -39,6 +38,7 @@ from raftd.security.certificates import create_key, create_signer
 from raftd.security.tls import TlsConfig
 from raftd.storage import identity, key_files
 from raftd.transport.partitions import FaultTable
+from raftd.wire.backup_archive import encode_header, encode_manifest, encode_member
 from tests.raftctl.dashboard.fake_browser import open_browser
 from tests.raftctl.discovery.samples import RECORD
 from tests.raftctl.harness.cluster import ThreadedCluster

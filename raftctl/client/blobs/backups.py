@@ -18,7 +18,7 @@ from raftctl.errors import attach_filename
 from raftd.pb import admin_pb2 as admin
 
 if TYPE_CHECKING:
-    from raftd.backup.archive import BackupReport
+    from raftd.wire.backup_archive import BackupReport
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -43,7 +43,7 @@ async def write_backup(
         OSError: the file cannot be written.
     """
     # Imported lazily: it is slow to import, and every client loads this module.
-    from raftd.backup.archive import check_replaceable, create_backup
+    from raftd.wire.backup_archive import check_replaceable, create_backup
 
     infos = (await probe.probe_all(router, timeouts.CLUSTER_PROBE_S)).infos
     members = [info for info in infos.values() if info.role != "worker"]
@@ -81,7 +81,7 @@ async def _receive(
 async def _receive_from(
     router: Router, address: str, file: BinaryIO, request: admin.BackupRequest, idle_timeout_s: float
 ) -> BackupReport:
-    from raftd.backup.archive import finish_backup  # slow to import
+    from raftd.wire.backup_archive import finish_backup  # slow to import
 
     file.seek(0)
     file.truncate()

@@ -25,7 +25,7 @@ STRUCTS = r"""
     cluster.resource_split:(ResourceSplit|Share) cluster.up_options:_Settings bench.measurements:Finding
     submit.submission_file:(_RawGraph|_RawTask) dashboard.elections:(Election|Step) dashboard.logs:LogTail
     dashboard.recording:_Message discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
-    discovery.defaults:TaskDefaults backup.archive:(About|BackupReport|_VersionInfo) backup.recover:Recovery
+    discovery.defaults:TaskDefaults backup_archive:(About|BackupReport|_VersionInfo) backup.recover:Recovery
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
     codec.entries:(_BatchHeader|_Changes|_Genesis) leader.decommission:DecommissionProgress output.batches:Piece
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
@@ -41,7 +41,7 @@ CONSTANTS = r"""
     :SCENE_PIN :UNWRAPPED client.map_input:_SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS
     discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
-    backup.archive:(ABOUT|BLOBS|CHECKSUM|MISSING|ONE_MACHINE|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
+    backup_archive:(ABOUT|BLOBS|CHECKSUM|MISSING|ONE_MACHINE|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:INTERNAL_CODE
     monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR
@@ -56,7 +56,8 @@ CONSTANTS = r"""
     transport.channels:(CLUSTER|FROM_NAME|FROM_STORE|TO_STORE)
 """
 KEYS = r"""
-    raftd.(storage|backup|monitoring).* views.(data|nodes|raft_events):[a-z].* dashboard.(feed|state|task_lists):.*
+    raftd.(storage|backup|monitoring|wire.backup_archive).*
+    views.(data|nodes|raft_events):[a-z].* dashboard.(feed|state|task_lists):.*
     raftctl.commands.(?!submit|pool.engines|dashboard.command|render.scenes|bench.command:busy).*
 """
 STRINGS = r"""

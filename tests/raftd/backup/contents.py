@@ -6,11 +6,11 @@ from pathlib import Path
 
 from msgspec import msgpack
 
-from raftd.backup.archive import BLOBS, STATE, read_backup
 from raftd.base.digests import digest_of
 from raftd.codec.snapshot import Slice
 from raftd.scheduler.state.model import Task, TaskSpec
 from raftd.scheduler.state.tables import SharedSpecTask, unpack
+from raftd.wire.backup_archive import BLOBS, STATE, read_backup
 
 
 @dataclass(frozen=True, slots=True)

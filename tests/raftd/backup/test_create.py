@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from raftd.backup import archive
-from raftd.backup.archive import check_backup, read_backup
 from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import BlobUnreadable, DiskFull
@@ -18,6 +16,8 @@ from raftd.scheduler.state.model import Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.wire import backup_archive
+from raftd.wire.backup_archive import check_backup, read_backup
 from tests.raftd.blobs.fakes import store_replica
 from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
 from tests.support.backups import BackupSource
@@ -26,12 +26,14 @@ SMALL, LARGE = b"small", b"large" * PACKED_BLOB_BYTES
 
 
 def read_state(path: Path) -> State:
-    pieces = [piece for part in read_backup(path) if part.section == archive.STATE for piece in part.chunks()]
+    pieces = [
+        piece for part in read_backup(path) if part.section == backup_archive.STATE for piece in part.chunks()
+    ]
     return decode_snapshot(pieces)
 
 
 def read_blobs(path: Path) -> dict[str, bytes]:
-    return {part.name: part.data() for part in read_backup(path) if part.section == archive.BLOBS}
+    return {part.name: part.data() for part in read_backup(path) if part.section == backup_archive.BLOBS}
 
 
 async def test_it_contains_what_was_committed_before_and_no_tokens(tmp_path: Path) -> None:
@@ -79,7 +81,7 @@ async def test_it_does_not_fail_if_the_cluster_deletes_a_blob_meanwhile(tmp_path
     digests = [await source.store(data, ("n2",)) for data in (LARGE, LARGE + b"!")]
     pieces = source.backups.create()
     written = await anext(pieces)  # this is the state, and the beginning of one of the blobs
-    [deleted] = [one for one in digests if f"{archive.BLOBS}/{one}".encode() not in written]
+    [deleted] = [one for one in digests if f"{backup_archive.BLOBS}/{one}".encode() not in written]
     source.world.do(ForgetBlobs((deleted,), at_once=True))
     source.network.nodes["n2"].disk.delete(deleted)
     path.write_bytes(written + b"".join([piece async for piece in pieces]))

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from raftd.app import bootstrap
-from raftd.backup.archive import check_backup
 from raftd.backup.recover import recover
 from raftd.base.filesystem import RealFileSystem, RealReadableFile, SalvageFileSystem
 from raftd.blobs.ref import compute_ref
@@ -25,6 +24,7 @@ from raftd.storage.directory import DataDirectory
 from raftd.storage.errors import DataDirectoryLocked, StateDiverged
 from raftd.storage.identity import Identity
 from raftd.storage.start_history import Start
+from raftd.wire.backup_archive import check_backup
 from tests.raftd.backup.killed_cluster import DATE_MS, LARGE, MEMBERS, SEGMENT_BYTES, SUBMITTED, KilledCluster
 
 

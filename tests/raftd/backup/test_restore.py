@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from raftd.app import bootstrap
-from raftd.backup.archive import RestoreSource, read_checksum
 from raftd.blobs.ref import PACKED_BLOB_BYTES, ContentMismatch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
@@ -16,6 +15,7 @@ from raftd.node.snapshots import InitialState, load_initial_state
 from raftd.scheduler.state.model import TaskState
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory
 from raftd.storage.errors import NotInitialised
+from raftd.wire.backup_archive import RestoreSource, read_checksum
 from tests.raftd.blobs.fakes import local_blobs
 from tests.support.backups import BackupSource
 from tests.support.crash_points import kill_before_each_change, run_in_new_process

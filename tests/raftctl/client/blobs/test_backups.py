@@ -13,8 +13,8 @@ import pytest
 from raftctl import Client
 from raftctl.client import errors
 from raftctl.discovery.endpoints import Endpoints
-from raftd.backup.archive import check_backup, create_backup, encode_manifest, finish_backup
 from raftd.errors import StorageError
+from raftd.wire.backup_archive import check_backup, create_backup, encode_manifest, finish_backup
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.faults import Failure

@@ -9,9 +9,9 @@ import pytest
 
 from raftctl.cli import completion
 from raftctl.cli.dispatch import run
-from raftd.backup.archive import RestoreSource, encode_manifest, encode_member, read_checksum
 from raftd.errors import ExitCode
 from raftd.security import join_file
+from raftd.wire.backup_archive import RestoreSource, encode_manifest, encode_member, read_checksum
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 from tests.support.sample_archive import MANIFEST, STATE, VALID_ARCHIVE, build_archive

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from raftd import __version__
-from raftd.backup.archive import (
+from raftd.base.formats import BASE_FORMAT, FORMAT
+from raftd.errors import StorageError, UnknownFormat
+from raftd.wire.backup_archive import (
     check_backup,
     check_replaceable,
     create_backup,
     encode_member,
 )
-from raftd.base.formats import BASE_FORMAT, FORMAT
-from raftd.errors import StorageError, UnknownFormat
 from tests.support.read_errors import fail_stat
 from tests.support.sample_archive import BLOB, MANIFEST, VALID_ARCHIVE, build_archive
 
