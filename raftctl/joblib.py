@@ -23,7 +23,7 @@ from multiprocessing import get_context
 from typing import Any
 
 import raftctl  # its classes load lazily: task processes import this module too, and do not need gRPC
-from raftctl.client import memmaps
+from raftd.tasks import memmaps
 
 try:
     import joblib  # type: ignore[import-untyped]  # joblib has no types

@@ -18,9 +18,9 @@ from typing import Any
 
 import numpy as np
 
-from raftctl.client import errors, map_input, memmaps, parts, pickling
+from raftctl.client import errors, map_input, parts, pickling
 from raftctl.joblib import RaftBackend
-from raftd.tasks import builtin, call_warnings, chunks, locations, pickles
+from raftd.tasks import builtin, call_warnings, chunks, locations, memmaps, pickles
 
 FACTOR = 3
 MISSING = object()

@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raftctl.client import memmaps
 from raftctl.client.pickling import dump_call
 from raftd.errors import InvalidArguments
+from raftd.tasks import memmaps
 from raftd.tasks.pickles import dump_definition, dump_result
 
 
