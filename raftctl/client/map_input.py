@@ -16,7 +16,7 @@ from itertools import groupby
 from typing import Any
 
 from raftctl.client import pickling
-from raftctl.client.parts import PART_BYTES
+from raftd.tasks.call_parts import PART_BYTES
 from raftd.tasks.context import current_context
 from raftd.tasks.failure import reading_input
 from raftd.tasks.pickle_parts import part_of

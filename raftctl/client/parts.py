@@ -11,28 +11,20 @@ method's instance or an argument.
 
 from __future__ import annotations
 
-import io
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from raftctl.client import pickling
 from raftd.spec.file_names import INLINE_BYTES
-from raftd.tasks.context import current_context
-from raftd.tasks.failure import reading_input
+from raftd.tasks.call_parts import PART_BYTES, Step, call_in_parts, call_with_values, load_steps
 from raftd.tasks.pickle_parts import Part, part_of
-
-PART_BYTES = 4 * 1024 * 1024
-"""The target size when small pieces are coalesced into a part."""
 
 MAX_PARTS = 100
 """The part size grows to stay within this count, not counting the small parts that can lie between large ones."""
 
 PAYLOAD_BYTES = 64 * 1024
 """The total size of the small parts that are inlined in the submission. The rest are stored as blobs."""
-
-Step: TypeAlias = bytes | str
-"""An inline part of a pickle, or the digest of the blob that holds it."""
 
 
 class PickledCall(NamedTuple):
@@ -72,7 +64,7 @@ class PickledCall(NamedTuple):
 
     def passed_to(self, runner: Any, *args: Any) -> PickledCall:
         """Return the call ``runner(load, *args)``, where ``load()`` unpickles this call."""
-        return self._wrap(runner, partial(_load, self.steps), *args)
+        return self._wrap(runner, partial(load_steps, self.steps), *args)
 
     def _wrap(self, fn: Any, *args: Any) -> PickledCall:
         outer = pickle_call(fn, args, {}, by_name=self.by_name)
@@ -118,64 +110,3 @@ def _coalesce(pieces: Sequence[bytes], part_bytes: int) -> Iterator[bytes]:
         else:
             batch.append(piece)
             size_bytes += len(piece)
-
-
-# --- task side --------------------------------------------------------------------------------------------------------
-
-
-def call_in_parts(steps: Sequence[Step]) -> Any:
-    """Run a pickled call that was sent in parts."""
-    fn, args, kwargs = _load(steps)
-    return fn(*args, **kwargs)
-
-
-def call_with_values(steps: Sequence[Step], values: Sequence[Any]) -> Any:
-    """Run a pickled call, replacing each `FutureValue` argument with its entry in `values`."""
-    fn, args, kwargs = _load(steps)
-
-    def resolve(argument: Any) -> Any:
-        return values[argument.number] if isinstance(argument, pickling.FutureValue) else argument
-
-    return fn(*map(resolve, args), **{name: resolve(argument) for name, argument in kwargs.items()})
-
-
-def _load(steps: Sequence[Step]) -> Any:
-    from raftd.tasks.main_program import load
-
-    if len(steps) == 1 and isinstance(steps[0], bytes):
-        return load(steps[0])
-    with io.BufferedReader(_ChainedReader(map(_open_step, steps))) as file:
-        return load(file)
-
-
-def _open_step(step: Step) -> io.BytesIO | io.RawIOBase:
-    if isinstance(step, bytes):
-        return io.BytesIO(step)
-    context = current_context()
-    open_cached = context._open_cached  # noqa: SLF001  # hidden from task code only
-    return open_cached(step, context.input) if open_cached else io.FileIO(context.input(step))
-
-
-class _ChainedReader(io.RawIOBase):
-    """Reads several files as one stream, so that large values are copied only once, from blob file to memory."""
-
-    def __init__(self, files: Iterator[io.BytesIO | io.RawIOBase]) -> None:
-        self._files = files
-        self._file: io.BytesIO | io.RawIOBase = io.BytesIO()
-
-    def close(self) -> None:
-        self._file.close()
-        super().close()
-
-    def readable(self) -> bool:
-        return True
-
-    @reading_input()
-    def readinto(self, buffer: Any) -> int:
-        while not (count := self._file.readinto(buffer)):
-            self._file.close()
-            next_file = next(self._files, None)
-            if next_file is None:
-                return 0
-            self._file = next_file
-        return count

@@ -15,7 +15,6 @@ import io
 import pickle
 import sys
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
 from functools import partial
 from operator import is_
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType
@@ -80,13 +79,6 @@ def load_error(task_id: str, data: bytes) -> BaseException:
             return error
         case value:
             raise ResultUnreadable(f"{task_id} failed with a non-exception: {type(value).__name__}")
-
-
-@dataclass(frozen=True, slots=True)
-class FutureValue:
-    """A placeholder for a future passed as an argument. `number` indexes the list of results sent with the call."""
-
-    number: int
 
 
 def function_name(fn: Callable[..., Any]) -> str:

@@ -21,6 +21,7 @@ import numpy as np
 from raftctl.client import errors, map_input, parts, pickling
 from raftctl.joblib import RaftBackend
 from raftd.tasks import builtin, call_warnings, chunks, locations, memmaps, pickles
+from raftd.tasks.call_parts import FutureValue
 
 FACTOR = 3
 MISSING = object()
@@ -62,7 +63,7 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
     return {
         "main program": pickling.dump_call(compute, (7,), {}),
         "local class": pickling.dump_call(getattr, (type("Local", (), {"size": 9}), "size"), {}),
-        "future": parts.pickle_call(abs, (pickling.FutureValue(0),), {}).with_values([-3]).payload(),
+        "future": parts.pickle_call(abs, (FutureValue(0),), {}).with_values([-3]).payload(),
         "single": function.passed_to(chunks.run_single, arguments).payload(),
         "chunk": function.passed_to(chunks.run_chunk, [arguments]).payload(),
         "chunksize": pickling.dump_call(chunks.EachRow(abs, "abs"), (0, [(-1,), (-2,)]), {}),

@@ -26,6 +26,7 @@ from raftctl.client.reasons import failure_error, int_field
 from raftd.base.reasons import ReasonCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks import call_warnings
+from raftd.tasks.call_parts import FutureValue
 from raftd.tasks.locations import ITEM_ATTRIBUTE
 from raftd.tasks.surroundings import own_modules
 
@@ -171,14 +172,14 @@ class Future(concurrent.futures.Future[T]):
 def extract_futures(
     args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any], list[concurrent.futures.Future[Any]]]:
-    """Replace future arguments with `pickling.FutureValue` placeholders. Return the new arguments and the futures."""
+    """Replace future arguments with `FutureValue` placeholders. Return the new arguments and the futures."""
     futures: list[concurrent.futures.Future[Any]] = []
 
     def substitute(argument: Any) -> Any:
         if not isinstance(argument, concurrent.futures.Future):
             return argument
         futures.append(argument)
-        return pickling.FutureValue(len(futures) - 1)
+        return FutureValue(len(futures) - 1)
 
     return tuple(map(substitute, args)), {name: substitute(value) for name, value in kwargs.items()}, futures
 

@@ -241,5 +241,5 @@ def test_a_warning_names_the_function_with_large_calls(
 
 
 def test_a_task_needs_no_blake3_because_the_environment_of_its_project_may_lack_it() -> None:
-    code = "import sys; sys.modules['blake3'] = None; import raftctl.client.parts, raftd.tasks.pickles"
+    code = "import sys; sys.modules['blake3'] = None; import raftd.tasks.call_parts, raftd.tasks.pickles"
     subprocess.run((sys.executable, "-c", code), check=True)

@@ -209,7 +209,7 @@ def test_endpoints_cannot_be_combined_with_an_address() -> None:
 
 IMPORTS = """
 import sys
-import raftctl.client.parts
+import raftctl
 print("grpc" in sys.modules)
 from raftctl import AsyncClient, Client, RaftExecutor
 print("typer" in sys.modules, "rich" in sys.modules)

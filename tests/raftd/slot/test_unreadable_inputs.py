@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.map_input import run_row
-from raftctl.client.parts import call_in_parts
 from raftd.base.reasons import ReasonCode, code_of
 from raftd.errors import BlobUnreadable, StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import STDIN
+from raftd.tasks.call_parts import call_in_parts
 from raftd.tasks.chunks import run_chunk
 from raftd.tasks.context import NotStarted, TaskContext, set_current_context
 from tests.raftd.executor.fakes import Rig, assignment
