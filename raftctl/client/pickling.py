@@ -5,8 +5,6 @@ pickled code is not portable between versions. A result is either the pickled re
 ``(exception, formatted traceback)`` followed by the last lines of the function's output.
 
 Unpickling a result can run arbitrary code. The client accepts this because it submitted the function itself.
-
-Task processes also import this module, so it must stay cheap to import.
 """
 
 from __future__ import annotations

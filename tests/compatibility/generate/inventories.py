@@ -38,7 +38,7 @@ ENUMS = r"""
 CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!frames):_?MAGIC :MARK
     :PACKED_BLOB_BYTES :QUIET_TAG locations:([A-Z_]+|encode_item)
-    :SCENE_PIN :UNWRAPPED client.map_input:_SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
+    :SCENE_PIN :UNWRAPPED tasks.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS
     discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
     backup_archive:(ABOUT|BLOBS|CHECKSUM|MISSING|ONE_MACHINE|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.map_input import run_row
 from raftd.base.reasons import ReasonCode, code_of
 from raftd.errors import BlobUnreadable, StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
@@ -16,6 +15,7 @@ from raftd.spec.file_names import STDIN
 from raftd.tasks.call_parts import call_in_parts
 from raftd.tasks.chunks import run_chunk
 from raftd.tasks.context import NotStarted, TaskContext, set_current_context
+from raftd.tasks.map_input import run_row
 from tests.raftd.executor.fakes import Rig, assignment
 
 pytestmark = pytest.mark.requires(files=["/proc/self/mem"])
