@@ -26,9 +26,11 @@ def find_violations(source: str) -> Iterator[int]:
 
 
 if __name__ == "__main__":
-    paths = sorted(Path(sys.argv[1]).rglob("*.py"))
-    if not paths:
-        sys.exit(f"no Python files in {sys.argv[1]}")
+    paths: list[Path] = []
+    for directory in sys.argv[1:]:
+        if not (files := sorted(Path(directory).rglob("*.py"))):
+            sys.exit(f"no Python files in {directory}")
+        paths += files
     violations = [
         f"{path}:{line}" for path in paths for line in find_violations(path.read_text(encoding="utf-8"))
     ]

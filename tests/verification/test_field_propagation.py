@@ -12,12 +12,16 @@ import types
 import typing
 from collections.abc import Callable, Iterator
 from enum import Enum
+from importlib import import_module
+from itertools import chain
+from pkgutil import iter_modules
 from typing import Any, get_args, get_origin
 
 import pytest
 from msgspec import Struct
 from msgspec.structs import fields, replace
 
+import raftd.spec
 from raftctl.client import models, wire
 from raftctl.views import data
 from raftd.base.formats import FORMAT
@@ -176,7 +180,8 @@ def record_types(module: types.ModuleType) -> list[type[Struct]]:
 
 
 def test_every_field_of_every_record_has_a_route() -> None:
-    records: set[Any] = {*record_types(model), *record_types(members), Measured}
+    shared = [import_module(module.name) for module in iter_modules(raftd.spec.__path__, "raftd.spec.")]
+    records: set[Any] = {Measured, *chain.from_iterable(map(record_types, (model, members, *shared)))}
     records -= {*PARTS, Record, SparseRecord}
     assert records == set(ROUTES)
     for record in records:

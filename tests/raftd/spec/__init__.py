@@ -1,1 +1,1 @@
-"""Tests for raftd.wire."""
+"""Tests for raftd.spec."""
