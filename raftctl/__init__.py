@@ -1,6 +1,6 @@
 """The scheduler's CLI and Python SDK. Import all public names from this package.
 
-SDK classes are imported lazily, because task processes also import this package and must not load gRPC.
+SDK classes are imported lazily, so that a task does not load gRPC merely because its module imports this package.
 """
 
 import importlib
@@ -29,9 +29,10 @@ __all__ = [
 
 # The lookup order for public names. Modules that do not load gRPC come first.
 _MODULES = (
-    "errors", "client.errors", "client.models", "client.nodes", "discovery.endpoints", "client.calls.futures",
-    "client.calls.caller", "client.reads.cluster_view", "client.reads.history", "client.async_client",
-    "client.sync_client", "client.executor", "cluster.local_cluster",
+    "raftd.errors", "raftd.errors.futures", "raftctl.errors", "raftctl.client.models", "raftctl.client.nodes",
+    "raftctl.discovery.endpoints", "raftctl.client.calls.futures", "raftctl.client.calls.caller",
+    "raftctl.client.reads.cluster_view", "raftctl.client.reads.history", "raftctl.client.async_client",
+    "raftctl.client.sync_client", "raftctl.client.executor", "raftctl.cluster.local_cluster",
 )  # fmt: skip
 
 if TYPE_CHECKING:
@@ -39,15 +40,6 @@ if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
     from raftctl.client.calls.caller import Caller
     from raftctl.client.calls.futures import Future
-    from raftctl.client.errors import (
-        AmbiguousName, BlobDamaged, BlobNotFound, BlobUnreadable, ChangePending, ClientClosed, ClusterLost, ConfigError,
-        DeadlinePassed, DiskFull, InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost,
-        NameTaken, NoLeader, NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader, NotRunning,
-        OutcomeUnknown, Overloaded, PathRefused, PayloadTooLarge, QueueFull, RaftdError, Refused, Rejected,
-        RequestExpired, RequestIdConflict, ResultUnreadable, ShuttingDown, StorageError, TaskCancelled, TaskFailed,
-        TaskNotFound, TooManyUncommitted, TooManyWaiting, TransferFailed, Unauthenticated, Unavailable, UnknownFormat,
-        UnknownKind, UnknownName, VersionTooOld, WaitTimedOut, WaitsForMembers, WrongIdentity,
-    )  # fmt: skip
     from raftctl.client.executor import ExecutorOptions, RaftExecutor
     from raftctl.client.models import (
         Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition,
@@ -65,11 +57,21 @@ if TYPE_CHECKING:
     from raftctl.cluster.local_cluster import LocalCluster
     from raftctl.discovery.endpoints import Endpoints
     from raftctl.errors import CliError, UsageError
+    from raftd.errors import (
+        AmbiguousName, BlobDamaged, BlobNotFound, BlobUnreadable, ChangePending, ClientClosed, ConfigError,
+        DeadlinePassed, DiskFull, InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost,
+        NameTaken, NoLeader, NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader, NotRunning,
+        OutcomeUnknown, Overloaded, PathRefused, PayloadTooLarge, QueueFull, RaftdError, Refused, Rejected,
+        RequestExpired, RequestIdConflict, ResultUnreadable, ShuttingDown, StorageError, TaskFailed, TaskNotFound,
+        TooManyUncommitted, TooManyWaiting, TransferFailed, Unauthenticated, Unavailable, UnknownFormat, UnknownKind,
+        UnknownName, VersionTooOld, WaitTimedOut, WaitsForMembers, WrongIdentity,
+    )  # fmt: skip
+    from raftd.errors.futures import ClusterLost, TaskCancelled
 else:
     # Hidden from type checkers, which would otherwise accept misspelled names.
     def __getattr__(name: str) -> object:
         for module in _MODULES if name in __all__ else ():
-            if name in (found := vars(importlib.import_module(f"raftctl.{module}"))):
+            if name in (found := vars(importlib.import_module(module))):
                 return globals().setdefault(name, found[name])
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}; try: Client().call(fn, *args)")
 

@@ -7,13 +7,14 @@ from pathlib import Path
 
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_methods
 from raftctl.base.hints import prog
-from raftctl.client import errors, wire
 from raftctl.client import nodes as n
+from raftctl.client import wire
 from raftctl.client.blobs.backups import IDLE_TIMEOUT_S, write_backup
 from raftctl.client.reads.raft_watch import RaftWatcher
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.sender import Sender
+from raftd import errors
 from raftd.pb import admin_pb2 as admin
 from raftd.spec.resources import check_labels
 from raftd.wire.backup_archive import BackupReport

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_call, validate_methods
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, is_task_id
-from raftctl.client import errors, wire
 from raftctl.client import models as m
+from raftctl.client import wire
 from raftctl.client.administration import Administration
 from raftctl.client.blobs.files import FileTransfers, task_error_context
 from raftctl.client.calls import requests
@@ -42,6 +42,7 @@ from raftctl.client.requeue import requeue
 from raftctl.client.routing.channels import UnaryRpc
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 log = logging.getLogger(__name__)

@@ -26,7 +26,6 @@ from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.calls.submitter import map_items
 from raftctl.client.connection import get_connection
-from raftctl.client.errors import ClientClosed, ClusterLost, InvalidArguments, RaftdError
 from raftctl.client.models import Backoff, Dependency, Selector
 from raftctl.client.pickling import function_name
 from raftctl.client.program.main_program import ExecutorSetup
@@ -34,6 +33,8 @@ from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd.base.reasons import ReasonCode
+from raftd.errors import ClientClosed, InvalidArguments, RaftdError
+from raftd.errors.futures import ClusterLost
 from raftd.tasks.chunks import EachRow
 
 if TYPE_CHECKING:

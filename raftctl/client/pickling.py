@@ -18,7 +18,7 @@ from operator import is_
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from raftctl.client.errors import ResultUnreadable
+from raftd.errors import ResultUnreadable
 from raftd.spec.file_names import INLINE_BYTES
 from raftd.tasks.pickle_parts import known_part
 

@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise, product
 
 from raftctl.base.hints import prog
-from raftctl.client.errors import InvalidRequest
 from raftctl.client.shell_variables import VariableScanner
+from raftd.errors import InvalidRequest
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.file_names import PRIVATE_CWD
 from raftd.spec.placeholders import MODIFIERS, placeholder_regex, placeholders

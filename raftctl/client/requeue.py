@@ -6,9 +6,9 @@ from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.client import models as m
 from raftctl.client.calls.requests import MAX_BATCH_SIZE, set_request_age
-from raftctl.client.errors import EVICTED, Rejected
 from raftctl.client.routing.sender import Sender
 from raftctl.client.wire import decode_refusal
+from raftd.errors import EVICTED, Rejected
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.resources import new_needs
 from raftd.wire.proto_mapper import ProtoMapper

@@ -13,13 +13,13 @@ import reprlib
 from msgspec.structs import fields, replace
 
 from raftctl.base.arguments import coerce_argument, to_ms
-from raftctl.base.hints import prog
+from raftctl.base.hints import prog, with_target_note
 from raftctl.base.identifiers import MAX_RANGE, is_selector
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_node
 from raftctl.client.placeholders import reject_path_traversal, validate_separators, validate_templates
 from raftd.base import cron
+from raftd.errors import InvalidRequest, RaftdError, Refused, from_code
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.placeholders import fill
@@ -248,9 +248,17 @@ def unwrap_reply(reply: pb.SubmitReply) -> m.Accepted:
     return result
 
 
+def rebuild_node_error(code: str, message: str, hint: str, parameter: str) -> RaftdError:
+    """Reconstruct a node's error. Its hint may suggest a command, but the node does not know the target flags."""
+    error = from_code(code, message, hint, parameter)
+    if not parameter:  # otherwise the next step is to correct the same command
+        error.hint = with_target_note(error.hint)
+    return error
+
+
 def decode_refusal(message: pb.Refusal) -> RaftdError:
     """Decode the rejection of one batch item into an error."""
-    return from_node(message.code, message.message, getattr(message, "try"), message.parameter)
+    return rebuild_node_error(message.code, message.message, getattr(message, "try"), message.parameter)
 
 
 def decode_affected(reply: pb.Affected) -> m.Affected:

@@ -7,7 +7,6 @@ from contextlib import suppress
 from enum import Enum
 from typing import Protocol
 
-from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import spawn, start_errors
 from raftctl.cluster.ports import is_listening
@@ -26,6 +25,7 @@ from raftctl.discovery.process import (
     wait_for_exit,
 )
 from raftd.base.config import NODE_STOP_S
+from raftd.errors import WaitTimedOut
 
 STOP_GRACE_S = 15.0
 ORPHAN_GRACE_S = 5.0

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from raftctl.base.durations import format_duration, format_iso
 from raftctl.base.hints import prog
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files, partitions, ports, resource_split, start_errors
 from raftctl.cluster.backend import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
@@ -38,7 +37,7 @@ from raftctl.errors import CliError, UsageError, hint_for_message
 from raftd.base.bounded_read import read_small
 from raftd.base.durability import make_directories, remove_file
 from raftd.base.paths import exists
-from raftd.errors import ExitCode, RaftdError
+from raftd.errors import ExitCode, RaftdError, WaitTimedOut
 
 TIMEOUT_S = 60.0
 CREATE_ATTEMPTS = 3

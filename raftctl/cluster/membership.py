@@ -9,13 +9,13 @@ from contextlib import suppress
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership, NodeInfo
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.probe import find_leader
 from raftctl.discovery.endpoints import local_start_hint
 from raftctl.errors import CliError, UsageError
+from raftd import errors
 from raftd.errors import ExitCode
 
 LEADER = "leader"

@@ -5,13 +5,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import WaitTimedOut
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster.ports import is_listening
 from raftctl.discovery.cluster_record import NodeRecord
-from raftd.errors import RaftdError
+from raftd.errors import RaftdError, WaitTimedOut
 from raftd.security.join_file import WORKER
 
 PROBE_TIMEOUT_S = 2.0

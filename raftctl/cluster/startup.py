@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.probe import find_leader
 from raftctl.cluster import join_files, readiness, start_errors
@@ -20,6 +19,7 @@ from raftctl.cluster.start_errors import NodesFailed, NotReady, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord, has_quorum
 from raftd.base.paths import exists
+from raftd.errors import WaitTimedOut
 
 PARTITION_GRACE_S = 2.0
 """How long to wait for nodes behind an injected partition, which may never become ready."""

@@ -18,11 +18,11 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import iter_chunks
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.store import open_blob
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError, attach_filename
+from raftd import errors
 from raftd.base.durability import sync_in_place
 from raftd.base.paths import exists, is_dir, is_symlink
 from raftd.errors import ExitCode

@@ -35,7 +35,6 @@ from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import format_rough_duration
 from raftctl.client.models import BlobStat, NodeRow
@@ -53,6 +52,7 @@ from raftctl.discovery.target import state_home
 from raftctl.errors import format_error
 from raftctl.views.occupancy import describe_fault
 from raftctl.views.status import all_cordoned
+from raftd import errors
 from raftd.base.paths import exists
 from raftd.errors import ExitCode, RaftdError, Remedy
 from raftd.tasks.render import INSTALL, PACKAGE

@@ -10,9 +10,8 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import NodeUnreachable
 from raftctl.client.nodes import NodeInfo
-from raftd.errors import RaftdError
+from raftd.errors import NodeUnreachable, RaftdError
 
 app = CommandGroup()
 

@@ -18,7 +18,6 @@ import msgspec
 
 from raftctl.base.identifiers import parse_id
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import RaftdError
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.nodes import RaftEvent
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
@@ -27,6 +26,7 @@ from raftctl.dashboard.logs import LogTail, read_logs
 from raftctl.dashboard.state import dump_state
 from raftctl.views.failure_groups import shorten_reason
 from raftd.base.cancellation import cancel_and_wait
+from raftd.errors import RaftdError
 from raftd.spec.placeholders import format_values
 
 POLL_INTERVAL_S = 0.7

@@ -8,9 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import NodeNotFound, Unavailable
 from raftctl.client.models import now_ms
 from raftctl.client.routing import timeouts
+from raftd.errors import NodeNotFound, Unavailable
 
 TAIL_LENGTH = 60
 

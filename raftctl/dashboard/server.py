@@ -23,7 +23,6 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from raftctl.base.hints import command_prefix, prog
 from raftctl.base.text import pluralize
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
 from raftctl.client.models import Affected, TaskState
 from raftctl.client.reads.task_output import describe_gap
 from raftctl.dashboard.access import AccessMiddleware
@@ -36,6 +35,7 @@ from raftctl.views import data, resources
 from raftctl.views.tasks import format_summary
 from raftd.base.bounded_read import decode
 from raftd.base.cancellation import run_until
+from raftd.errors import InvalidRequest, RaftdError, Unavailable
 
 ELIGIBILITIES = ("ready", "cordoned", "draining")
 MAX_BODY_BYTES = 1024 * 1024

@@ -11,10 +11,10 @@ import msgspec
 
 from raftctl.base.identifiers import parse_id
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Task, TaskState
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.views.failure_groups import group_failures, shorten_reason
+from raftd.errors import InvalidRequest
 from raftd.spec.placeholders import format_values
 
 MAX_FAILURES = 1_000

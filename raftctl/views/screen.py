@@ -11,7 +11,6 @@ from rich.text import Text
 from raftctl.base.durations import format_age, format_elapsed
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
-from raftctl.client.errors import Unavailable
 from raftctl.client.models import Job, NodeRow, Task, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import status, style
@@ -22,6 +21,7 @@ from raftctl.views.history import RETENTION_S, History, LogLine
 from raftctl.views.occupancy import find_unhealthy, list_warnings
 from raftctl.views.status import Details, Section
 from raftctl.views.tasks import format_next_run
+from raftd.errors import Unavailable
 
 MIN_COLUMNS, MIN_LINES = 50, 8
 WIDE_COLUMNS = 110

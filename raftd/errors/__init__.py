@@ -14,6 +14,7 @@ else from the project.
     │       └── PortInUse
     ├── NotFound                                                                             exit 3
     │   ├── TaskNotFound  JobNotFound  NodeNotFound
+    │   ├── UnknownName               no task, job or schedule has this name
     │   ├── BlobNotFound
     │   │   └── NotInBackup           the cluster was restored from a backup without this blob
     │   └── LogsGone                  the output was not retained, or its node is gone
@@ -22,12 +23,15 @@ else from the project.
     │   ├── NoLeader
     │   ├── NotLeader                 carries the leader's name and address, if known
     │   ├── NoQuorum                  the leader cannot reach a majority
+    │   │   └── MajorityLost          a majority of the voters have lost their data
     │   ├── OutcomeUnknown            the request may or may not have taken effect
     │   ├── DeadlinePassed
     │   ├── ShuttingDown
     │   ├── DiskFull
     │   ├── BlobUnreadable            replicas exist, but reading them fails
     │   ├── TransferFailed            a leadership transfer timed out
+    │   ├── NodeUnreachable           the client's connection failed or timed out
+    │   ├── futures.ClusterLost       also a BrokenExecutor
     │   └── PeerUnreachable
     ├── Rejected                      not possible in the current state                      exit 6
     │   ├── QueueFull                 retryable
@@ -38,6 +42,7 @@ else from the project.
     │   ├── StaleToken                the attempt is no longer current
     │   ├── TooManyWaiting            too many tasks on a node are blocked on other tasks
     │   ├── NotRunning                the task is not running
+    │   ├── AmbiguousName             older submissions with this name are unfinished
     │   ├── NameTaken
     │   ├── StoreRemoved              the store was removed from the cluster
     │   ├── InvalidChange             invalid membership change
@@ -48,6 +53,13 @@ else from the project.
     │   ├── IncarnationLost           the node's lease expired, or the node restarted
     │   │   └── OldCopy               the data directory is a stale copy
     │   └── StoreTwice                two processes use copies of one data directory
+    ├── TaskFailed                    there is no result                                     exit 5
+    │   └── futures.TaskCancelled     also a CancelledError
+    ├── WaitTimedOut                  also a TimeoutError; the task continues                exit 124
+    ├── ResultUnreadable              a result cannot be unpickled in this process           exit 1
+    ├── ClientClosed                  the client was closed first; accepted tasks continue   exit 1
+    ├── PathRefused                   an output file would escape its destination            exit 1
+    ├── BlobDamaged                   the bytes do not match the blob's digest               exit 1
     ├── StorageError                  disk failure or corruption                             exit 1
     └── UnknownFormat                 data or a request from an incompatible version         exit 1
         └── VersionTooOld             the cluster requires a newer version
@@ -459,6 +471,72 @@ class VersionTooOld(UnknownFormat):
     code = "version_too_old"
 
 
+# --- raised by the SDK ------------------------------------------------------------------------------------------------
+# They are defined here because a nested call's exception travels in a pickled result.
+
+
+class NodeUnreachable(Unavailable):
+    """A node refused the connection or timed out."""
+
+    code = ""
+
+
+class MajorityLost(NoQuorum):
+    """A majority of the voters have lost their data, so the cluster can never elect a leader again."""
+
+    code = ""
+
+
+class UnknownName(NotFound):
+    """No task, job or schedule has this name."""
+
+    code = ""
+
+
+class AmbiguousName(Rejected):
+    """Waiting for a name's newest submission, or depending on it, would miss older ones that are unfinished."""
+
+    code = ""
+
+
+class TaskFailed(RaftdError):
+    """A task has no result because it failed or was cancelled."""
+
+    code = ""
+    exit_code = ExitCode.TASK_FAILED
+
+
+class ResultUnreadable(RaftdError):
+    """A call's result or exception cannot be unpickled in this process."""
+
+    code = ""
+
+
+class ClientClosed(RaftdError):
+    """The client was closed before the call finished. A call with a ``task_id`` continues; others may not run."""
+
+    code = ""
+
+
+class WaitTimedOut(RaftdError, TimeoutError):
+    """Waiting for a task, job or call timed out. The work itself is not cancelled."""
+
+    code = ""
+    exit_code = ExitCode.WAIT_TIMED_OUT
+
+
+class PathRefused(RaftdError):
+    """A value or file name from the cluster could escape the destination directory."""
+
+    code = ""
+
+
+class BlobDamaged(RaftdError):
+    """A downloaded blob is corrupt: its content does not match its digest."""
+
+    code = ""
+
+
 def _walk_subclasses(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
     yield root
     for subclass in root.__subclasses__():
@@ -468,6 +546,6 @@ def _walk_subclasses(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
 def from_code(code: str, message: str, hint: str = "", parameter: str = "") -> RaftdError:
     """Reconstruct a remote error. An unknown code yields a plain ``RaftdError``."""
     for cls in _walk_subclasses(RaftdError):
-        if cls.__module__ == __name__ and cls.code == code:
+        if code and cls.__module__ == __name__ and cls.code == code:
             return cls(message, hint, parameter)
     return RaftdError(message, hint, parameter)

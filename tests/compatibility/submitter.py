@@ -18,8 +18,9 @@ from typing import Any
 
 import numpy as np
 
-from raftctl.client import errors, map_input, parts, pickling
+from raftctl.client import map_input, parts, pickling
 from raftctl.joblib import RaftBackend
+from raftd import errors
 from raftd.tasks import builtin, call_warnings, chunks, locations, memmaps, pickles
 from raftd.tasks.call_parts import FutureValue
 

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client import errors, pickling
+from raftctl.client import pickling
+from raftd import errors
 from raftd.security import attempt_tokens
 from raftd.tasks import call_output, call_warnings, surroundings
 from tests.compatibility.calls import run_call, run_submitter

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client.errors import Unavailable
 from raftd.base.digests import digest_of
+from raftd.errors import Unavailable
 from tests.support.deployment_guide import INITIAL_MEMBERS, PAGE, documented_commands, replay_commands
 from tests.support.hosts import network
 from tests.support.process_cluster import ClusterFactory, ProcessCluster

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission
+from raftd.errors import Unavailable
 from tests.support.host_faults import roll_back_directory
 from tests.support.ports import free_port
 from tests.support.process_cluster import (

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftctl import Client, RaftExecutor
-from raftctl.client.errors import InvalidArguments
+from raftd.errors import InvalidArguments
 from raftd.tasks.builtin import PYTHON_VERSION
 from tests.support.process_cluster import ProcessCluster
 from tests.support.waiting import wait_until

@@ -20,8 +20,9 @@ from typing import Any
 import pytest
 
 from raftctl import Client, RaftExecutor
-from raftctl.client import errors, pickling
+from raftctl.client import pickling
 from raftctl.client.models import OutputStream, Submission
+from raftd import errors
 from tests.support import ROOT
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, plain_cluster
 from tests.support.sdk_programs import DEADLINE_S, run_python

@@ -14,8 +14,8 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from raftctl import Backoff, Client, Submission
-from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.process.user import current_user
+from raftd.errors import InvalidRequest, PayloadTooLarge
 from tests.support.cluster_fixtures import lend_cluster
 from tests.support.process_cluster import ProcessCluster, fencing_token, plain_cluster, shell
 from tests.support.waiting import wait_until

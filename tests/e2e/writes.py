@@ -13,8 +13,8 @@ from contextlib import contextmanager
 import grpc
 
 from raftctl import AsyncClient
-from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission as OneTask
+from raftd.errors import Unavailable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest

@@ -18,11 +18,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftctl import Client
-from raftctl.client.errors import BlobDamaged, InvalidRequest, PathRefused
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.placeholders import reject_path_traversal
 from raftd.base.replacing import replacing
-from raftd.errors import ExitCode
+from raftd.errors import BlobDamaged, ExitCode, InvalidRequest, PathRefused
 from raftd.spec.placeholders import fill
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import BackgroundCommand, Shell

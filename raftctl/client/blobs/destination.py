@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raftctl.base.identifiers import parse_id
-from raftctl.client.errors import PathRefused
 from raftctl.client.models import Submission, Task, Value
 from raftd.base.paths import is_symlink
+from raftd.errors import PathRefused
 from raftd.spec.file_names import from_utf8
 from raftd.spec.placeholders import fill, placeholder_regex, placeholders
 from raftd.tasks.files import TASK_DIR, is_output

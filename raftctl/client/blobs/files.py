@@ -13,11 +13,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
 
 from raftctl.base.arguments import validate_methods
-from raftctl.client import errors, wire
+from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Selector, Task
 from raftctl.errors import attach_filename
+from raftd import errors
 from raftd.base.durability import sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing

@@ -7,9 +7,9 @@ import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
-from raftctl.client import errors
 from raftctl.client.models import BlobRef
 from raftctl.client.routing.sender import Sender
+from raftd import errors
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 

@@ -13,12 +13,12 @@ from typing import BinaryIO
 
 from raftctl.base.arguments import Duration, to_s, validate_methods
 from raftctl.base.hints import prog
-from raftctl.client import errors
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.routing.sender import Sender
 from raftctl.errors import attach_filename
+from raftd import errors
 from raftd.base.digests import digest_of, digest_of_file
 from raftd.base.durability import sync_directory, sync_file
 from raftd.base.replacing import remove_abandoned, replacing

@@ -10,10 +10,10 @@ from itertools import count
 from math import inf
 from typing import BinaryIO
 
-from raftctl.client import errors
 from raftctl.client.models import BlobRef
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
+from raftd import errors
 from raftd.base.digests import Hash
 from raftd.base.frame_size import MIN_FRAME_BYTES, AdaptiveFrameSize
 from raftd.pb import blobs_pb2 as pb

@@ -13,17 +13,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from raftctl.client import errors, parts, pickling
+from raftctl.client import parts, pickling
 from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.futures import Future, add_inline_callback, output_context
+from raftd import errors
 from raftd.base.reasons import ReasonCode
+from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.chunks import run_chunk, run_single
 from raftd.tasks.locations import encode_item
 
-_CONNECTION_ERRORS = errors.ClusterLost, errors.ClientClosed
+_CONNECTION_ERRORS = ClusterLost, errors.ClientClosed
 _LIMIT_REASONS = ReasonCode.RESULT_TOO_LARGE, ReasonCode.MEMORY_LIMIT_EXCEEDED, ReasonCode.OUT_OF_MEMORY
 
 
@@ -173,7 +175,7 @@ class ChunkDriver:
             outcomes, elapsed_s = task.result()
             ran_count, remaining = len(outcomes), futures[len(outcomes) :]
             self._complete(task, futures, outcomes)
-        elif len(futures) == 1 or isinstance(error, errors.TaskCancelled):
+        elif len(futures) == 1 or isinstance(error, TaskCancelled):
             for future in futures:
                 _set_unless_cancelled(future.set_exception, error)
         else:

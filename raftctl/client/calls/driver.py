@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
-from raftctl.client import errors, pickling, wire
+from raftctl.client import pickling, wire
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.blob_store import CallBlobStore
@@ -32,7 +32,9 @@ from raftctl.client.routing.retry import retry
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
+from raftd import errors
 from raftd.base.explanation_codes import ExplanationCode
+from raftd.errors.futures import ClusterLost
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks import call_warnings
 
@@ -96,7 +98,7 @@ class CallDriver:
         self._closed = False
         self._checked_labels: set[frozenset[tuple[str, str]]] = set()  # see `check_python_version`
         self._close_lock = threading.RLock()  # keeps calls from starting during `close`
-        self.on_lost: Callable[[errors.ClusterLost], None] | None = None
+        self.on_lost: Callable[[ClusterLost], None] | None = None
         self._handlers: dict[type[Action], Callable[[Any], object]] = {
             call_core.Send: lambda action: self._stream.write(action.message),
             call_core.UploadBlobs: lambda action: self._spawn(self._upload(action.calls)),
@@ -363,7 +365,7 @@ class CallDriver:
             while self._to_cancel:
                 request = pb.CancelRequest(ids=self._to_cancel[:CANCEL_BATCH_SIZE])
                 del self._to_cancel[:CANCEL_BATCH_SIZE]
-                with contextlib.suppress(errors.ClusterLost):  # all futures have already failed
+                with contextlib.suppress(ClusterLost):  # all futures have already failed
                     await self._retry(partial(self._sender.call, lambda s: s.scheduler.Cancel, request))
         finally:
             if self._cancel_task is asyncio.current_task():
@@ -502,8 +504,8 @@ class CallDriver:
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
-    def _declare_lost(self, cause: errors.Unavailable) -> errors.ClusterLost:
-        error = errors.ClusterLost(
+    def _declare_lost(self, cause: errors.Unavailable) -> ClusterLost:
+        error = ClusterLost(
             f"cluster unreachable for {self._unreachable_timeout_s:g} s: {cause.message}. Accepted calls "
             "keep running; to wait through outages, use a map with name=",
             cause.hint,

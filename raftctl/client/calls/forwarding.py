@@ -16,12 +16,12 @@ from typing import Any
 
 from msgspec import Struct
 
-from raftctl.client import errors
 from raftctl.client.calls.futures import Future, add_inline_callback, output_context
 from raftctl.client.calls.output_printer import OutputPrinter, best_effort, hide_progress_bars
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent, Rerun
 from raftctl.client.reads.output_follower import OutputFollower
 from raftctl.client.routing.router import Router
+from raftd import errors
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 

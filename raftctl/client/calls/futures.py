@@ -21,9 +21,11 @@ from functools import partial
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.base.arguments import Duration, to_s
-from raftctl.client import errors, pickling
+from raftctl.client import pickling
 from raftctl.client.reasons import failure_error, int_field
+from raftd import errors
 from raftd.base.reasons import ReasonCode
+from raftd.errors.futures import TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks import call_warnings
 from raftd.tasks.call_parts import FutureValue
@@ -433,7 +435,7 @@ def _decode_error(task: pb.TaskEnd, data: bytes) -> BaseException:
         return error
     suffix = f": {task.reason}" if task.reason else ""
     if task.state == pb.TASK_STATE_CANCELLED:
-        error = errors.TaskCancelled(f"{task.task_id} cancelled{suffix}", f"raftctl logs {task.task_id}")
+        error = TaskCancelled(f"{task.task_id} cancelled{suffix}", f"raftctl logs {task.task_id}")
     else:
         error = failure_error(f"{task.task_id} failed{suffix}", task.task_id, task)
     if (item := int_field(task, "item")) is not None:

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from raftctl.client import errors
 from raftctl.client.routing.polling import POLL_INTERVAL_S
 from raftctl.client.routing.sender import Sender
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from functools import partial
 from typing import Any
 
-from raftctl.client import errors, wire
+from raftctl.client import wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
 from raftctl.client.calls.futures import Future
@@ -28,6 +28,8 @@ from raftctl.client.reads.pagination import paginate
 from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
+from raftd import errors
+from raftd.errors.futures import TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import MAP_INPUT
 from raftd.tasks.files import PINNED_PREFIX
@@ -176,7 +178,7 @@ class NamedMap:
         for future in unfinished:
             if not future.cancel():
                 with contextlib.suppress(concurrent.futures.InvalidStateError):  # it just finished
-                    future.set_exception(errors.TaskCancelled(f"map {self._name} was cancelled"))
+                    future.set_exception(TaskCancelled(f"map {self._name} was cancelled"))
 
     def close(self) -> None:
         """Fail the pending futures with `ClientClosed`."""
@@ -248,7 +250,7 @@ class NamedMap:
         message = self._message
         await self._driver.blobs.store(self._blobs)
         if not self._pending and not message.request_id:
-            raise errors.TaskCancelled(f"map {self._name} was cancelled")
+            raise TaskCancelled(f"map {self._name} was cancelled")
         message.request_id = message.request_id or new_request_id()
         response = await self._maps.sender.call(
             lambda s: s.scheduler.Submit,

@@ -26,8 +26,8 @@ from raftctl.base.identifiers import parse_id
 from raftctl.base.text import pluralize
 from raftctl.client.calls.futures import Future, add_inline_callback, running_task_id
 from raftctl.client.calls.output_printer import display_guards
-from raftctl.client.errors import ClusterLost
 from raftctl.client.pickling import RemoteTraceback
+from raftd.errors.futures import ClusterLost
 
 if TYPE_CHECKING:
     from rich.text import Text

@@ -13,9 +13,9 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from raftctl.client import wire
-from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.models import Submission
 from raftctl.client.program.runtime_env import RuntimeEnv
+from raftd.errors import InvalidRequest, PayloadTooLarge
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import MAX_MESSAGE_BYTES
 

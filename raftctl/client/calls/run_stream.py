@@ -10,10 +10,10 @@ import time
 from collections import deque
 from typing import Protocol
 
-from raftctl.client import errors
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.leader_watch import wait_for_new_leader
 from raftctl.client.routing.router import Router
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import Stream
 

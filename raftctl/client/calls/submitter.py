@@ -20,11 +20,11 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.named_map import MapRegistry, NamedMap
-from raftctl.client.errors import InvalidArguments, InvalidRequest
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
+from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT
 from raftd.tasks.chunks import EachRow

@@ -6,7 +6,7 @@ import os
 import socket
 import threading
 
-from raftctl.client import errors
+from raftd import errors
 from raftd.tasks import surroundings
 
 _ids: dict[int, str] = {}  # keyed by pid, so that a forked child has its own id

@@ -10,8 +10,8 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
-from raftctl.client import errors
 from raftctl.client.process.identity import ForkGuard
+from raftd import errors
 
 T = TypeVar("T")
 

@@ -16,9 +16,9 @@ from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES
 from pathlib import Path
 from types import ModuleType
 
-from raftctl.client.errors import InvalidRequest
 from raftd.base.digests import digest_of
 from raftd.base.paths import is_dir, is_file
+from raftd.errors import InvalidRequest
 from raftd.tasks.files import iter_files
 from raftd.tasks.surroundings import (
     OF_PROJECT,

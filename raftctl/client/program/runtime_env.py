@@ -23,13 +23,13 @@ from msgspec.structs import replace
 
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
-from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Submission
 from raftctl.client.process.identity import current_program_id
 from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
 from raftd.base.digests import digest_of
+from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import (
     PRIVATE_CWD,

@@ -18,13 +18,13 @@ from msgspec.structs import replace
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize
-from raftctl.client import errors
 from raftctl.client.models import NodeRow, Quorum, Status
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.diagnosis import unreachable_error
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.router import Router
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 LEADER_TIMEOUT_S = 0.3  # how long `view_cluster` waits for a leader election

@@ -9,12 +9,13 @@ import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Mapping
 
-from raftctl.client import errors, wire
+from raftctl.client import wire
 from raftctl.client.models import Job, Status, WatchBatch
 from raftctl.client.routing import diagnosis, timeouts
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 

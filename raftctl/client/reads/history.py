@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from contextlib import aclosing
 
 from raftctl.base.record import Record
-from raftctl.client import errors
 from raftctl.client.models import AttemptOutcome
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 _COLUMNS = (

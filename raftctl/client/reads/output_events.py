@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from raftctl.base.record import Record
-from raftctl.client import errors
 from raftctl.client.models import AttemptOutcome, LogChunk
 from raftctl.client.reads.task_output import LogCursor, LogUpdate, describe_unknown_length
+from raftd import errors
 
 BUSY_BYTES = 32 * 1024
 """A read that returns this much is repeated immediately, before the task blocks or its node truncates the output."""

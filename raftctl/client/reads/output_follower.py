@@ -16,11 +16,11 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import aclosing
 from itertools import islice
 
-from raftctl.client import errors
 from raftctl.client.reads.output_events import Done, OutputEvent, TaskReader
 from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
+from raftd import errors
 from raftd.base.cancellation import cancel_and_wait
 from raftd.spec.file_names import MAX_LOG_CURSORS
 

@@ -10,10 +10,11 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from raftctl.client import errors, wire
+from raftctl.client import wire
 from raftctl.client.nodes import RaftEvent, RaftUpdate
 from raftctl.client.routing import diagnosis, probe
 from raftctl.client.routing.router import Router
+from raftd import errors
 from raftd.base.cancellation import cancel_and_wait
 from raftd.pb import admin_pb2 as pb
 

@@ -23,13 +23,6 @@ from raftctl.base.hints import prog
 from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_id, is_job
 from raftctl.base.record import Record
 from raftctl.client import wire
-from raftctl.client.errors import (
-    AmbiguousName,
-    InvalidRequest,
-    NotFound,
-    TaskNotFound,
-    UnknownName,
-)
 from raftctl.client.models import (
     ACCEPT_POLL_S,
     Affected,
@@ -44,6 +37,13 @@ from raftctl.client.models import (
     selector_text,
 )
 from raftctl.discovery import last
+from raftd.errors import (
+    AmbiguousName,
+    InvalidRequest,
+    NotFound,
+    TaskNotFound,
+    UnknownName,
+)
 from raftd.pb import scheduler_pb2 as pb
 
 BATCH_SIZE = 10_000

@@ -10,12 +10,13 @@ from msgspec.structs import replace
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import format_size
-from raftctl.client import errors, wire
+from raftctl.client import wire
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task
 from raftctl.client.reads.output_text import TextDecoder
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
+from raftd import errors
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.proto_mapper import ProtoMapper

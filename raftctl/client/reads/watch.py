@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
-from raftctl.client import errors, wire
+from raftctl.client import wire
 from raftctl.client.models import Job, Task, WatchBatch
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
@@ -22,6 +22,7 @@ from raftctl.client.routing.leader_watch import wait_for_new_leader
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.wait_notifier import WaitNotifier
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 MAX_FILTER_IDS = 100_000

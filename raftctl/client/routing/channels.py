@@ -13,12 +13,11 @@ from urllib.parse import quote
 from grpc import aio
 from msgspec.structs import replace
 
-from raftctl.client import errors
 from raftctl.client.process.user import current_user
 from raftctl.client.routing.addresses import AddressBook
 from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.discovery.endpoints import Endpoints
-from raftd import __version__
+from raftd import __version__, errors
 from raftd.pb.admin_pb2 import NodeInfoRequest, NodeInfoResponse
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub

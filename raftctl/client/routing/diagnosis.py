@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import TypeVar
 
 from raftctl.base.hints import prog
-from raftctl.client import errors
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.router import Router
 from raftctl.discovery import endpoints
+from raftd import errors
 from raftd.errors import Remedy
 
 E = TypeVar("E", bound=errors.RaftdError)

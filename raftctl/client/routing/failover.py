@@ -19,10 +19,10 @@ import time
 from collections.abc import Mapping
 from typing import Literal
 
-from raftctl.client import errors
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.channels import ChannelPool
 from raftctl.client.routing.rpc_errors import select_error
+from raftd import errors
 from raftd.base.backoff import ExponentialBackoff
 
 

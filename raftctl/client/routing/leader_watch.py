@@ -10,10 +10,10 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from typing import Any, TypeVar
 
-from raftctl.client import errors
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.channels import ChannelPool
 from raftctl.client.routing.failover import Failover
+from raftd import errors
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.cancellation import run_until
 from raftd.pb.admin_pb2 import WatchMembersRequest, WatchMembersResponse

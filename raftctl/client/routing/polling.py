@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from raftctl.client import errors
+from raftd import errors
 
 POLL_INTERVAL_S = 0.05
 MIN_TIMEOUT_S = 1.0

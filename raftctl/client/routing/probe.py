@@ -6,10 +6,11 @@ import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
 
-from raftctl.client import errors, wire
+from raftctl.client import wire
 from raftctl.client.models import Status
 from raftctl.client.nodes import Member, NodeInfo
 from raftctl.client.routing.router import Router
+from raftd import errors
 from raftd.pb import admin_pb2 as admin
 from raftd.pb import scheduler_pb2 as pb
 

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from raftctl.client.errors import RaftdError
 from raftd.base.backoff import ExponentialBackoff
+from raftd.errors import RaftdError
 
 T = TypeVar("T")
 

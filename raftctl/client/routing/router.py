@@ -11,12 +11,12 @@ from collections.abc import Callable
 
 from grpc import aio
 
-from raftctl.client import errors
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.channels import ChannelPool, Req, Res, UnaryRpc
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.leader_watch import abort_on_new_leader
 from raftctl.client.routing.rpc_errors import was_never_sent
+from raftd import errors
 from raftd.pb.admin_pb2 import MembersRequest
 
 # These errors guarantee that the request had no effect.

@@ -3,7 +3,8 @@
 import grpc
 from grpc import aio
 
-from raftctl.client import errors
+from raftctl.client.wire import rebuild_node_error
+from raftd import errors
 from raftd.errors import INTERNAL_CODE
 
 _ERROR_BY_STATUS: dict[grpc.StatusCode, type[errors.RaftdError]] = {
@@ -36,7 +37,7 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     details = error.details() or error.code().name.lower()
     if code := metadata.get("raftd-error"):
         message = f"{address}: {details}" if code == INTERNAL_CODE else details
-        return errors.from_node(
+        return rebuild_node_error(
             code, message, metadata.get("raftd-try", ""), metadata.get("raftd-parameter", "")
         )
     cls = _ERROR_BY_STATUS.get(error.code())

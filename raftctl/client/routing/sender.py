@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 from raftctl.base.arguments import Duration, to_s
 from raftctl.base.hints import prog
-from raftctl.client import errors
 from raftctl.client.routing import diagnosis
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.router import Router
+from raftd import errors
 
 
 class Sender:

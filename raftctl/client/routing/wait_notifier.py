@@ -13,10 +13,10 @@ from collections.abc import Callable
 
 from grpc import aio
 
-from raftctl.client import errors
 from raftctl.client.routing.channels import attempt_token
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.rpc_errors import from_rpc_error
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 # How long a task still counts as waiting after its last call finishes, because another call often follows.

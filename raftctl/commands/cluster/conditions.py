@@ -9,11 +9,11 @@ from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, progress
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import WaitTimedOut
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.polling import Poller
 from raftctl.commands.cluster.local import Name
 from raftctl.errors import UsageError
+from raftd.errors import WaitTimedOut
 
 TIMEOUT_S = 60.0
 PROBE_TIMEOUT_S = 1.0

@@ -15,7 +15,6 @@ from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import RaftdError, Unauthenticated
 from raftctl.client.models import TaskState
 from raftctl.client.nodes import Membership
 from raftctl.cluster import join_files
@@ -25,6 +24,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.find import locate
 from raftctl.discovery.target import validate_cluster_name
 from raftctl.errors import UsageError
+from raftd.errors import RaftdError, Unauthenticated
 from raftd.security import join_file
 
 AllowOnly = Annotated[

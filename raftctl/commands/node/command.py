@@ -7,14 +7,13 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import Unavailable
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, ClusterView
 from raftctl.cluster.membership import PROBE_TIMEOUT_S, resolve_node
 from raftctl.commands.node import eligibility, logs, members, processes
 from raftctl.commands.node.names import Node
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, Unavailable
 
 app = CommandGroup(help="List, add, remove, start, stop and drain nodes.")
 

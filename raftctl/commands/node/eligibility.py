@@ -13,13 +13,13 @@ from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster.membership import resolve_node, resolve_nodes
 from raftctl.commands.node.names import Node, Nodes, check_leader_alias
 from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.errors import CliError, UsageError
+from raftd import errors
 from raftd.base.durability import remove_file
 from raftd.base.paths import exists
 from raftd.spec.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL, parse_gpus

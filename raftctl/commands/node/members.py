@@ -23,7 +23,6 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership
 from raftctl.client.routing.polling import Poller
@@ -36,6 +35,7 @@ from raftctl.commands.node.names import Node
 from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.discovery.find import locate
 from raftctl.errors import CliError, UsageError
+from raftd import errors
 from raftd.base.addresses import DEFAULT_PORT
 from raftd.base.paths import exists
 from raftd.errors import ExitCode

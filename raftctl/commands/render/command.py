@@ -24,7 +24,6 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
-from raftctl.client.errors import TaskFailed, Unavailable
 from raftctl.client.models import Accepted, ArrayRange, AttemptOutcome, Submission, Task, TaskState
 from raftctl.commands.render import image
 from raftctl.commands.render.differences import find_differences, suggest_mitsuba
@@ -36,7 +35,7 @@ from raftctl.commands.submit.task_options import Detach, Name, Priority
 from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.errors import CliError, UsageError
-from raftd.errors import ExitCode, InvalidRequest
+from raftd.errors import ExitCode, InvalidRequest, TaskFailed, Unavailable
 from raftd.tasks.render.frame import FrameSpec, TileRect, parse_frame_args
 
 app = CommandGroup()

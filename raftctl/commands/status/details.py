@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import NotFound, Unavailable
 from raftctl.client.models import Explanation, Status, now_ms
 from raftctl.views.status import Details, count_standalone
+from raftd.errors import NotFound, Unavailable
 
 TIMEOUT_S = 2.0
 EXPLANATION_TTL_MS = 2_000

@@ -21,7 +21,6 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import NotFound, Unavailable
 from raftctl.client.models import Change, Status, WatchBatch, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.commands.status.details import read_details
@@ -30,6 +29,7 @@ from raftctl.views import data
 from raftctl.views import status as views
 from raftctl.views.history import MAX_FINISHED, History
 from raftctl.views.screen import render_screen
+from raftd.errors import NotFound, Unavailable
 
 IDLE_POLL_S = 1.0
 MIN_POLL_INTERVAL_S = 0.5

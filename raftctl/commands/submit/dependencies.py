@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.selectors import warn_ambiguous
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import UnknownName
 from raftctl.client.models import Condition, Dependency
 from raftctl.client.reads import selectors
 from raftctl.errors import UsageError
+from raftd.errors import UnknownName
 
 _GROUP_SEPARATOR = r"(?<=:ok),|(?<=:any),|(?<=:failed),"
 

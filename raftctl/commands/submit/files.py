@@ -26,7 +26,6 @@ from raftctl.cli.output import notify
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import resolve_inputs
 from raftctl.client.connection import get_connection
-from raftctl.client.errors import UnknownName
 from raftctl.client.models import Submission
 from raftctl.client.placeholders import find_placeholders, reject_path_traversal
 from raftctl.commands.submit.dependencies import DependencyResolver
@@ -34,6 +33,7 @@ from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError, attach_filename
 from raftd.base.paths import exists, is_dir, is_file, lexists
+from raftd.errors import UnknownName
 from raftd.spec.file_names import INLINE_BYTES, PROJECT, STDIN
 from raftd.spec.placeholders import fill
 from raftd.tasks.files import check_pattern, list_special_files

@@ -14,13 +14,13 @@ from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes, task_group
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Submission, Task, TaskState
 from raftctl.commands.submit.send import prepare_for_wait, send
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import format_submitted, post_submit_error, timeout_error
+from raftd import errors
 from raftd.base.reasons import ReasonCode
 from raftd.errors import ExitCode, RaftdError
 

@@ -11,7 +11,6 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.programs import guess_argv
 from raftctl.cli.suggestions import suggest_run
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import is_generated_id, split_batches
 from raftctl.client.connection import get_connection
@@ -20,6 +19,7 @@ from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
 from raftctl.errors import CliError, UsageError, format_error
+from raftd import errors
 from raftd.errors import ExitCode
 
 Workload = Submission | Graph | list[Submission]

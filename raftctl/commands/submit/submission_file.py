@@ -16,12 +16,12 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from raftctl.client.errors import InvalidRequest, NotFound
 from raftctl.client.models import ArrayRange, Graph, GraphEdge, GraphTask, Submission
 from raftctl.client.wire import validate_submission
 from raftctl.commands.submit import option_values
 from raftctl.commands.submit.dependencies import DependencyResolver, split_condition
 from raftctl.errors import CliError, UsageError
+from raftd.errors import InvalidRequest, NotFound
 
 _EXAMPLE = '{"kind": "sleep", "args": ["1"], "retries": 2}'
 _MAX_FILE_BYTES = 256 * 1024 * 1024

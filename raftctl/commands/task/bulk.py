@@ -9,9 +9,8 @@ from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import NotFound
 from raftctl.client.models import Affected, Requeued, TaskState
-from raftd.errors import Refused
+from raftd.errors import NotFound, Refused
 
 _CANCEL_BATCH_SIZE = 1_000  # tasks or jobs per request
 

@@ -17,7 +17,6 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.cli.selectors import IdKind, resolve_ids, resolve_newest
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import RaftdError, TaskFailed
 from raftctl.client.models import Affected, TaskState, now_ms
 from raftctl.client.wire import reject_hidden, reject_schedule
 from raftctl.commands.task import listing
@@ -29,6 +28,7 @@ from raftctl.commands.waiting.job_logs import LiveLogs, print_outputs
 from raftctl.commands.waiting.task_output import print_output, resolve_last_runs
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_selectors
 from raftctl.errors import CliError, UsageError
+from raftd.errors import RaftdError, TaskFailed
 
 app = CommandGroup("List, explain, wait for, retry and cancel tasks.")
 

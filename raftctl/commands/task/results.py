@@ -16,7 +16,6 @@ from raftctl.base.text import sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import TaskFailed
 from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.pickling import load_plain
 from raftctl.commands.render import image
@@ -24,6 +23,7 @@ from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.base.durability import sync_in_place
+from raftd.errors import TaskFailed
 from raftd.tasks.render.frame import TileRect
 
 _IMAGE_SUFFIX = (

@@ -7,9 +7,9 @@ from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import MAX_CONCURRENT_READS, AsyncClient
-from raftctl.client.errors import EVICTED, TaskNotFound
 from raftctl.client.models import Task
 from raftctl.client.reads.pagination import PAGE_SIZE
+from raftd.errors import EVICTED, TaskNotFound
 
 T = TypeVar("T")
 

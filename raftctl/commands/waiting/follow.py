@@ -14,7 +14,6 @@ from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.output_events import describe_rerun
@@ -23,6 +22,7 @@ from raftctl.client.wire import reject_hidden
 from raftctl.commands.waiting.messages import report_pending
 from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines, open_reader
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
+from raftd import errors
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.cancellation import cancel_and_wait
 from raftd.base.reasons import ReasonCode

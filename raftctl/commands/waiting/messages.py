@@ -13,13 +13,12 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.driver import HEALTH_POLL_S
-from raftctl.client.errors import WaitTimedOut
 from raftctl.client.models import Accepted, Explanation, Job, NodeRow, Submission, TaskState, now_ms
 from raftctl.discovery.cluster_record import HOST
 from raftctl.errors import CliError, format_os_error
 from raftctl.views import resources
 from raftd.base import cron
-from raftd.errors import RaftdError
+from raftd.errors import RaftdError, WaitTimedOut
 
 
 def format_submitted(accepted: Accepted) -> str:

@@ -18,9 +18,8 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, format_rough_duration, render_bar
-from raftctl.client.errors import Unavailable
 from raftctl.client.models import Job, Task, TaskState
-from raftd.errors import RaftdError
+from raftd.errors import RaftdError, Unavailable
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

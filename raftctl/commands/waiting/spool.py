@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from raftctl.cli.input_files import MIN_FREE_BYTES
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
-from raftctl.client.errors import RaftdError
 from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent
 from raftctl.client.reads.output_follower import OutputFollower
 from raftctl.client.reads.task_output import LogCursor, confirm_output
 from raftctl.commands.waiting import follow
 from raftctl.commands.waiting.transcript import redirected_streams
+from raftd.errors import RaftdError
 
 MAX_CONFIRMS_PER_NODE = 4
 

@@ -17,7 +17,6 @@ from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task, task_group
 from raftctl.cli.selectors import IdKind, resolve_ids, warn_ambiguous
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import TaskFailed
 from raftctl.client.models import Job, Submission, Task, TaskState
 from raftctl.client.reads import selectors
 from raftctl.commands.waiting.array_printer import ArrayPrinter
@@ -33,7 +32,7 @@ from raftctl.commands.waiting.messages import (
 )
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
-from raftd.errors import ExitCode, RaftdError, TaskNotFound
+from raftd.errors import ExitCode, RaftdError, TaskFailed, TaskNotFound
 
 MAX_CONCURRENT_WATCHES = 16
 """The limit on concurrent job watches, each of which needs its own stream."""

@@ -12,9 +12,8 @@ import pytest
 from rich.console import Group
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import TaskNotFound, Unauthenticated
 from raftctl.commands.status.terminal import AlternateScreen
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, TaskNotFound, Unauthenticated
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import CommandResult, Shell

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import router as channel
 from raftctl.discovery.endpoints import Endpoints
+from raftd import errors
 from raftd.pb.admin_pb2 import TransferLeadershipRequest
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from raftctl import Client, Condition, Dependency, Graph, GraphTask, Submission, TaskState
-from raftctl.client import errors, pickling
+from raftctl.client import pickling
+from raftd import errors
 from raftd.spec.resources import new_needs
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 import raftctl
-from raftctl.client import errors
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
+from raftd.errors.futures import ClusterLost
 from tests.raftctl.harness.clients import shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
@@ -213,7 +213,7 @@ def test_an_executor_is_broken_when_its_cluster_is_lost(
         cluster.stop(*cluster.nodes)
         with pytest.raises(concurrent.futures.BrokenExecutor):
             executor.submit(square, 2).result(60)
-        with pytest.raises(errors.ClusterLost):
+        with pytest.raises(ClusterLost):
             executor.submit(square, 2)
 
 
@@ -388,7 +388,7 @@ def test_the_interpreter_waits_for_submitted_calls(
 FORKING_PROGRAM = """
 import atexit, os, pickle, signal, sys
 atexit.register(os._exit, 3)  # after all that others have registered: the rest would be gRPC's own end
-from raftctl.client.errors import RaftdError
+from raftd.errors import RaftdError
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
 

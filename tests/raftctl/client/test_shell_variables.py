@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.wire import encode_submission
+from raftd.errors import InvalidRequest
 from tests.support import EFFORT
 
 ARRAY = ArrayRange.each({"f": ["a.fq"], "i": [1], "a": [1]})

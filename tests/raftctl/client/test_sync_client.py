@@ -14,13 +14,13 @@ from typing import Any, assert_type
 
 import pytest
 
-from raftctl.client import errors
 from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Accepted, Submission, Task
 from raftctl.client.nodes import Membership
 from raftctl.client.sync_client import BlockingAdministration, Client
 from raftctl.discovery.endpoints import Endpoints
+from raftd import errors
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.support.waiting import eventually, wait_until

@@ -20,12 +20,12 @@ from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.futures import Completer, Future, iter_completed, wait_all
 from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.submitter import CallSubmitter
-from raftctl.client.errors import ClientClosed
 from raftctl.client.process import identity
 from raftctl.client.program import runtime_env
 from raftctl.client.program.main_program import MainTracker
 from raftctl.client.program.modules import ModuleTracker
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
+from raftd.errors import ClientClosed
 from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
 from tests.raftctl.harness.clients import make_client

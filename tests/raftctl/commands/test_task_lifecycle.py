@@ -17,11 +17,10 @@ import pytest
 from raftctl.cli.root import ALIASES
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
-from raftctl.client.errors import NoLeader
 from raftctl.client.models import Submission
 from raftctl.commands.render import image
 from raftctl.commands.render.command import format_summary
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, NoLeader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import SetLabels
 from raftd.spec.arrays import ArraySpec

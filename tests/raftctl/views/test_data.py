@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.errors import TaskNotFound
 from raftctl.views import data
+from raftd.errors import TaskNotFound
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
 
 PROMISED = Path(__file__).with_name("promised.json")

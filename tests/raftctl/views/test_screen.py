@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from rich.cells import cell_len
 
 from raftctl.client import models as m
-from raftctl.client.errors import NoLeader
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.headline import build_headline
 from raftctl.views.history import PIN_MS, History
 from raftctl.views.screen import MIN_LINES, allocate_rows, render_screen
 from raftctl.views.status import Details, render_warnings
 from raftctl.views.style import to_ascii
+from raftd.errors import NoLeader
 from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, task, view
 
 MINE = Details(user="me")

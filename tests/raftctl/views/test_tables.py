@@ -9,8 +9,8 @@ from raftctl.base.durations import format_time
 from raftctl.base.text import format_size
 from raftctl.client import models as m
 from raftctl.client import nodes
-from raftctl.client.errors import NoQuorum
 from raftctl.views import failures, raft, status, tasks
+from raftd.errors import NoQuorum
 from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, render_text, task, view
 
 ENDED = format_time(NOW - 58_000)

@@ -73,7 +73,7 @@ MUTANTS = (
         (
             Edit(
                 "raftctl/client/calls/chunks.py",
-                "len(futures) == 1 or isinstance(error, errors.TaskCancelled)",
+                "len(futures) == 1 or isinstance(error, TaskCancelled)",
                 "len(futures) == 1",
             ),
         ),

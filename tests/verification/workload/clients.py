@@ -21,9 +21,9 @@ from raftctl import AsyncClient, RaftExecutor
 from raftctl.base.arguments import to_ms
 from raftctl.client import models as m
 from raftctl.client import wire
-from raftctl.client.errors import NotFound, RaftdError, Rejected, RequestIdConflict, Unavailable
 from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.discovery.endpoints import Endpoints
+from raftd.errors import NotFound, RaftdError, Rejected, RequestIdConflict, Unavailable
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.tls import TlsConfig, open_channel

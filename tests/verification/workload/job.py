@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from raftctl import AsyncClient
 from raftctl.client import models as m
-from raftctl.client.errors import Unavailable
+from raftd.errors import Unavailable
 from tests.support.process_cluster import ProcessCluster
 from tests.verification.workload import ledger
 from tests.verification.workload.progress_audit import (

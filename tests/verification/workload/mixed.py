@@ -23,8 +23,8 @@ from typing import Any
 
 from raftctl import AsyncClient, Client
 from raftctl.client import models as m
-from raftctl.client.errors import BlobNotFound, RaftdError, Unavailable
 from raftd.base.digests import digest_of
+from raftd.errors import BlobNotFound, RaftdError, Unavailable
 from tests.raftd.backup.contents import read_contents
 from tests.support.process_cluster import ProcessCluster
 from tests.support.waiting import wait_until

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client import errors
 from raftctl.discovery.endpoints import Endpoints
+from raftd import errors
 from raftd.errors import StorageError
 from raftd.wire.backup_archive import check_backup, create_backup, encode_manifest, finish_backup
 from tests.raftctl.harness.clients import make_client

@@ -16,11 +16,12 @@ from typing import Any
 
 import pytest
 
-from raftctl.client import errors
 from raftctl.client.calls.chunk_core import ChunkCore
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.pickling import dump_arguments, load_value
 from raftctl.client.sync_client import Client
+from raftd import errors
+from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.tasks import chunks
 from raftd.tasks.context import current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -234,7 +235,7 @@ def test_a_chunk_that_is_cancelled_while_it_runs_is_not_sent_again(
     with Client(cluster.endpoints) as client:
         client.cancel("t1")
     gate.set()
-    with pytest.raises(errors.TaskCancelled):
+    with pytest.raises(TaskCancelled):
         next(results)
     assert len(cluster.tasks) == 1
 
@@ -292,5 +293,5 @@ def test_all_calls_fail_when_the_cluster_is_lost(cluster: ThreadedCluster) -> No
             results = executor.map(abs, range(1000))
         return next(results)
 
-    with pytest.raises(errors.ClusterLost, match="Accepted calls keep running"):
+    with pytest.raises(ClusterLost, match="Accepted calls keep running"):
         first_result()

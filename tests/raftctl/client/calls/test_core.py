@@ -10,7 +10,6 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.client import errors
 from raftctl.client.calls.core import (
     INITIAL_BACKOFF_S,
     MAX_LINGER_S,
@@ -32,6 +31,7 @@ from raftctl.client.calls.core import (
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import MAX_BATCH_BYTES
 from raftctl.client.parts import PickledCall
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from tests.support import EFFORT
 

@@ -17,7 +17,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftctl.client import errors, pickling
+from raftctl.client import pickling
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import blob_store
 from raftctl.client.calls import core as call_core
@@ -27,7 +27,9 @@ from raftctl.client.calls.requests import encode_submission, new_request_id
 from raftctl.client.models import Submission
 from raftctl.client.program.runtime_env import RuntimeEnv
 from raftctl.client.sync_client import Client
+from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
+from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.services.scheduler import run_stream
@@ -509,7 +511,7 @@ def test_a_call_that_runs_is_cancelled_only_by_the_client(cluster: ThreadedClust
     assert [one.id for one in client.cancel(future)] == ["t1"]
     with pytest.raises(concurrent.futures.CancelledError) as caught:
         future.result(DEADLINE_S)
-    assert isinstance(caught.value, errors.TaskCancelled)
+    assert isinstance(caught.value, TaskCancelled)
 
 
 def test_a_pending_call_that_is_cancelled_elsewhere_ends(cluster: ThreadedCluster, client: Client) -> None:
@@ -646,7 +648,7 @@ def test_futures_fail_if_no_node_answers_for_a_long_time(
         cluster.stop(*cluster.nodes)
         if not sent:
             future = client.call(add, 1, 2)
-        with pytest.raises(errors.ClusterLost):
+        with pytest.raises(ClusterLost):
             future.result(DEADLINE_S)
         with pytest.raises(concurrent.futures.BrokenExecutor):
             client.call(add, 1, 2).result(DEADLINE_S)
@@ -666,7 +668,7 @@ def test_futures_fail_if_the_nodes_die_one_by_one(cluster: ThreadedCluster, slot
         wait_until(lambda: cluster.rpc_count("Run") > before, DEADLINE_S, "a node has answered")
         shorten_timeouts(client, unreachable_timeout_s=0.5)
         cluster.stop("n2", "n3")
-        with pytest.raises(errors.ClusterLost):
+        with pytest.raises(ClusterLost):
             future.result(DEADLINE_S)
 
 
@@ -740,7 +742,7 @@ def test_calls_that_failed_are_not_sent_later(
 ) -> None:
     with Client(cluster.endpoints, timeout=0.2, unreachable_timeout=0.5) as client:
         cluster.fail_rpcs(method, Failure("no_leader"))
-        with pytest.raises(errors.ClusterLost):
+        with pytest.raises(ClusterLost):
             client.gather(client.map(add, range(3), range(3)), timeout=DEADLINE_S)
         cluster.fail_rpcs(method, None)
         client._connection.driver._sender.timeout_s = client._connection.driver._unreachable_timeout_s = (

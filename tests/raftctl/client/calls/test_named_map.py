@@ -13,7 +13,8 @@ import grpc
 import pytest
 
 from raftctl import Client, RaftExecutor
-from raftctl.client import errors, map_input
+from raftctl.client import map_input
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -20,8 +20,8 @@ from raftctl.client.calls.progress import (
     render_bar,
     show_progress,
 )
-from raftctl.client.errors import ClusterLost
 from raftctl.client.models import LogChunk, OutputStream
+from raftd.errors.futures import ClusterLost
 from raftd.tasks import call_output
 from raftd.tasks.call_logging import encode_record
 from tests.support.waiting import wait_until

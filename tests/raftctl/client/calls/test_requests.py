@@ -16,9 +16,9 @@ from raftctl.client.calls.requests import (
     new_request_id,
     split_batches,
 )
-from raftctl.client.errors import PayloadTooLarge
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.program.runtime_env import RuntimeEnv
+from raftd.errors import PayloadTooLarge
 from raftd.pb import scheduler_pb2 as pb
 
 ARRAY = Submission("noop", array=ArrayRange(0, 9_999))

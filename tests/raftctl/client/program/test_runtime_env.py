@@ -14,7 +14,6 @@ import pytest
 from msgspec import msgpack
 
 from raftctl.base.mounts import file_system_type
-from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Accepted, Submission
 from raftctl.client.program import modules as program_module
 from raftctl.client.program import runtime_env as surroundings_module
@@ -22,6 +21,7 @@ from raftctl.client.program.modules import ModuleTracker
 from raftctl.client.program.runtime_env import RuntimeEnv
 from raftctl.client.sync_client import Client
 from raftd import __version__
+from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings, own_places

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftctl.client import errors
+from raftd import errors
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.client import errors
 from raftctl.client.models import ArrayRange, AttemptOutcome, Submission
 from raftctl.client.reads.history import AttemptRow
 from raftctl.client.sync_client import Client
+from raftd import errors
 from raftd.services.scheduler import attempt_list
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

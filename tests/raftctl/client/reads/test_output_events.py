@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from raftctl.client.errors import LogsGone, PeerUnreachable
 from raftctl.client.models import AttemptOutcome
 from raftctl.client.reads.output_events import SUPERSEDED_TIMEOUT_S, Done, Missing, Rerun, TaskReader
 from raftctl.client.reads.task_output import LogCursor, LogUpdate
+from raftd.errors import LogsGone, PeerUnreachable
 
 TIMEOUT_S = 60.0
 UNREACHABLE = PeerUnreachable("n1 is down")

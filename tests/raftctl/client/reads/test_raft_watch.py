@@ -8,11 +8,11 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import RaftEvent
 from raftctl.client.reads import raft_watch
 from raftctl.client.routing.probe import clock_correction_ms
+from raftd import errors
 from raftd.pb import admin_pb2 as pb
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

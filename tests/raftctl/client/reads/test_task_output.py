@@ -5,12 +5,12 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
 from raftctl.client.reads import task_output
 from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
 from raftctl.client.routing import timeouts
+from raftd import errors
 from raftd.services.scheduler.output_reads import handler
 from raftd.spec.file_names import MAX_LOG_CURSORS
 from raftd.tasks import call_output

@@ -8,11 +8,11 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client import errors
 from raftctl.client.models import ArrayRange, LogChunk, OutputStream, Submission, WatchBatch
 from raftctl.client.reads import task_output
 from raftctl.client.routing import timeouts
 from raftctl.client.sync_client import Client
+from raftd import errors
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.clients import make_client

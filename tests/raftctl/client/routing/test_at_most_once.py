@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 from grpc import ChannelConnectivity
 
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
+from raftd import errors
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

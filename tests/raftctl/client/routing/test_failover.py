@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from raftctl.client import errors
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftctl.discovery.endpoints import Endpoints
+from raftd import errors
 from tests.raftctl.harness.cluster import CERTIFICATES
 
 ADDRESSES = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]

@@ -13,13 +13,13 @@ import grpc
 import pytest
 
 import raftd.errors
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
 from raftctl.client.models import Submission
 from raftctl.client.routing import diagnosis, timeouts
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.discovery.endpoints import NO_FILES, Endpoints
+from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors import INTERNAL_CODE, ExitCode
 from raftd.pb.admin_pb2 import Cut

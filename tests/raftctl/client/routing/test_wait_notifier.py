@@ -8,10 +8,10 @@ import pickle
 import grpc
 import pytest
 
-from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Submission
 from raftctl.client.sync_client import Client
+from raftd import errors
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import eventually, wait_until

@@ -9,8 +9,8 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client import errors
 from raftctl.client.sync_client import Client
+from raftd import errors
 from raftd.errors import RaftdError
 from raftd.pb.admin_pb2 import BackupRequest
 from raftd.pb.admin_pb2_grpc import AdminStub

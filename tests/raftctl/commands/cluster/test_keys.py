@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from raftctl import Client
 from raftctl.cli.dispatch import run
-from raftctl.client import errors
 from raftctl.client.nodes import KeyRenewal
+from raftd import errors
 from raftd.app.credentials import accept_invitation
 from raftd.errors import ExitCode, PeerUnreachable, Unauthenticated
 from raftd.pb import admin_pb2, scheduler_pb2

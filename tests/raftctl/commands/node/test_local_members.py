@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from raftctl.cli.dispatch import run
-from raftctl.client import errors
 from raftctl.client.administration import Administration
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftd import errors
 from raftd.errors import ExitCode
 from tests.raftctl.harness.shell import CommandResult
 

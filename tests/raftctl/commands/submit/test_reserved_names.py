@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client.errors import InvalidRequest
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, InvalidRequest
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 from tests.support.waiting import wait_until

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from raftctl import Client, Submission
-from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Graph, GraphTask, Needs
+from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.slot.resource_limits import memory_request_reason
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.errors import Rejected
 from raftctl.client.models import TaskState
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, Rejected
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel, Retry
 from raftd.spec.arrays import ArraySpec

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import errors
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.task_output import LogCursor, LogUpdate
 from raftctl.commands.waiting import follow as _following
 from raftctl.commands.waiting.follow import Printer, TaskWatch, follow_task, open_transcript
 from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
+from raftd import errors
 from tests.raftctl.views.samples import attempt, task
 from tests.support.threads import BLOCKED_S
 

@@ -6,8 +6,8 @@ import re
 import pytest
 
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import errors
 from raftctl.commands.waiting import follow, progress
+from raftd import errors
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
 from tests.support.waiting import eventually

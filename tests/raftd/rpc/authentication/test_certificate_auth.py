@@ -12,10 +12,9 @@ from google.protobuf import descriptor_pool
 from msgspec.structs import replace
 
 from raftctl import AsyncClient
-from raftctl.client.errors import NodeUnreachable
 from raftctl.discovery.endpoints import Endpoints
 from raftd.base.addresses import node_port
-from raftd.errors import PeerUnreachable
+from raftd.errors import NodeUnreachable, PeerUnreachable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.security.certificates import Signer, create_signer

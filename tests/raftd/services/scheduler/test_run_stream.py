@@ -13,13 +13,12 @@ from msgspec.structs import replace
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls.futures import Future
-from raftctl.client.errors import NodeUnreachable
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL
 from raftctl.discovery.endpoints import Endpoints
 from raftd.base.reasons import Reason
 from raftd.blobs.ref import compute_ref
-from raftd.errors import Overloaded
+from raftd.errors import NodeUnreachable, Overloaded
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
 from raftd.scheduler.state.commands import Cancel

@@ -1,0 +1,18 @@
+"""SDK errors that are also ``concurrent.futures`` errors.
+
+They have their own module because that package loads ``logging``, which would enlarge every idle slot.
+"""
+
+from concurrent.futures import BrokenExecutor, CancelledError
+
+from raftd.errors import TaskFailed, Unavailable
+
+
+class TaskCancelled(TaskFailed, CancelledError):
+    """A call was cancelled after it had started."""
+
+
+class ClusterLost(Unavailable, BrokenExecutor):
+    """The cluster was unreachable for `unreachable_timeout`, so all futures failed. Tasks may still be running."""
+
+    code = ""
