@@ -98,13 +98,13 @@ def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: Nod
 def build_environment(mark: str) -> dict[str, str]:
     """Return a node's environment: the current one, without raftd and raftctl settings."""
     env = {name: value for name, value in os.environ.items() if not name.startswith(_EXCLUDED_PREFIXES)}
-    search_path = _build_python_path(env.get("PYTHONPATH", ""))
+    search_path = build_python_path(env.get("PYTHONPATH", ""))
     if search_path:
         env["PYTHONPATH"] = search_path
     return {**env, MARKER_VARIABLE: mark}
 
 
-def _build_python_path(inherited: str) -> str:
+def build_python_path(inherited: str) -> str:
     """Return a node's PYTHONPATH, made absolute because the node has a different working directory.
 
     If raftd is not installed, as in a source checkout, its parent directory is prepended.

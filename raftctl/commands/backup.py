@@ -15,6 +15,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.backups import IDLE_TIMEOUT_S
+from raftctl.cluster.offline import validate_backup
 from raftctl.errors import UsageError
 from raftctl.views.data import dump_fields
 from raftd.wire.backup_archive import BackupReport
@@ -54,10 +55,8 @@ async def backup(
         if allow_missing or without_results:
             option = "--allow-missing" if allow_missing else "--without-results"
             raise UsageError(f"--check cannot be used with {option}", f"{prog()} backup --check {file}")
-        from raftd.backup.restore import check_restorable  # slow to import
-
         with interrupts.interruptible():
-            report = check_restorable(file)
+            report = validate_backup(file)
     else:
         report = await client.admin.backup(
             file,

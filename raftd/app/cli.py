@@ -186,6 +186,18 @@ def recover(
     typer.echo(json.dumps(report.to_json()) if output == "json" else report.text())
 
 
+@app.command(hidden=True)
+def check_backup(file: Path, checksum: str) -> None:
+    """Restore a backup in memory on behalf of raftctl, and print any error as JSON."""
+    from raftd.backup.restore import restore_in_memory
+
+    try:
+        restore_in_memory(file, checksum)
+    except RaftdError as error:
+        typer.echo(last_error.encode(error))
+        raise
+
+
 @app.command()
 def version() -> None:
     """Print the version."""

@@ -63,13 +63,19 @@ def restore_backup(
 def check_restorable(path: Path) -> backup_archive.BackupReport:
     """Validate a backup by restoring it in memory, and return its summary.
 
-    Anyone can produce a valid checksum, so ``backup_archive.check_backup`` alone does not prove that a backup is usable.
+    Anyone can produce a valid checksum, so ``check_backup`` alone does not prove that a backup is usable.
 
     Raises like ``backup_archive.read_backup``.
     """
     summary = backup_archive.check_backup(path)
+    restore_in_memory(path, summary.checksum)
+    return summary
+
+
+def restore_in_memory(path: Path, checksum: str) -> None:
+    """Restore a backup whose checksum has been verified, and discard the result. Raises like ``check_restorable``."""
     genesis = Genesis(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
-    source = RestoreSource(0, summary.checksum, path)
+    source = RestoreSource(0, checksum, path)
     try:
         state = _initial_state(source, genesis, _check_blobs)
         if not 0 < decode_snapshot(encode_snapshot(state)).applied_index < 1 << 63:
@@ -80,7 +86,6 @@ def check_restorable(path: Path) -> backup_archive.BackupReport:
         raise backup_archive.corrupt_error(
             path, f"its contents cannot be restored: {str(error)!r:.200}"
         ) from error
-    return summary
 
 
 def _initial_state(

@@ -19,6 +19,7 @@ from raftctl.client.models import TaskState
 from raftctl.client.nodes import Membership
 from raftctl.cluster import join_files
 from raftctl.cluster.join_files import Backup
+from raftctl.cluster.offline import validate_backup
 from raftctl.cluster.up_options import ALLOW_NONE, check_kinds
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.find import locate
@@ -77,19 +78,17 @@ async def prepare(
 
 
 def verify_backup(options: GlobalOptions, path: Path | None, *, remote: bool) -> Backup | None:
-    """Verify the ``--from`` backup, if any. Raises StorageError if it is corrupt.
+    """Verify the ``--from`` backup, if any. Raises RaftdError if it is corrupt.
 
     Args:
         remote: whether the new cluster will run on other machines.
     """
     if path is None:
         return None
-    from raftd.backup.restore import check_restorable  # slow to import
-
     if remote and not (path.name.isascii() and path.name.isprintable()):
         raise UsageError(f"the name of {path} must be ASCII", "rename the file")
     with interrupts.interruptible():
-        info = check_restorable(path)
+        info = validate_backup(path)
     if remote and info.one_machine and info.about.pending + info.about.running:
         notify(
             options,

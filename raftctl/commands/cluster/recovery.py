@@ -9,18 +9,15 @@ from typing import Annotated
 import typer
 
 from raftctl.base.durations import format_iso
-from raftctl.base.hints import with_target_note
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify
-from raftctl.cluster.spawn import raftd
+from raftctl.cluster.offline import run_raftd
 from raftctl.commands.cluster.local import Name, open_launcher
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
 from raftctl.errors import CliError, UsageError
-from raftd.base.bounded_read import decode
-from raftd.base.last_error import LastError
 
 
 async def recover(
@@ -65,9 +62,7 @@ async def recover(
         arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss + ["--force"] * force
         launcher.progress("reading the disks")
         with interrupts.interruptible():
-            code, stdout, stderr = raftd()[arguments].run(retcode=None)
-        if code:
-            raise _parse_error(code, stdout, stderr)
+            stdout = run_raftd(*arguments)
     report = json.loads(stdout)
     report["last_at"] = format_iso(report.pop("last_date_ms"))
     emit(options, report, [] if dry_run else [str(into)], lambda: report["text"])
@@ -97,12 +92,3 @@ def _find_surviving_stores(
     if not paths:
         raise CliError("no data directory is left to recover from", "raftctl cluster up NAME --from FILE")
     return paths
-
-
-def _parse_error(code: int, stdout: str, stderr: str) -> CliError:
-    """Convert raftd's JSON error output to a CliError."""
-    try:
-        error = decode(stdout.encode(), LastError)
-    except ValueError:  # raftd was killed or crashed
-        return CliError(f"raftd failed with exit code {code}: {stderr}")
-    return CliError(error.message, with_target_note(error.hint))
