@@ -52,7 +52,6 @@ _SUBMISSION = ProtoMapper(
     ],
 )
 _NEEDS = ProtoMapper(Needs, pb.Needs)
-_ARRAY = ProtoMapper(m.ArrayRange, pb.Array)
 _GRAPH = ProtoMapper(m.Graph, pb.Graph, only_message=["request_age_ms"])
 _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"])
 _AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["refusal"])
@@ -186,7 +185,10 @@ def submission_type_error(value: object, *args: object) -> TypeError:
 
 def task_count(message: pb.Submission) -> int:
     """Return the number of tasks in a submission."""
-    return _ARRAY.from_message(message.array).size if message.HasField("array") else 1
+    if not message.HasField("array"):
+        return 1
+    array = message.array
+    return array.last_index - array.first_index + 1 + len(array.further_indexes)
 
 
 def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:
