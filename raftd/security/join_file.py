@@ -79,7 +79,7 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         signing_certificates: the CA certificates (``raftd.security.certificates``).
         signing_key: the CA's private key; members only. During key rotation, this field and ``signing_certificates``
             hold both the old and the new one.
-        backup: the backup to restore, if any, as ``EPOCH:CHECKSUM:NAME`` (``raftd.wire.backup_archive``). On first start,
+        backup: the backup to restore, if any, as ``EPOCH:CHECKSUM:NAME`` (``RestoreSource``). On first start,
             each member reads ``NAME`` from the join file's directory.
         address: the ``HOST:PORT`` of a member that joins a running cluster. It is not listed in ``members`` and
             generates its own store id, so after losing its disk it returns as a new, non-voting store.

@@ -57,7 +57,7 @@ def _open_step(step: Step) -> io.BytesIO | io.RawIOBase:
     if isinstance(step, bytes):
         return io.BytesIO(step)
     context = current_context()
-    open_cached = context._open_cached  # noqa: SLF001  # hidden from task code only
+    open_cached = context._open_cached  # hidden from task code only
     return open_cached(step, context.input) if open_cached else io.FileIO(context.input(step))
 
 

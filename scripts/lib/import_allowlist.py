@@ -14,7 +14,7 @@ class AllowlistContract(Contract):
     target: Any = fields.StringField()
     allowed: Any = fields.ListField(subfield=fields.StringField())
 
-    def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
+    def check(self, graph: ImportGraph, verbose: bool, **_: Any) -> ContractCheck:
         """Find an import chain to each forbidden package."""
         forbidden = graph.find_children(self.target) - {f"{self.target}.{name}" for name in self.allowed}
         chains = [
