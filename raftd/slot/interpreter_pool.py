@@ -22,7 +22,7 @@ from raftd.slot.children import ChildReaper
 from raftd.slot.frames import Channel, Frame, InterpreterOwner, QueueReader, RunRequest, interpreter_owner
 from raftd.slot.interpreter import Interpreter, main, serve
 from raftd.slot.launch import Environment, Launch, with_gpus
-from raftd.slot.own_packages import import_node_sdk
+from raftd.slot.own_packages import pin_sdk
 from raftd.slot.programs import ProgramRunner, hangup_pipe
 from raftd.slot.resource_limits import UsageMonitor
 from raftd.slot.stdio import task_fds
@@ -257,7 +257,7 @@ class InterpreterPool:
         return sys.executable, *options, "-c", _startup_code([])
 
     def _fork(self, kind: str, slot_fd: int, pipe: int, tmp_dir: Path, threads: int) -> int:
-        import_node_sdk()
+        pin_sdk()
         if kind == "python":
             # Preload, so that all forks share the import.
             importlib.import_module("raftd.tasks.pickles")
@@ -327,7 +327,7 @@ def _startup_code(project: Sequence[str], *, with_node_packages: bool = True) ->
     """Return the ``python -c`` script that starts a spawned interpreter.
 
     The target Python may have another raftd version installed. The script loads the node's, so that the protocol
-    matches, and ``import_first`` then loads the matching raftctl.
+    matches, and ``import_first`` then pins the matching raftctl.
 
     Args:
         project: a Python project's source directories. Where its dependencies conflict with raftd's, each side keeps

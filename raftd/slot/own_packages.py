@@ -21,17 +21,26 @@ from types import ModuleType
 _RAFTD = ("raftd", "raftctl")
 
 
-def import_node_sdk() -> None:
-    """Import the raftctl that was installed with this raftd, before a task can import its submitter's version.
+def pin_sdk() -> None:
+    """Make ``import raftctl`` load the copy that was installed with this raftd, whatever ``sys.path`` contains.
 
-    raftctl imports internal modules of raftd, so their versions must match. This loads only the small ``__init__.py``,
-    which determines where the submodules come from.
+    raftctl imports internal modules of raftd, so their versions must match.
     """
-    sys.path.insert(0, str(Path(__file__).parents[2]))
-    try:
-        import_module("raftctl")
-    finally:
-        del sys.path[0]
+    if _SdkFinder not in sys.meta_path:
+        sys.meta_path.insert(0, _SdkFinder)
+
+
+class _SdkFinder:
+    """Finds the ``raftctl`` package, which determines where its submodules come from."""
+
+    @staticmethod
+    def find_spec(
+        fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """See ``importlib.abc.MetaPathFinder.find_spec``."""
+        if fullname != "raftctl":
+            return None
+        return PathFinder.find_spec(fullname, [str(Path(__file__).parents[2])], target)
 
 
 def import_first(name: str, path: Sequence[str], project_path: Sequence[str], keep_path: bool) -> ModuleType:
@@ -48,7 +57,7 @@ def import_first(name: str, path: Sequence[str], project_path: Sequence[str], ke
     # Take packages from `path`, but the standard library from this Python, which may not be the node's.
     sys.path[:] = [entry for entry in original_path if not entry.endswith("-packages")] + list(path)
     module = import_module(name)
-    import_node_sdk()
+    pin_sdk()
     import_module("raftd.tasks.pickles")  # binds cloudpickle
     import_module("raftd.tasks.cipher")  # binds cryptography
     sys.path[:] = [*project_path, *original_path, *(path if keep_path else ())]
@@ -94,7 +103,9 @@ class _Finder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """See ``importlib.abc.MetaPathFinder.find_spec``."""
-        spec = PathFinder.find_spec(fullname, path, target) if _package(fullname) in _RAFTD else None
+        if _package(fullname) not in _RAFTD:
+            return None
+        spec = _SdkFinder.find_spec(fullname, path, target) or PathFinder.find_spec(fullname, path, target)
         if spec is not None and spec.origin is not None:
             spec.loader = _Loader(fullname, spec.origin, self)
         return spec

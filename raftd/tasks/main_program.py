@@ -177,7 +177,7 @@ def load(data: bytes | BinaryIO) -> Any:
 def missing_module(error: BaseException) -> str:
     """Return the missing module that kept a call from starting, or "" if `error` has another cause.
 
-    The call has not started if the traceback reaches `set_up` or `load` through raftd and raftctl frames only.
+    The call has not started if the traceback reaches `set_up` or `load` through raftd frames only.
     """
     cause = SETUP.error or error
     if not isinstance(cause, ModuleNotFoundError):
@@ -185,7 +185,7 @@ def missing_module(error: BaseException) -> str:
     for frame, _ in walk_tb(error.__traceback__):
         if frame.f_code in (load.__code__, set_up.__code__):
             return cause.name or str(cause)
-        if not str(frame.f_globals.get("__name__")).startswith(("raftd.", "raftctl.")):
+        if not str(frame.f_globals.get("__name__")).startswith("raftd."):
             break
     return ""
 

@@ -144,7 +144,7 @@ async def test_a_project_can_have_other_versions_of_the_packages_that_raftd_need
     uv.write_text(UV.format(log=tmp_path / "log", python=sys.executable))
     uv.chmod(0o755)
     project = tmp_path / "project"
-    for package in ("cloudpickle", "msgspec"):
+    for package in ("cloudpickle", "msgspec", "raftctl"):
         (project / package).mkdir(parents=True)
         (project / package / "__init__.py").write_text("VERSION = 'of the project'")
     (project / "requirements.txt").write_text("")
