@@ -40,7 +40,7 @@ PROGRESS_INTERVAL_S = 0.5
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 """For example 3.11. Pickled functions are portable only within a minor version."""
 
-_INTERNAL_MODULE = re.compile(r"'raft(d|ctl)\.")
+_INTERNAL_MODULE = re.compile(r"'raft(d|ctl)[.']")
 _VERSION = re.compile(r"[0-9]{1,2}\.[0-9]{1,3}")
 
 

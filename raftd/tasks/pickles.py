@@ -139,6 +139,16 @@ def using(reducers: Reducers) -> Iterator[None]:
         _extra_reducers.reset(token)
 
 
+def _is_sdk_class(cls: type) -> bool:
+    """Return whether ``raftctl`` exports this class from an internal module, which another version may not have."""
+    module = str(cls.__module__)
+    return (
+        module.startswith(("raftctl.", "raftd."))
+        and not module.startswith(("raftd.errors", "raftd.tasks"))
+        and getattr(sys.modules.get("raftctl"), cls.__name__, None) is cls
+    )
+
+
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is untyped
     dispatch_table: ClassVar = ChainMap(
         {
@@ -158,6 +168,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is unt
         cloudpickle._PICKLE_BY_VALUE_MODULES = by_value_modules()
 
     def reducer_override(self, value: Any) -> Any:
+        if issubclass(type(value), type) and _is_sdk_class(value):
+            return getattr, (sys.modules["raftctl"], value.__name__)
         reduced = super().reducer_override(value)
         is_copied_class = reduced is not NotImplemented and reduced[-1] is cloudpickle._class_setstate
         return _reduce_class(value) if is_copied_class else reduced

@@ -18,8 +18,8 @@ from typing import Any
 
 import numpy as np
 
+from raftctl import Client, TaskState
 from raftctl.client import map_input, parts, pickling
-from raftctl.joblib import RaftBackend
 from raftd import errors
 from raftd.tasks import builtin, call_warnings, chunks, locations, memmaps, pickles
 from raftd.tasks.call_parts import FutureValue
@@ -72,15 +72,16 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
         "parts": parts.PickledCall([whole[:9], whole[9:]], {}, len(whole)).payload(),
         "joblib": pickling.dump_call(memmaps.joblib_batch, (functools.partial(abs, -8), False), {}),
         "error": pickling.dump_call(describe_error, (errors.TaskFailed("failed", "retry"),), {}),
+        "SDK class": pickling.dump_call(TaskState, ("failed",), {}),
         "remote error": pickling.dump_call(vars, (builtin.RemoteError("Name", "text"),), {}),
     }, blobs
 
 
 def other_pickles() -> list[bytes]:
     """Return pickles that depend on a local file, a library version or an interpreter's state."""
-    definition = pickles.dump_definition([compute, Box])
+    definition = pickles.dump_definition([compute, Box, Client])
     assert definition is not None
-    found = [definition[0], pickles.dump_result(RaftBackend)]
+    found = [definition[0]]
     with tempfile.NamedTemporaryFile() as file:
         array = np.memmap(file.name, mode="w+", shape=1)
         array.flags.writeable = False

@@ -138,9 +138,10 @@ async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
         assert end.result is None
 
 
-async def test_call_that_needs_a_newer_sdk_is_requeued(tmp_path: Path) -> None:
+@pytest.mark.parametrize("payload", [b"craftd.tasks.newer\nfunction\n.", b"craftctl\nNewerClass\n."])
+async def test_call_that_needs_a_newer_sdk_is_requeued(tmp_path: Path, payload: bytes) -> None:
     async with rig(tmp_path) as node:
-        end = await node.run(assignment(1, "python", VERSION, payload=b"craftctl.newer\nfunction\n."))
+        end = await node.run(assignment(1, "python", VERSION, payload=payload))
     assert end.outcome is AttemptOutcome.NOT_STARTED
 
 
