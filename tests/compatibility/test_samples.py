@@ -41,6 +41,12 @@ def test_new_pickles_use_the_old_names(release: Release) -> None:
     assert run_submitter()["names"] == release.load("pickles")["names"]
 
 
+@pytest.mark.ci
+def test_pickles_name_only_tasks_and_errors() -> None:
+    modules = {name.partition(":")[0] for name in run_submitter()["names"]}
+    assert {".".join(module.split(".")[:2]) for module in modules} == {"raftd.tasks", "raftd.errors"}
+
+
 def test_encrypted_runtime_environment(release: Release, tmp_path: Path) -> None:
     variables, blob = release.load("messages")["environment"]
     (tmp_path / "digest").write_text(blob)

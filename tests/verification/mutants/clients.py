@@ -88,6 +88,13 @@ MUTANTS = (
         tests=("tests/raftctl/client/calls/test_chunks.py",),
     ),
     Mutant(
+        "pickle an SDK class by its internal module",
+        "pickles name only raftd.tasks and raftd.errors",
+        (Edit("raftd/tasks/pickles.py", "and _is_sdk_class(value)", "and False"),),
+        checks=(TESTS,),
+        tests=("tests/compatibility/test_samples.py",),
+    ),
+    Mutant(
         "return a result before its output",
         "a call's output is printed before its future completes",
         (Edit("raftctl/client/calls/forwarding.py", "task.completions.append(complete)", "complete()"),),
