@@ -47,6 +47,7 @@ SHARED_CODE = (
     *(
         "raftd/codec/*.py",
         "raftd/leader/*.py",
+        "raftd/spec/*.py",
         "raftd/tasks/*.py",
         "raftd/base/cron.py",
         "raftd/backup/create.py",
@@ -55,8 +56,8 @@ SHARED_CODE = (
 """Code whose errors reach both the CLI and the SDK."""
 
 PYTHON_ONLY = re.compile(
-    r"raftctl/client/(calls/|executor|memmaps|models|pickling|process/|program/main_program|shell_variables)"
-    r"|raftd/tasks/(builtin|main_program|package_versions|pickles)|raftd/scheduler/planning/exclusions"
+    r"raftctl/client/(calls/|executor|models|pickling|process/|program/main_program|shell_variables)"
+    r"|raftd/tasks/(builtin|main_program|memmaps|package_versions|pickles)|raftd/scheduler/planning/exclusions"
 )
 """Matches the modules whose advice concerns Python calls."""
 
