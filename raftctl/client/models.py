@@ -683,6 +683,7 @@ class NodeRow(Record):
         memory_mib: its memory capacity, of which `memory_free_mib` is unallocated.
         gpus: its GPU count, of which `gpus_free` are unallocated.
         fault: why it is unhealthy and gets no new tasks; empty if it is healthy.
+        restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
     """
 
     name: str
@@ -708,6 +709,7 @@ class NodeRow(Record):
     gpus: int = 0
     gpus_free: float = 0
     fault: str = ""
+    restart_required: bool = False
 
     @property
     def is_member(self) -> bool:
@@ -907,8 +909,9 @@ class Explanation(Record):
 
     @property
     def needs_repair(self) -> bool:
-        """Whether the task cannot start until a node or its disk is repaired."""
-        return self.code in (ExplanationCode.NO_HEALTHY_NODE, ExplanationCode.INPUT_UNREADABLE)
+        """Whether the task cannot start until a node is repaired or restarted."""
+        node_codes = ExplanationCode.NO_HEALTHY_NODE, ExplanationCode.RESTART_REQUIRED
+        return self.code in (*node_codes, ExplanationCode.INPUT_UNREADABLE)
 
 
 def now_ms(read: ReadInfo | None = None) -> int:

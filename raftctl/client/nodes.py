@@ -48,6 +48,7 @@ class NodeInfo(Record):
         late_ms: the maximum tick lag in the last 10 to 20 seconds. High values indicate an overloaded machine.
         slots_ready: whether the node can run tasks.
         fault: why it is unhealthy and gets no new tasks; empty if it is healthy.
+        restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
         disk_full: whether it rejects submissions because its disk is full.
         transfer_target: the target of an ongoing leadership transfer.
         old_certificate_ends_ms: its certificate's expiry in Unix milliseconds, if it is past half its lifetime and has
@@ -92,6 +93,7 @@ class NodeInfo(Record):
     format: int = 0
     cuts: tuple[Cut, ...] = ()
     fault: str = ""
+    restart_required: bool = False
     election_timeout_ms: int = 0
 
 

@@ -221,7 +221,7 @@ class Launcher:
         return await self.start()
 
     async def rolling_restart(
-        self, overrides: UpOptions, node_context: Callable[[str], AbstractAsyncContextManager[object]]
+        self, overrides: UpOptions, next_node: Callable[[Sequence[str]], AbstractAsyncContextManager[str]]
     ) -> StartResult:
         """Apply the overrides, start any stopped nodes, then restart the others one at a time.
 
@@ -229,7 +229,8 @@ class Launcher:
         last, so that leadership, which it transfers on shutdown, moves only once.
 
         Args:
-            node_context: returns a context manager that wraps a node's restart, for example to drain it.
+            next_node: takes the remaining nodes in order of preference. Its context manager chooses one and wraps
+                its restart, for example to drain it.
         """
         await self._update_options(overrides)
         await self.refresh()
@@ -238,9 +239,9 @@ class Launcher:
         result = await self.start()
         started = result.started
         while remaining and not result.failures:  # with one node down, stopping another could lose quorum
-            name = next((name for name in remaining if name != result.leader), remaining[0])
-            remaining.remove(name)
-            async with node_context(name):
+            followers = [name for name in remaining if name != result.leader]
+            async with next_node(followers + [name for name in remaining if name == result.leader]) as name:
+                remaining.remove(name)
                 await self.stop([name])
                 result = await self.start()
             started += result.started

@@ -81,7 +81,8 @@ def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) 
         return f"does not follow {leader.name}"
     if info.role != WORKER and info.last_applied < index:
         return f"has applied {info.last_applied} of {index} log entries"
-    return "" if info.slots_ready else "is still starting slots"
+    # A node that requires a restart cannot replace a dead slot, so waiting would block that very restart.
+    return "" if info.slots_ready or info.restart_required else "is still starting slots"
 
 
 def format_reasons(reasons: Mapping[str, str]) -> str:

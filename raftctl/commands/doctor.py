@@ -50,6 +50,7 @@ from raftctl.discovery.find import locate
 from raftctl.discovery.process import ProcessState, find_by_variable
 from raftctl.discovery.target import state_home
 from raftctl.errors import format_error
+from raftctl.views.headline import describe_restart_required
 from raftctl.views.occupancy import describe_fault
 from raftctl.views.status import all_cordoned
 from raftd import errors
@@ -401,8 +402,10 @@ def _diagnose_unreachable(view: ClusterView, node: NodeRow, endpoints: Endpoints
 def _check_versions(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
     infos = sorted(view.infos.values(), key=lambda info: info.name)
     mismatches = [f"{info.name} has {info.version}" for info in infos if info.version != raftctl.__version__]
-    if mismatches:
-        restart = f"{prog()} cluster restart --rolling" if endpoints.cluster else "restart the nodes"
+    restart = f"{prog()} cluster restart --rolling --drain" if endpoints.cluster else "restart the nodes"
+    if message := describe_restart_required(view):
+        yield Finding(WARNING, message, restart, Runbook.UPGRADE)
+    elif mismatches:
         yield Finding(
             WARNING,
             f"raftctl has version {raftctl.__version__}, but {', '.join(mismatches)}",

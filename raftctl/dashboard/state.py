@@ -48,6 +48,7 @@ def _is_schedulable(row: NodeRow, absent: Mapping[str, str]) -> bool:
         (absent.get(row.name, row.health), row.eligibility) == ("up", "ready")
         and row.slots > 0
         and not row.fault
+        and not row.restart_required
     )
 
 
@@ -64,6 +65,7 @@ def _dump_node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
         "health": absent.get(row.name, row.health),
         "eligibility": row.eligibility,
         "fault": "; ".join(describe_fault(row)) if row.fault else "",
+        "restart_required": row.restart_required,
         "slots": row.slots,
         "slots_free": row.slots_free,
         "free": _dump_free(status, [row]),

@@ -6,7 +6,7 @@ from rich.text import Text
 
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.cluster.partitions import Cut, connected_components
-from raftctl.views.occupancy import find_unhealthy
+from raftctl.views.occupancy import RESTART_REQUIRED, find_unhealthy
 
 STALE_NOTICE = "Data is stale."
 SLOW_ELECTION_MS = 8_000
@@ -30,6 +30,14 @@ def _describe_partitions(cuts: set[Cut], names: Sequence[str]) -> list[str]:
 def has_leader(view: ClusterView) -> bool:
     """Return whether the cluster has a working leader. Without one, the view is stale."""
     return bool(view.status.leader) and view.status.quorum.ok and view.problem is None
+
+
+def describe_restart_required(view: ClusterView) -> str:
+    """Return a message that names the nodes that require a restart, or "" if there are none."""
+    names = [node.name for node in view.status.nodes if node.restart_required]
+    if not names:
+        return ""
+    return f"{RESTART_REQUIRED}: no new tasks start on {join_names(names)}, because the installed version changed"
 
 
 def build_headline(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str]:

@@ -7,6 +7,7 @@ from raftctl.client.models import ExecutingRow, FreeNodeRow, NodeRow
 from raftctl.client.reads.cluster_view import ClusterView
 
 DISK_FULL = "disk full"
+RESTART_REQUIRED = "restart required"
 
 _DESCRIPTIONS = {"silent": "does not answer", "partitioned": "cut off from the leader"}
 
@@ -95,6 +96,8 @@ def list_warnings(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
         warnings.append(DISK_FULL)
     if info is not None and info.old_certificate_ends_ms is not None:
         warnings.append("certificate not renewed")
+    if node.restart_required:
+        warnings.append(RESTART_REQUIRED)
     if version := view.old_versions.get(node.name):
         warnings.append(f"version {version}")
     if node.eligibility not in ("ready", ""):

@@ -21,15 +21,31 @@ from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize, sanitize
 from raftctl.client.calls.progress import format_rough_duration, render_bar
-from raftctl.client.models import Change, ExecutingRow, Explanation, JobRow, Needs, NodeRow, Status, Task
+from raftctl.client.models import (
+    Change,
+    ExecutingRow,
+    Explanation,
+    ExplanationCode,
+    JobRow,
+    Needs,
+    NodeRow,
+    Status,
+    Task,
+)
 from raftctl.client.process.user import current_user
 from raftctl.client.reads.cluster_view import ClusterView, find_truncated_nodes
 from raftctl.cluster.partitions import format_cuts
 from raftctl.views import resources, style
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.failures import truncate_title
-from raftctl.views.headline import build_headline, join_names
-from raftctl.views.occupancy import classify_nodes, describe_fault, find_unhealthy, list_warnings
+from raftctl.views.headline import build_headline, describe_restart_required, join_names
+from raftctl.views.occupancy import (
+    RESTART_REQUIRED,
+    classify_nodes,
+    describe_fault,
+    find_unhealthy,
+    list_warnings,
+)
 from raftctl.views.style import STATE_STYLES
 from raftctl.views.tasks import format_last_run, format_next_run
 from raftd.spec.resources import format_gpus, format_memory
@@ -241,6 +257,8 @@ def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) ->
             return "input unreadable"
         if (remaining_ms := (task.not_before_ms or 0) - now) > 0:
             return f"{'retry in' if task.attempts else 'delayed for'} {format_rough_duration(remaining_ms / 1000)}"
+        if explanation.code == ExplanationCode.RESTART_REQUIRED:
+            return RESTART_REQUIRED
         if explanation.nodes and not any(node.fits for node in explanation.nodes):
             names = [verdict.node for verdict in explanation.nodes if len(verdict.reasons) == 1]
             states = (ineligible[name] for name in names if name in ineligible)
@@ -406,6 +424,8 @@ def render_warnings(view: ClusterView) -> list[Text]:
         group = f"{names} are unhealthy ({first.name}: {sanitize(first.fault)})", f"{prog()} doctor"
         errors.append("; try: ".join(group if faulty[1:] else describe_fault(first)))
     warnings = [format_partition(view)]
+    if message := describe_restart_required(view):
+        warnings.append(f"{message}; try: {prog()} doctor")
     if all_cordoned(view.status.nodes):
         warnings.append(f"all nodes are cordoned, so no task can start; try: {prog()} node uncordon --all")
     return [

@@ -15,6 +15,8 @@ class ExplanationCode(StrEnum):
     PYTHON_MISMATCH = "python_mismatch"
     NODE_UNHEALTHY = "node_unhealthy"
     NO_HEALTHY_NODE = "no_healthy_node"
+    RESTART_REQUIRED = "restart_required"
+    NODE_DRAINING = "node_draining"
     RESOURCES = "resources"
     PREFETCHED = "prefetched"
     STARTING = "starting"

@@ -85,6 +85,7 @@ class ReasonCode(StrEnum):
     LEASE_EXPIRED = auto()
     NODE_SHUTTING_DOWN = auto()
     NODE_UNHEALTHY = auto()
+    RESTART_REQUIRED = auto()
     DISK_ERROR = auto()
     SOME_CALLS_FAILED = auto()
     ALL_CALLS_FAILED = auto()

@@ -182,6 +182,15 @@ class AttachLoop:
         self._changed.set()
         self._wakeup.set()
 
+    def set_restart_required(self, is_required: bool) -> None:
+        """Tell the slots and the leader whether another version has been installed over this node."""
+        if is_required == self._attempts.restart_required:
+            return
+        change = "was replaced: restart required" if is_required else "is restored"
+        log.warning("the installation of node %s %s", self._config.name, change)
+        self._attempts.set_restart_required(is_required)
+        self._wakeup.set()
+
     def shut_down(self, limit_ms: int | None = None) -> None:
         """Stop all attempts for node shutdown. See ``SlotCore.shut_down`` for ``limit_ms``.
 
@@ -389,7 +398,8 @@ class AttachLoop:
                 heartbeat = Heartbeat(self._lease.next_heartbeat(), self._progress(), self._out_of_memory())
                 last_beat, next_beat = now, now + until_next_multiple_s(self._heartbeat_ms / 1000)
             fault, stopped, waiters = self._attempts.fault, self._is_stopped, self._attempts.waiting()
-            leaving = self._attempts.is_closed or bool(fault)
+            restart_required = self._attempts.restart_required
+            leaving = self._attempts.is_closed or bool(fault) or restart_required
             if leaving_sent and not leaving:
                 return  # the node has recovered, but the flag lasts for the rest of the stream
             has_changed = (leaving, stopped, waiters) != (leaving_sent, stopped_sent, waiting_sent)
@@ -399,7 +409,9 @@ class AttachLoop:
                 clock_ms = self._clock() if reports else 0
                 waiting = Waiting(waiters) if waiters != waiting_sent else None
                 await stream.send(
-                    AttachUp(None, heartbeat, reports, leaving, clock_ms, waiting, stopped, fault)
+                    AttachUp(
+                        None, heartbeat, reports, leaving, clock_ms, waiting, stopped, fault, restart_required
+                    )
                 )
                 leaving_sent, stopped_sent, waiting_sent = leaving, stopped, waiters
                 continue

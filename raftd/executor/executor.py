@@ -8,7 +8,9 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from signal import Signals
 
+from raftd.base import installation
 from raftd.base.background import BackgroundTasks
+from raftd.base.backoff import until_next_multiple_s
 from raftd.base.cancellation import cancel_and_wait
 from raftd.base.paths import exists
 from raftd.errors import InvalidRequest, NotRunning
@@ -37,6 +39,8 @@ SIGNALS = ("INT", "TERM", "HUP", "QUIT", "USR1", "USR2")
 
 SHUTDOWN_MARGIN_MS = 1_000
 """Time reserved at the end of shutdown for sending the final reports and stopping the supervisor."""
+
+_INSTALLATION_POLL_S = 2.0
 
 _RELEASE_TIMEOUT_S = 3.0
 """How long a stopping worker waits for a leader; long enough for an election."""
@@ -118,6 +122,17 @@ class Executor:
         await asyncio.to_thread(remove_trees, stale_dirs)  # their processes are dead now
         self._attach_task = self._tasks.spawn(self.attach.run(), "attach")
         self._tasks.spawn(self._pool.health.run(), "health")
+        self._tasks.spawn(self._watch_installation(), "installation")
+
+    async def _watch_installation(self) -> None:
+        while True:
+            await asyncio.sleep(until_next_multiple_s(_INSTALLATION_POLL_S))
+            try:
+                is_replaced = await asyncio.to_thread(installation.is_replaced)
+            except OSError as error:
+                log.warning("cannot read the installed version: %s", error)
+            else:
+                self.attach.set_restart_required(is_replaced)
 
     async def _probe(self, sync: bool) -> str:
         def probe() -> None:

@@ -9,7 +9,7 @@ An attempt starts in UNSENT and is dropped once it reaches ENDED (``slot_states.
     -----------  --------------------------------------------------------  -----------
     UNSENT       the process can accept it and the lease is valid          SENT
                  stopped, discarded, or queued behind a waiting attempt    ENDED
-                 the node becomes unhealthy                                ENDED
+                 the node becomes unhealthy or requires a restart          ENDED
     SENT         drained from the queue                                    UNSENT
                  stopped or timed out: SIGTERM, later SIGKILL              SENT
                  discarded: SIGKILL                                        SENT
@@ -154,6 +154,7 @@ class SlotCore:
 
     Attributes:
         fault: why the node is unhealthy; empty if it is healthy.
+        restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
     """
 
     def __init__(
@@ -174,6 +175,7 @@ class SlotCore:
         self.is_closed = False
         """Whether the node is shutting down."""
         self.fault = ""
+        self.restart_required = False
 
     # --- queries ----------------------------------------------------------------------------------------------------
 
@@ -393,7 +395,17 @@ class SlotCore:
     def set_fault(self, fault: str) -> None:
         """Set ``fault``. An unhealthy node returns queued and new attempts as not started; running ones continue."""
         self.fault = fault
-        attempts = list(self._attempts.values()) if fault else []
+        if fault:
+            self._return_unstarted()
+
+    def set_restart_required(self, is_required: bool) -> None:
+        """Set ``restart_required``, which affects attempts like ``set_fault``."""
+        self.restart_required = is_required
+        if is_required:
+            self._return_unstarted()
+
+    def _return_unstarted(self) -> None:
+        attempts = list(self._attempts.values())
         with self._drained_queues(attempts):
             for attempt in attempts:
                 if attempt.phase is Phase.UNSENT:
@@ -462,6 +474,8 @@ class SlotCore:
             return Reason.of(ReasonCode.NODE_SHUTTING_DOWN, node=self._name)
         if self.fault:
             return Reason.of(ReasonCode.NODE_UNHEALTHY, node=self._name, fault=self.fault)
+        if self.restart_required:
+            return Reason.of(ReasonCode.RESTART_REQUIRED, node=self._name)
         if not 0 <= assignment.slot < self._base_count + MAX_WAITING:
             return Reason.of(ReasonCode.NOT_STARTED, f"node {self._name} has no slot {assignment.slot}")
         if assignment.kind not in self._kinds:

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from raftd.base import installation
 from raftd.base.background import BackgroundTasks
 from raftd.base.reasons import Reason, ReasonCode, format_location
 from raftd.executor.attach_loop import AttachLoop
@@ -129,6 +130,9 @@ class SlotPool(SlotPort):
 
     def startup_fault(self) -> str:
         """Return the node's fault if a configured slot has exceeded ``START_TIMEOUT_MS``, or an empty string."""
+        if self.core.restart_required:  # no slot can start, so the timeout does not run
+            self._down_since_ms = dict.fromkeys(self._down_since_ms, self._clock())
+            return ""
         for slot, since_ms in self._down_since_ms.items():
             if slot < self._config.node.slots and self._clock() - since_ms > START_TIMEOUT_MS:
                 return "cannot start a slot process (see its log)"
@@ -137,7 +141,7 @@ class SlotPool(SlotPort):
     # --- supervisor_client.SlotListener -----------------------------------------------------------------------------
 
     def on_ready(self) -> None:
-        """Drop all links when a new supervisor starts; its predecessor's processes are gone."""
+        """Drop all links, now that the previous supervisor's processes are gone."""
         self._disconnect_all("the supervisor died")
         self.on_down()
 
@@ -191,7 +195,11 @@ class SlotPool(SlotPort):
     def _classify_exit(
         self, link: SlotLink, process: str, status: int | None
     ) -> tuple[AttemptOutcome, Reason]:
-        """Map a wait status (None if unknown) to an attempt outcome and reason."""
+        """Map a wait status (None if unknown) to an attempt outcome and reason, and record a version mismatch."""
+        if installation.is_mismatch_exit(status):
+            self.attach.set_restart_required(True)
+            # As on shutdown, the scheduler requeues the task without charging it.
+            return AttemptOutcome.CANCELLED, Reason.of(ReasonCode.RESTART_REQUIRED, node=self._config.name)
         cause = status_reason(status)
         if cause is None:
             return AttemptOutcome.FAILED, DAEMONIZED_REASON

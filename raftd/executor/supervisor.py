@@ -1,6 +1,6 @@
 """The supervisor: a small, separate process that spawns the slots and enforces the lease.
 
-raftd runs it as ``python -m raftd.executor.supervisor``, and the two exchange fixed-size messages over a socket pair.
+raftd starts it with ``installation.module_command``, and the two exchange fixed-size messages over a socket pair.
 It must start in milliseconds, stay small, and keep working when everything else has failed, so it has no third-party
 imports.
 
@@ -34,6 +34,7 @@ from collections import defaultdict, deque
 from enum import IntEnum
 from typing import NoReturn
 
+from raftd.base import installation
 from raftd.base.backoff import ExponentialBackoff
 from raftd.slot import syscalls
 from raftd.slot.syscalls import (
@@ -60,6 +61,7 @@ FDS_COUNT = 5
 _QUEUE_TYPE = socket.SOCK_SEQPACKET if syscalls.LINUX else socket.SOCK_DGRAM  # macOS has no SOCK_SEQPACKET
 
 GUARD_NAME = "slot-guard"
+LOCK_FILE = "supervisor.lock"
 
 _FIRST_FREE_FD = 10
 _KILL_INTERVAL_MS = 10
@@ -204,7 +206,7 @@ class Supervisor:
     def __init__(self, control: socket.socket, directory: str, mark: int, slots: int, nice: int) -> None:
         self._control = control
         self._work_dir = os.path.join(directory, "work")
-        self._lock_path = os.path.join(directory, "supervisor.lock")
+        self._lock_path = os.path.join(directory, LOCK_FILE)
         self._lock_fd = -1
         self._mark = mark
         self._nice = nice
@@ -425,7 +427,7 @@ class Supervisor:
         is_added, with_suspend = index >= self._base_count, syscalls.includes_suspend()
         int_args = (self._serial, self._nice, os.getpid(), int(is_added), int(with_suspend))
         seed = os.environ.get("PYTHONHASHSEED", "")
-        return [sys.executable, "-m", syscalls.SLOT_MODULE, *map(str, int_args), seed, self._work_dir]
+        return [*installation.module_command(syscalls.SLOT_MODULE), *map(str, int_args), seed, self._work_dir]
 
     def _schedule_respawn(self, index: int) -> None:
         if not self._closing:
@@ -593,7 +595,3 @@ def main(arguments: list[str]) -> int:
     syscalls.become_subreaper()
     Supervisor(control, directory, int(mark), int(slots), int(nice)).run()
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -6,13 +6,13 @@ Slot process events go to a ``SlotListener``. Messages to the slots themselves g
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import hashlib
 import logging
 import os
 import site
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -20,12 +20,21 @@ from pathlib import Path
 from typing import Protocol
 
 import raftd
+from raftd.base import installation
 from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import INHERITED_LIMIT
 from raftd.errors import Unavailable
 from raftd.executor.config import ExecutorConfig
-from raftd.executor.supervisor import FDS_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
+from raftd.executor.supervisor import (
+    FDS_COUNT,
+    LOCK_FILE,
+    MESSAGE_BYTES,
+    ExitCause,
+    Op,
+    SupervisorMessage,
+    decode,
+)
 from raftd.slot import syscalls
 
 log = logging.getLogger(__name__)
@@ -36,6 +45,7 @@ STORE_VARIABLE = "RAFTD_SLOT_OF"
 _RESTART_INITIAL_S = 0.1
 _RESTART_MAX_S = 5.0
 _STABLE_UPTIME_S = 30.0
+_REPLACED_POLL_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +70,7 @@ class SlotListener(Protocol):
     """Callbacks for slot process events, invoked on the event loop."""
 
     def on_ready(self) -> None:
-        """Called when a supervisor is ready. All previous slots and their process trees are gone."""
+        """Called once all slots of previous supervisors and their process trees are gone."""
 
     def on_down(self) -> None:
         """Called when the supervisor has died. Its slots' processes may survive until the next ``on_ready``."""
@@ -174,6 +184,13 @@ class SupervisorClient:
             started_at = loop.time()
             self._exited.clear()
             try:
+                if await asyncio.to_thread(installation.is_replaced):
+                    if await asyncio.to_thread(self._kill_leftovers):
+                        self._listener.on_ready()
+                    await asyncio.sleep(_REPLACED_POLL_S)
+                    continue
+                if self._stopping.is_set():
+                    return
                 process = self._launch(loop)
             except OSError as error:
                 log.error("cannot start the supervisor: %s", error)
@@ -188,6 +205,20 @@ class SupervisorClient:
                 backoff.reset()
             await asyncio.sleep(backoff.next_delay())
 
+    def _kill_leftovers(self) -> bool:
+        """Kill a dead supervisor's processes, and return whether all are gone. Blocks.
+
+        Its successor normally does this, but none can start until the node restarts, and a drain would wait forever.
+        """
+        if syscalls.kill_marked(process_mark(self._config), exclude=()):
+            return False
+        with (self._config.node.data_dir / LOCK_FILE).open("rb") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return False
+        return True
+
     def _launch(self, loop: asyncio.AbstractEventLoop) -> subprocess.Popen[bytes]:
         config = self._config
         (config.node.data_dir / "work").mkdir(0o700, parents=True, exist_ok=True)
@@ -195,7 +226,7 @@ class SupervisorClient:
         with child_sock, ExitStack() as on_error:
             on_error.callback(parent_sock.close)
             command = [
-                sys.executable, "-m", "raftd.executor.supervisor",
+                *installation.module_command("raftd.executor.supervisor"),
                 str(child_sock.fileno()), str(config.node.data_dir.absolute()), str(process_mark(config)),
                 str(config.node.slots), str(config.node.slot_nice), str(INHERITED_LIMIT),
                 str(int(syscalls.includes_suspend())),
@@ -220,7 +251,7 @@ class SupervisorClient:
     def _build_env(self) -> Mapping[str, str]:
         env = self._config.base_env()
         env[STORE_VARIABLE] = f"{self._config.store_id:016x}"
-        # When raftd runs from an uninstalled checkout, the child needs PYTHONPATH to import it.
+        # When raftd runs from an uninstalled checkout, tasks need PYTHONPATH to import it.
         root = str(Path(raftd.__file__).absolute().parent.parent)
         if root not in (*site.getsitepackages(), site.getusersitepackages()):
             env["PYTHONPATH"] = os.pathsep.join(part for part in (root, env.get("PYTHONPATH", "")) if part)

@@ -63,6 +63,11 @@ def executor_metrics(executor: Executor) -> Iterator[Metric]:
     yield gauge("raftd_executor_attached", "1 if the executor is attached to the leader.", attached)
     faults = {executor.slots.fault: 1} if executor.slots.fault else {"": 0}
     yield gauges("raftd_node_unhealthy", "1 if this node's disk probe fails, by cause.", "cause", faults)
+    yield gauge(
+        "raftd_node_restart_required",
+        "1 if another version was installed over this node.",
+        executor.slots.restart_required,
+    )
     running = Counter(
         attempt.assignment.kind for attempt in executor.slots.running() if attempt.started_at_ms
     )

@@ -114,6 +114,7 @@ class NodeInfoResponse(_message.Message):
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     CUTS_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
+    RESTART_REQUIRED_FIELD_NUMBER: _builtins.int
     ELECTION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     cluster_id: _builtins.str
@@ -162,6 +163,8 @@ class NodeInfoResponse(_message.Message):
     """the node's wall-clock time, in Unix milliseconds"""
     fault: _builtins.str
     """why the node is unhealthy; empty if it is healthy"""
+    restart_required: _builtins.bool
+    """another version was installed over the node, so it accepts no new tasks"""
     election_timeout_ms: _builtins.int
     """the minimum election timeout; 0 = unknown"""
     @_builtins.property
@@ -214,11 +217,12 @@ class NodeInfoResponse(_message.Message):
         clock_ms: _builtins.int = ...,
         cuts: _abc.Iterable[Global___Cut] | None = ...,
         fault: _builtins.str = ...,
+        restart_required: _builtins.bool = ...,
         election_timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "cuts", b"cuts", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault", b"fault", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "late_ms", b"late_ms", "leader", b"leader", "leader_address", b"leader_address", "membership", b"membership", "name", b"name", "old_certificate_ends_ms", b"old_certificate_ends_ms", "other_states", b"other_states", "peers", b"peers", "pid", b"pid", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "cuts", b"cuts", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault", b"fault", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "late_ms", b"late_ms", "leader", b"leader", "leader_address", b"leader_address", "membership", b"membership", "name", b"name", "old_certificate_ends_ms", b"old_certificate_ends_ms", "other_states", b"other_states", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3121,6 +3121,7 @@ class NodeRow(_message.Message):
     GPUS_FIELD_NUMBER: _builtins.int
     GPUS_FREE_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
+    RESTART_REQUIRED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     store_id: _builtins.str
     role: _builtins.str
@@ -3157,6 +3158,8 @@ class NodeRow(_message.Message):
     """fractional, because tasks can share a GPU"""
     fault: _builtins.str
     """why the node is unhealthy; empty if it is healthy. Only the leader sets it"""
+    restart_required: _builtins.bool
+    """another version was installed over the node, so it accepts no new tasks"""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -3187,10 +3190,11 @@ class NodeRow(_message.Message):
         gpus: _builtins.int = ...,
         gpus_free: _builtins.float = ...,
         fault: _builtins.str = ...,
+        restart_required: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "raft_role", b"raft_role", "reachable", b"reachable", "reserved", b"reserved", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "raft_role", b"raft_role", "reachable", b"reachable", "reserved", b"reserved", "restart_required", b"restart_required", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_seen_ms: _TypeAlias = _typing.Literal["last_seen_ms"]  # noqa: Y015
     _WhichOneofArgType__last_seen_ms: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms"]  # noqa: Y015
@@ -4050,14 +4054,17 @@ class AttachUp(_message.Message):
     WAITING_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
+    RESTART_REQUIRED_FIELD_NUMBER: _builtins.int
     leaving: _builtins.bool
-    """shutting down or unhealthy: no new attempts for the rest of the stream"""
+    """shutting down, unhealthy or restart required: no new attempts for the rest of the stream"""
     clock_ms: _builtins.int
     """the executor's monotonic clock when it sent this message; 0 if `ended` is empty"""
     stopped: _builtins.bool
     """a leaving worker releases its lease once all its results are recorded"""
     fault: _builtins.str
     """why the node is unhealthy; empty if it is healthy"""
+    restart_required: _builtins.bool
+    """another version was installed over the node, so it accepts no new tasks"""
     @_builtins.property
     def hello(self) -> Global___Hello:
         """only in the first message"""
@@ -4081,10 +4088,11 @@ class AttachUp(_message.Message):
         waiting: Global___Waiting | None = ...,
         stopped: _builtins.bool = ...,
         fault: _builtins.str = ...,
+        restart_required: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "waiting", b"waiting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "ended", b"ended", "fault", b"fault", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "stopped", b"stopped", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "ended", b"ended", "fault", b"fault", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "restart_required", b"restart_required", "stopped", b"stopped", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

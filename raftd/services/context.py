@@ -53,6 +53,7 @@ class ServingNode:
             started_at_ms=self.started_at_ms,
             slots_ready=self.slots_ready,
             fault=self.executor.slots.fault,
+            restart_required=self.executor.slots.restart_required,
             old_certificate_ends_ms=old_certificate_ends_ms(self.local),
             clock_ms=time.time_ns() // 1_000_000,
         )

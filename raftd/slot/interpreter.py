@@ -25,9 +25,11 @@ import os
 import signal
 import sys
 import traceback
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
+from raftd.base import installation
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import debugging, interpreter_shutdown, syscalls
 from raftd.slot.attempt_link import AttemptLink
@@ -342,9 +344,11 @@ class Interpreter:
                     if (
                         self._project_dir or not launch.runtime.path
                     ):  # otherwise it uses the caller's packages
+                        import_module("raftd.tasks.package_versions")  # an upgrade may replace it meanwhile
                         call_warnings.IMPORTS.watch(self._report_packages)
                 if self._project_dir is None:  # otherwise `import_first` already did this
                     hide_node_packages()
+                    installation.guard_imports()
             if launch.runtime.packages:
                 from raftd.tasks.package_versions import compare  # lazy: slow to import
 
@@ -459,6 +463,7 @@ def serve(slot_pid: int, interpreter: Interpreter) -> NoReturn:
     os.setpgid(0, 0)
     syscalls.become_subreaper()
     syscalls.set_process_name("raftd-python")
+    installation.guard_imports()
     try:
         interpreter.serve()
         if interpreter.must_exit:

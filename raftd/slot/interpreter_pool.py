@@ -17,6 +17,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from raftd.base import installation
 from raftd.slot import shared_memory, syscalls
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import Channel, Frame, InterpreterOwner, QueueReader, RunRequest, interpreter_owner
@@ -261,6 +262,7 @@ class InterpreterPool:
         if kind == "python":
             # Preload, so that all forks share the import.
             importlib.import_module("raftd.tasks.pickles")
+        importlib.import_module("raftd.tasks.files")  # a task may first need it after an upgrade
         slot_pid = os.getpid()
         pid = os.fork()
         if pid:
@@ -337,13 +339,11 @@ def _startup_code(project: Sequence[str], *, with_node_packages: bool = True) ->
     version = sys.version_info[:2]
     message = f"the project must use Python {version[0]}.{version[1]}, the version that raftd runs"
     node_path = [os.path.abspath(path) for path in sys.path]
-    return f"""import sys
-if sys.version_info[:2] != {version}: sys.exit({message!r})
-sys.path[:] = [{str(Path(__file__).parents[2])!r}, *filter(None, sys.path)]
-import raftd
-del sys.path[0]
-from raftd.slot.own_packages import import_first
-import_first({main.__module__!r}, {node_path!r}, {list(project)!r}, {with_node_packages}).main(sys.argv[1:])"""
+    check_python = f"import sys\nif sys.version_info[:2] != {version}: sys.exit({message!r})\n"
+    return check_python + installation.startup_code(
+        "from raftd.slot.own_packages import import_first; "
+        f"module = import_first({main.__module__!r}, {node_path!r}, {list(project)!r}, {with_node_packages})"
+    )
 
 
 def _needs_other_python(launch: Launch) -> bool:

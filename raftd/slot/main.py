@@ -1,6 +1,6 @@
 """The slot process: a small fork server that runs one attempt at a time.
 
-The supervisor starts it as ``python -m raftd.slot.main``. It launches programs directly (``programs``) and delegates
+The supervisor starts one for each slot of the node. It launches programs directly (``programs``) and delegates
 Python tasks to one interpreter per submitting program (``interpreter_pool``). It is single-threaded and imports neither
 large libraries nor user code. Forking is therefore safe and takes about a millisecond, and no process state leaks
 between different programs' tasks.
@@ -14,7 +14,6 @@ from __future__ import annotations
 import gc
 import os
 import signal
-import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -22,6 +21,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from raftd.base import installation
 from raftd.base.measured import Usage
 from raftd.base.paths import is_dir
 from raftd.base.reasons import Reason, ReasonCode
@@ -278,7 +278,7 @@ class Slot:
         status = self._children.pop_status(process.pid)
         report = read_report(process.tmp_dir)
         self._interpreters.remove(process)
-        if report is None and process.is_isolated:
+        if report is None and process.is_isolated and not installation.is_mismatch_exit(status):
             reason = status_reason(status) or Reason.of(ReasonCode.TASK_ERROR, "exited without a result")
             only_status = status != 0
             report = EndReport(
@@ -335,7 +335,3 @@ def main(arguments: list[str]) -> None:
     gc.collect()
     gc.freeze()
     slot.serve()
-
-
-if __name__ == "__main__":
-    main(sys.argv[1:])

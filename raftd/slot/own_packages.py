@@ -60,6 +60,7 @@ def import_first(name: str, path: Sequence[str], project_path: Sequence[str], ke
     pin_sdk()
     import_module("raftd.tasks.pickles")  # binds cloudpickle
     import_module("raftd.tasks.cipher")  # binds cryptography
+    import_module("raftd.tasks.files")  # a task may first need it after an upgrade
     sys.path[:] = [*project_path, *original_path, *(path if keep_path else ())]
     if project_path:
         hide_node_packages()

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from raftd import __version__
 from raftd.base.durability import remove_file, sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.slot import uv_cache
@@ -139,8 +140,8 @@ def _build_inputs(project: Path) -> set[Path]:
 
 
 def _cache_key(project: Path) -> str:
-    """Return the cache key, which covers all build inputs."""
-    digest = hashlib.sha256(os.fsencode(f"{sys.version} {_SDK_DIR}"))
+    """Return the cache key, which covers all build inputs. Our own version determines the SDK's dependencies."""
+    digest = hashlib.sha256(os.fsencode(f"{sys.version} {_SDK_DIR} {__version__}"))
     for file in sorted(_build_inputs(project)):
         digest.update(os.fsencode(f"\0{str(file).removeprefix(str(project))}\0"))
         with file.open("rb") as content:

@@ -22,7 +22,7 @@ import pytest
 from raftd import __version__
 from raftd.base.formats import FORMAT
 from raftd.codec.released_formats import SCHEMA_DIR
-from raftd.slot.syscalls import descendants, process_table, send_signal
+from raftd.slot.syscalls import SLOT_MODULE, descendants, process_table, send_signal
 from tests.e2e import upgrade_client
 from tests.raftd.codec.formats import describe
 from tests.support import ROOT
@@ -83,6 +83,7 @@ class Installation:
         (metadata / "METADATA").write_text(f"Name: {project['name']}\nVersion: {project['version']}\n")
         kinds = (f"{name} = {target}\n" for name, target in project["entry-points"]["raftd.tasks"].items())
         (metadata / "entry_points.txt").write_text("".join(("[raftd.tasks]\n", *kinds)))
+        (metadata / "INSTALLER").write_text("pip\n")
 
     @contextmanager
     def python(self, *arguments: str) -> Iterator[subprocess.Popen[str]]:
@@ -105,8 +106,8 @@ class Installation:
         with self.python("-m", "raftctl", *arguments) as process:
             return finish(process, code)
 
-    def start_cluster(self, *options: str, members: int) -> None:
-        """Start the members and one worker, with one slot each."""
+    def start_cluster(self, *options: str, members: int, workers: int = 1) -> None:
+        """Start the members and workers, with one slot each."""
         config = self._home / "config.toml"
         config.write_text(
             f"{STABLE_LEADER_CONFIG}slot_nice = 0\n"
@@ -115,7 +116,7 @@ class Installation:
             "cluster",
             "up",
             f"-n{members}",
-            "--workers=1",
+            f"--workers={workers}",
             "--slots=1",
             "--timeout=120s",
             f"--config={config}",
@@ -203,16 +204,27 @@ def check_no_task_failed(cluster: ProcessCluster) -> None:
         assert all(attempt["outcome"] != "crashed" for attempt in task["attempts"]), task
 
 
-def respawn(cluster: ProcessCluster, node: str, module: str) -> None:
-    """Kill an idle node's processes that were started with ``python -m module``, and wait for a new slot."""
+def kill_slots(cluster: ProcessCluster, node: str) -> None:
+    slots = {
+        pid for pid in descendants((cluster.pid(node),), process_table()) if SLOT_MODULE in read_argv(pid)
+    }
+    assert slots
+    send_signal(slots, signal.SIGKILL)
+    wait_until(lambda: not cluster.nodes()[node]["slots_ready"], 60, "a dead slot")
 
-    def find(name: str) -> set[int]:
-        return {pid for pid in descendants((cluster.pid(node),), process_table()) if name in read_argv(pid)}
 
-    slots, victims = find("raftd.slot.main"), find(module)
-    assert victims
-    send_signal(victims, signal.SIGKILL)
-    wait_until(lambda: find("raftd.slot.main") - slots, 60, f"a new slot after killing {module}")
+def install_over(
+    cluster: ProcessCluster, installation: Installation, source: Path, parent_count: int
+) -> None:
+    """Install a version while the calls of ``upgrade_client.parents`` run, then let them make their nested calls."""
+    wait_until(
+        lambda: len(list(cluster.home.glob("parent-*"))) == parent_count, COMMAND_TIMEOUT_S, "the parents"
+    )
+    installation.install(source)
+    wait_until(
+        lambda: all(node["restart_required"] for node in cluster.nodes().values()), 60, "restart required"
+    )
+    (cluster.home / "installed").touch()
 
 
 def read_argv(pid: int) -> list[str]:
@@ -262,38 +274,49 @@ def test_rolling_upgrade(
     assert f"has format {NEXT_FORMAT}" in capfd.readouterr().err
 
 
-def test_install_over_running_nodes(cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
+def test_install_over_busy_cluster(cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
     farm = cluster(0)
-    # Slots fork an interpreter for clients in their own environment, and spawn one for the others.
-    shared, old = (
-        Installation(farm, tmp_path / "shared", ROOT),
-        Installation(farm, tmp_path / "old", ROOT),
+    nodes, client = (
+        Installation(farm, tmp_path / "nodes", ROOT),
+        Installation(farm, tmp_path / "client", ROOT),
     )
-    shared.start_cluster(members=1)
-    with only_on(farm, "w1"):
-        farm.run("run", "true")  # this slot has started, but has none of its lazy imports
-    with only_on(farm, "n1"):
-        shared.run_steps("enqueue", "programs", "calls")
+    nodes.start_cluster(members=3)
+    with under_load(farm, client), client.python(client.client, "parents") as parents:
+        install_over(farm, nodes, next_version, parent_count=3)
+        assert farm.json("task", "explain", farm.submit("noop"))["code"] == "restart_required"
+        for command in ("status", "doctor"):
+            assert "restart required" in nodes.raftctl(command)
+        wait_until(lambda: farm.nodes()["w1"]["slots_free"], 60, "an idle worker")
+        kill_slots(farm, "w1")
+        nodes.raftctl("cluster", "restart", "--rolling", "--drain")
+        finish(parents)
 
-    def run_workload(node: str) -> None:
-        with only_on(farm, node):
-            shared.run_steps(*WORKLOAD)
-            old.run_steps(*WORKLOAD)
-
-    shared.install(next_version)
-    run_workload("w1")
-    run_workload("n1")
-    respawn(farm, "n1", "raftd.slot.main")
-    run_workload("n1")
-    respawn(farm, "w1", "raftd.executor.supervisor")
-    run_workload("w1")
-    check_versions(farm, upgraded=set())
-
-    shared.raftctl("cluster", "restart", "--rolling", "--drain")
-    check_versions(farm, upgraded={"n1", "w1"})
-    farm.run("node", "label", "w1", "gate=open")
-    shared.run_steps("collect", "nested")
+    check_versions(farm, upgraded={"n1", "n2", "n3", "w1"})
+    for task in farm.tasks("--name=parent"):
+        outcomes = {attempt["outcome"] for attempt in task["attempts"]}
+        assert "cancelled" not in outcomes, "the worker restarts first, and runs the nested calls"
+    nodes.run_steps(*WORKLOAD)
     check_no_task_failed(farm)
+
+
+def test_drain_requeues_a_parent_whose_nested_call_no_node_accepts(
+    cluster: ClusterFactory, tmp_path: Path, next_version: Path
+) -> None:
+    farm = cluster(0)
+    nodes, client = (
+        Installation(farm, tmp_path / "nodes", ROOT),
+        Installation(farm, tmp_path / "client", ROOT),
+    )
+    nodes.start_cluster(members=1, workers=0)
+    with client.python(client.client, "parents") as parents:
+        install_over(farm, nodes, next_version, parent_count=1)
+        nodes.raftctl("cluster", "restart", "--rolling", "--drain")
+        finish(parents)
+
+    check_versions(farm, upgraded={"n1"})
+    [parent] = farm.tasks("--name=parent")
+    assert [attempt["outcome"] for attempt in parent["attempts"]] == ["cancelled", "succeeded"]
+    assert not farm.tasks("--state=failed")
 
 
 def test_restore_old_backup(cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:

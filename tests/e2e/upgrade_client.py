@@ -35,6 +35,14 @@ def _submit_from_task() -> int:
         return executor.submit(abs, -7).result()
 
 
+def _submit_after_install(directory: Path, number: int) -> int:
+    with raftctl.RaftExecutor() as executor:
+        assert executor.submit(abs, -1).result() == 1
+        (directory / f"parent-{number}").touch()
+        subprocess.check_call(["sh", "-c", "until [ -f installed ]; do sleep 0.1; done"], cwd=directory)
+        return executor.submit(_square, number).result()
+
+
 def _raftctl(*arguments: str, cwd: str | None = None) -> str:
     return subprocess.check_output([sys.executable, "-m", "raftctl", *arguments], cwd=cwd, text=True)
 
@@ -95,6 +103,18 @@ def nested() -> None:
     """Use the SDK inside a task."""
     with RaftExecutor() as executor:
         assert executor.submit(_submit_from_task).result() == 7
+
+
+def parents() -> None:
+    """Run a call on each member that makes a nested call once the file ``installed`` exists."""
+    with Client() as client:
+        members = [node.name for node in client.status().nodes if node.role == "voter"]
+        futures = []
+        for number, name in enumerate(members):
+            client.admin.set_labels(name, set_={"member": name})
+            on_member = client.with_options(name="parent", require={"member": name})
+            futures.append(on_member.call(_submit_after_install, Path.cwd(), number))
+        assert [future.result() for future in futures] == SQUARES[: len(members)]
 
 
 def enqueue() -> None:

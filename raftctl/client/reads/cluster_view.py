@@ -203,6 +203,7 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
             raft_role=role,
             incarnation=info.incarnation,
             fault=info.fault or node.fault,
+            restart_required=info.restart_required,
         )
 
     return replace(status, nodes=tuple(merge(node) for node in status.nodes))

@@ -277,7 +277,11 @@ async def restart(
         raftd=raftd,
     )
     with open_launcher(options) as launcher:
-        context = partial(drain_for_restart, options, client, launcher.directory) if drain else nullcontext
+        context = (
+            partial(drain_for_restart, options, client, launcher.directory)
+            if drain
+            else lambda names: nullcontext(names[0])
+        )
         operation = launcher.rolling_restart(overrides, context) if rolling else launcher.restart(overrides)
         await _report_start(options, launcher, operation)
 

@@ -68,7 +68,9 @@ def _check_leader(view: ClusterView) -> str:
 
 
 def _check_healthy(view: ClusterView) -> str:
-    starting = sorted(name for name, info in view.infos.items() if not info.slots_ready)
+    starting = sorted(
+        name for name, info in view.infos.items() if not (info.slots_ready or info.restart_required)
+    )
     if reason := _check_leader(view):
         return reason
     if view.silent:

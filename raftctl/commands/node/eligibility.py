@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Annotated
 
 import typer
@@ -14,6 +14,7 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import ExplanationCode, Status
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster.membership import resolve_node, resolve_nodes
 from raftctl.commands.node.names import Node, Nodes, check_leader_alias
@@ -178,9 +179,29 @@ async def label(
 
 @asynccontextmanager
 async def drain_for_restart(
-    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, name: str
-) -> AsyncIterator[None]:
-    """Drain a node on entry and uncordon it on exit, unless an operator had already cordoned it."""
+    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, candidates: Sequence[str]
+) -> AsyncIterator[str]:
+    """Drain one of the candidates, yield its name, and uncordon it on exit.
+
+    A node cannot drain while its tasks wait for nested tasks that no node accepts. Restarting another node first may
+    unblock them. If none is left to try, the restart requeues the waiting tasks, which consumes no retry.
+    """
+    for name in candidates:
+        async with _draining(client, directory, name):
+            is_drained = await _wait_until_drained(options, client, [name], math.inf, unless_deadlocked=True)
+            if not is_drained:
+                if name != candidates[-1]:
+                    continue
+                output.notify(
+                    options, f"requeuing the tasks on {name}: no node accepts the tasks they wait for"
+                )
+            yield name
+            return
+
+
+@asynccontextmanager
+async def _draining(client: AsyncClient, directory: ClusterDirectory, name: str) -> AsyncIterator[None]:
+    """Mark a node as draining on entry and uncordon it on exit, unless an operator had already cordoned it."""
     # If this command is killed, the marker tells the next run that the drain was ours rather than an operator's.
     marker = directory.node(name) / "drained-for-restart"
     rows = (await client.status(recent_count=0)).nodes
@@ -190,7 +211,6 @@ async def drain_for_restart(
         if was_ready:
             replace_file(marker, "")
             await client.admin.set_eligibility(name, "draining")
-        await _wait_until_drained(options, client, [name], math.inf)
         yield
     finally:
         if was_ready:
@@ -199,9 +219,18 @@ async def drain_for_restart(
 
 
 async def _wait_until_drained(
-    options: GlobalOptions, client: AsyncClient, names: Sequence[str], timeout_s: float
-) -> None:
-    """Wait until the nodes have no running or prefetched tasks, printing the counts as they change."""
+    options: GlobalOptions,
+    client: AsyncClient,
+    names: Sequence[str],
+    timeout_s: float,
+    *,
+    unless_deadlocked: bool = False,
+) -> bool:
+    """Wait until the nodes have no running or prefetched tasks, printing the counts as they change.
+
+    Returns:
+        False if `unless_deadlocked` ended the wait early.
+    """
     last_text = ""
 
     async def poll() -> str:
@@ -217,9 +246,24 @@ async def _wait_until_drained(
         if text and last_text not in ("", text):
             output.notify(options, text)
         last_text = text
+        if text and unless_deadlocked and await _is_deadlocked(client, status, names):
+            return ""
         return text
 
     await Poller(timeout_s).until(poll, interval_s=DRAIN_POLL_S)
+    return not last_text
+
+
+async def _is_deadlocked(client: AsyncClient, status: Status, names: Sequence[str]) -> bool:
+    """Return whether all tasks on these nodes wait for other tasks, while some task waits for a restart or drain."""
+    if any(row.slots_free < row.slots for row in status.nodes if row.name in names):
+        return False  # a waiting task would have released its slot
+    for backlog in (await client.demand()).classes:
+        with suppress(errors.TaskNotFound):  # finished and deleted in the meantime
+            explanation = await client.explain(backlog.task_id)
+            if explanation.code in (ExplanationCode.RESTART_REQUIRED, ExplanationCode.NODE_DRAINING):
+                return True
+    return False
 
 
 def _report_eligibility(options: GlobalOptions, eligibility: str, running: dict[str, int]) -> None:

@@ -80,6 +80,8 @@ class Pool:
                 entry.has_joined = True
                 if _is_busy(node):
                     self._record_success(allocation)
+                elif node.restart_required:
+                    del self._unproven[allocation]  # it will exit when idle, which is no failure
 
     def _record_success(self, allocation: str) -> None:
         del self._unproven[allocation]
@@ -124,7 +126,7 @@ class Pool:
         # An incomplete listing, for example from a faulty --list, must not raise the size limit.
         count = max(len(allocations), len(self.workers))
         # Idle workers count as spare capacity, like starting ones: a new worker would not take the tasks either.
-        spare = count - sum(map(_is_busy, self.workers))
+        spare = count - sum(_is_busy(node) or node.restart_required for node in self.workers)
         return Plan(max(0, min(demand - spare, self._max_size - count, MAX_PENDING - len(pending))))
 
 

@@ -86,6 +86,7 @@ export class DetailPanel {
     this.panel.append(createTable([
       ['State', node.health === 'up' ? node.eligibility : node.health],
       ...(node.fault ? [['Health', node.fault]] : []),
+      ...(node.restart_required ? [['Installation', 'version changed: restart required']] : []),
       ['Slots', `${node.slots - node.slots_free} of ${node.slots} busy`],
       ...(node.free ?? []).map(([resource, text]) => [`Free ${resource}`, text]),
       ...(info ? [

@@ -113,9 +113,11 @@ export function summarizeHealth({ leader, nodes, absences, isWorking, problem })
   }
   const progress = isWorking ? '; tasks keep running' : ''
   const unhealthy = nodes.filter(node => node.fault).map(node => node.name)
+  const outdated = nodes.filter(node => node.restart_required).map(node => node.name)
   if (down.length) return `${joinWithVerb(down)} down. ${leader} is the leader${progress}.`
   if (paused.length) return `${joinWithVerb(paused)} paused. ${leader} is the leader${progress}.`
   if (partitioned.length) return `${joinWithVerb(partitioned)} partitioned. ${leader} is the leader${progress}.`
   if (unhealthy.length) return `${joinWithVerb(unhealthy)} unhealthy. ${leader} is the leader.`
+  if (outdated.length) return `Restart required: ${joinWithVerb(outdated)} not accepting tasks. ${leader} is the leader.`
   return nodes.length > 1 ? `All ${nodes.length} nodes are up. ${leader} is the leader.` : `${joinNames([leader])} is up and is the leader.`
 }

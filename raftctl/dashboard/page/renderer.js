@@ -293,7 +293,8 @@ export class TimelineRenderer {
       context.fillText(name, this.left < 100 ? 12 : 16, y)
       context.font = FONT
       context.fillStyle = absence || node?.fault ? colours.failed : colours.muted
-      const text = absence ? absence.cause : node?.fault ? 'unhealthy' : name === leader ? 'leader' : isReady ? '' : node.eligibility
+      const text = absence ? absence.cause : node?.fault ? 'unhealthy'
+        : node?.restart_required ? 'restart' : name === leader ? 'leader' : isReady ? '' : node.eligibility
       if (this.left > 100) context.fillText(text, 56, y)
     }
   }

@@ -80,6 +80,10 @@ class SessionManager:
         """Return why a connected node is unhealthy, or an empty string."""
         return self._sessions[name].fault if name in self._sessions else ""
 
+    def restart_required(self, name: str) -> bool:
+        """Return whether another version was installed over a connected node."""
+        return name in self._sessions and self._sessions[name].restart_required
+
     def new_seal(self, name: str) -> bytes:
         """Return the seal for a new attempt. Without a session the seal is empty and matches no token."""
         session = self._sessions.get(name)
@@ -266,6 +270,7 @@ class SessionManager:
         async for message in incoming:
             session.last_heard_ms = received_ms = self._member.clock.monotonic_ms()
             session.fault = message.fault[:MAX_FAULT_CHARS]
+            session.restart_required = message.restart_required
             if not session.confirmed:
                 if not session.registered or self._admission.time_limit_drifted(session):
                     await self._admission.register(session)

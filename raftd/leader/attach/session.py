@@ -47,8 +47,9 @@ class Session:
         ends_at_ms: the cluster time at which the worker's time limit expires; 0 for no limit.
         registered: whether the incarnation in ``hello`` is in the replicated state. Required to receive tasks.
         confirmed: whether the executor has responded to the Welcome, completing the handshake.
-        leaving: whether the node is shutting down or unhealthy. It still reports results but accepts no new tasks.
+        leaving: whether the node accepts no new tasks, for example during shutdown. It still reports results.
         fault: why the node is unhealthy; empty if it is healthy.
+        restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
         error: why the stream was closed; None while it is open.
         progress: the latest progress report for each running attempt.
         waiting: the attempts that are blocked on other tasks.
@@ -67,6 +68,7 @@ class Session:
         self.confirmed = False
         self.leaving = False
         self.fault = ""
+        self.restart_required = False
         self.error: RaftdError | None = None
         self.progress: dict[FencingToken, AttemptProgress] = {}
         self.waiting: tuple[FencingToken, ...] = ()

@@ -129,12 +129,13 @@ class AttachUp(Message):
     """Envelope from the executor to the leader. All fields are optional.
 
     Attributes:
-        leaving: the executor is shutting down or unhealthy, and accepts no new attempts for the rest of the stream.
+        leaving: the executor accepts no new attempts for the rest of the stream, for example during shutdown.
         clock_ms: the send time on the executor's monotonic clock; 0 if ``ended`` is empty.
         waiting: attempts blocked on other tasks. Sent in the first message after Welcome, and on every change.
         stopped: the worker is leaving, all its results are acknowledged, and it releases its lease. The leader responds
             with ``IncarnationLost`` once the release is in the log.
         fault: why the node is unhealthy; empty if it is healthy. Informational: ``leaving`` keeps tasks away.
+        restart_required: another version was installed over the node. Also informational.
     """
 
     hello: Hello | None = None
@@ -145,6 +146,7 @@ class AttachUp(Message):
     waiting: Waiting | None = None
     stopped: bool = False
     fault: str = ""
+    restart_required: bool = False
 
 
 class Assignment(Message):

@@ -102,8 +102,10 @@ class ClusterView(MemberService):
             plan = self._member.leadership.last_plan
         attempt = task.current
         ttl_ms = None if attempt is None else self._member.leadership.leases.attempt_ttl_ms(attempt)
-        fault = self._member.leadership.sessions.fault
-        info = explain(state, task, self._member.cluster_clock.now_ms(), unreachable, ttl_ms, plan, fault)
+        sessions, now_ms = self._member.leadership.sessions, self._member.cluster_clock.now_ms()
+        info = explain(
+            state, task, now_ms, unreachable, ttl_ms, plan, sessions.fault, sessions.restart_required
+        )
         if attempt and (progress := self._progress(attempt)) and progress.uploading:
             info = replace(info, cause=f"{info.cause}; it is storing a result: {progress.fraction:.0%} sent")
         return encode_explanation(info, self.read_info(stale), state.dates)
@@ -181,6 +183,7 @@ class ClusterView(MemberService):
                 last_seen_ms=self._member.leadership.sessions.silence_ms(node.name),
             )
             for node in sorted(queries.free_nodes(state), key=lambda node: _natural_key(node.name))
+            if not self._member.leadership.sessions.restart_required(node.name)
         ]
 
     def _node_rows(self, state: State, status: Status) -> list[pb.NodeRow]:
@@ -211,6 +214,7 @@ class ClusterView(MemberService):
             last_seen_ms=self._member.leadership.sessions.silence_ms(name),
             reachable=store_id in reachable,
             fault=self._member.leadership.sessions.fault(name),
+            restart_required=self._member.leadership.sessions.restart_required(name),
         )
         if member is not None:
             row.address = member.address

@@ -75,6 +75,13 @@ MUTANTS = (
         tests=ATTEMPT_TESTS,
     ),
     Mutant(
+        "accept tasks although a restart is required",
+        "a node starts no task after another version was installed over it",
+        (Edit("raftd/executor/slot_core.py", "        if self.restart_required:\n", "        if False:\n"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/executor/test_restart_required.py",),
+    ),
+    Mutant(
         "lose another incarnation",
         "the report that a node is lost has no effect if the node has restarted since then",
         (

@@ -44,6 +44,7 @@ class FaultInjector:
             "damaged blob": self._corrupt_blob,
             "disk full": lambda: self._fail_disk_operations({"write": errno.ENOSPC, "create": errno.ENOSPC}),
             "fsync": lambda: self._fail_disk_operations({"sync": errno.EIO, "fsync_dir": errno.EIO}),
+            "install": self._replace_installation,
             "isolate leader": self._isolate_leader,
             "kill": lambda: self._kill(power=False),
             "long cut": self._long_partition,
@@ -398,6 +399,12 @@ class FaultInjector:
         for machine in self._world.machines:
             machine.supervisor.kill_delay_s = self._random.choice((0.0, 0.0, 0.4))
             machine.supervisor.inject_crash()
+
+    def _replace_installation(self) -> None:
+        """Install another version over a node, and restore its own unless it restarts first."""
+        if (host := self._choose_victim().host) is not None:
+            host.process.call_soon(host.attach.set_restart_required, True)
+            host.process.call_later(self._random.choice((0.1, 2.0)), host.attach.set_restart_required, False)
 
     def _skew_clock(self) -> None:
         """Change a clock's rate within the drift that leases allow: 1 % between any two clocks."""

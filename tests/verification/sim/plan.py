@@ -49,7 +49,7 @@ FAULTS = (
 )
 """Fault types that a seed can enable. Each run uses a subset, because too many faults mask each other.
 
-"long cut", "cut from leader" and "interrupted retry" occur only in runs that focus on them.
+"long cut", "cut from leader", "install" and "interrupted retry" occur only in runs that focus on them.
 """
 
 REPLICA_FAULTS = ("damaged blob", "lost disk", "members", "no room for blobs", "unreadable blobs")
@@ -166,6 +166,8 @@ def generate_plan(seed: int, focus: str | None = None) -> Plan:
     # Extending ``FOCUSES`` would change the plans of the seeds used in regression tests.
     default_focus = "lost copies" if seed % 8 == 1 else Random(f"{seed}/leaning").choice(FOCUSES)
     plan = _apply_focus(_generate_base_plan(seed), default_focus if focus is None else focus)
+    if seed % 16 == 12:
+        plan = replace(plan, faults=tuple(sorted({"install", *plan.faults})))
     return _with_long_retries(plan) if plan.job_control and seed % 3 == 2 else plan
 
 

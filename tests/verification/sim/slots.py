@@ -32,7 +32,16 @@ from tests.verification.sim.loop import Process, sleep
 P = ParamSpec("P")
 T = TypeVar("T")
 
-EVENTS = ("set_deadline", "assign", "stop", "discard", "shut_down", "set_fault", "on_stored")
+EVENTS = (
+    "set_deadline",
+    "assign",
+    "stop",
+    "discard",
+    "shut_down",
+    "set_fault",
+    "set_restart_required",
+    "on_stored",
+)
 """Core events that come from neither a slot process nor a timer."""
 
 READ_DELAY_S = 0.002

@@ -40,6 +40,7 @@ def make_pool(*nodes: NodeRow, most: int = 10) -> Pool:
         ({"1": RUNS}, [worker()], 2, Plan(2)),
         ({"1": RUNS}, [worker(pool="other")], 2, Plan(1)),
         ({"1": RUNS}, [worker(free=4)], 1, Plan()),  # it is idle, so the task does not suit it
+        ({"1": RUNS}, [replace(worker(free=4), restart_required=True)], 1, Plan(1)),
         ({"1": WAITS}, [], 30, Plan(3)),
         (dict.fromkeys("123456789", RUNS), [], 30, Plan(1)),
         ({}, [worker()] * 10, 30, Plan()),  # the list is wrong
@@ -55,6 +56,14 @@ def test_a_new_pool_asks_only_for_what_is_missing(
     listed: dict[str, bool], nodes: list[NodeRow], missing: int, plan: Plan
 ) -> None:
     assert make_pool(*nodes).plan(listed, missing) == plan
+
+
+def test_worker_that_required_a_restart_is_no_failed_allocation() -> None:
+    pool = make_pool()
+    pool.record_submitted("1", "ticket")
+    pool.observe_nodes([replace(worker("ticket", free=4), restart_required=True)], 10)
+    pool.plan({}, 1)
+    assert not pool.failed
 
 
 def test_a_pool_gives_up_after_three_allocations_in_a_row_without_a_worker() -> None:

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from raftd.scheduler.reads.explain import explain
-from raftd.scheduler.state.commands import NodeLost
+from raftd.scheduler.state.commands import NodeLost, SetEligibility
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     Condition,
@@ -199,6 +199,23 @@ def test_queue_position_is_not_part_of_the_cause() -> None:
     assert (first.ahead, second.ahead) == (0, 1)
     assert first.cause == second.cause
     assert second.shortages == ("a slot",)
+
+
+def test_maintenance_is_blamed_only_for_tasks_that_fit_on_the_node() -> None:
+    world = SchedulerWorld(["n1"], slots=1)
+    tasks = [world.task(world.submit(slots=slots)) for slots in (1, 2)]
+
+    def codes(*outdated: str) -> list[str]:
+        nodes = frozenset(outdated)
+        return [
+            explain(world.state, task, world.now_ms, nodes, restart_required=nodes.__contains__).code
+            for task in tasks
+        ]
+
+    assert codes("n1") == ["restart_required", "no_suitable_node"]
+    world.apply(SetEligibility("n1", Eligibility.DRAINING))
+    assert codes("n1") == ["restart_required", "no_suitable_node"]
+    assert codes() == ["node_draining", "no_suitable_node"]
 
 
 def test_unhealthy_node_is_blamed_only_for_tasks_that_fit_on_it() -> None:

@@ -1,0 +1,130 @@
+"""An executor whose installation is replaced runs no code of the other version, and charges no task for it."""
+
+import asyncio
+import os
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.client.pickling import dump_call
+from raftd import __version__
+from raftd.base import installation
+from raftd.base.reasons import ReasonCode, code_of
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.tasks.builtin import PYTHON_VERSION
+from tests.raftd.executor.fakes import Rig, assignment
+from tests.raftd.executor.slot_world import SlotWorld
+from tests.support import ROOT
+from tests.support.waiting import eventually
+
+OTHER_VERSION = '__version__ = "99.0.0"'
+
+
+@pytest.fixture
+def version_file(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The ``raftd/__init__.py`` of a private installation, from which executors start their processes."""
+    root = tmp_path_factory.mktemp("packages")
+    (root / "raftctl").symlink_to(ROOT / "raftctl")
+    (root / "raftd").mkdir()
+    for package in (ROOT / "raftd").glob("[a-z]*"):
+        (root / "raftd" / package.name).symlink_to(package)
+    monkeypatch.setattr(installation, "_ROOT", str(root))
+    monkeypatch.setattr("raftd.executor.executor._INSTALLATION_POLL_S", 0.05)
+    return Path(shutil.copy(ROOT / "raftd/__init__.py", root / "raftd"))
+
+
+@pytest.fixture
+def _without_polling(version_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.executor.executor._INSTALLATION_POLL_S", 1e9)
+
+
+def call(number: int, code: str) -> Assignment:
+    return assignment(number, "python", PYTHON_VERSION, payload=dump_call(exec, (code, {}), {}))
+
+
+def test_only_attempts_that_have_not_started_are_returned() -> None:
+    world = SlotWorld()
+    world.assign(1, 2)
+    world.begin()
+    world.core.set_restart_required(True)
+    assert world.outcomes() == {2: AttemptOutcome.NOT_STARTED}
+    world.assign(3)
+    assert world.outcomes() == dict.fromkeys((2, 3), AttemptOutcome.NOT_STARTED)
+
+
+def test_incomplete_installation_counts_as_replaced(
+    version_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(installation, "_INSTALLER_FILE", str(tmp_path / "INSTALLER"))
+    monkeypatch.setattr(installation, "_HAD_INSTALLER_FILE", True)
+    assert installation.is_replaced()
+    (tmp_path / "INSTALLER").touch()
+    assert not installation.is_replaced()
+    version_file.write_text("")
+    assert installation.is_replaced()
+    version_file.unlink()
+    assert installation.is_replaced()
+
+
+async def test_failure_is_charged_and_reinstalling_clears_the_state(
+    version_file: Path, tmp_path: Path
+) -> None:
+    async with Rig(tmp_path) as rig:
+        script = f"rm '{version_file}'; until [ -f '{tmp_path}/finish' ]; do sleep 0.02; done; false"
+        running = asyncio.create_task(rig.run(assignment(1, "shell", "sh", "-c", script)))
+        await eventually(lambda: rig.executor.slots.restart_required, 60, "restart required")
+        (tmp_path / "finish").touch()
+        assert (await running).outcome is AttemptOutcome.FAILED
+
+        version_file.write_text(f'__version__ = "{__version__}"')
+        await eventually(lambda: not rig.executor.slots.restart_required, 60, "the flag to clear")
+
+
+@pytest.mark.usefixtures("_without_polling")
+async def test_late_import_requeues_the_call(version_file: Path, tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("python",)) as rig:
+        assert (await rig.run(call(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
+        version_file.write_text(OTHER_VERSION)
+        assert (await rig.run(call(2, "import colorsys"))).outcome is AttemptOutcome.SUCCEEDED
+        end = await rig.run(call(3, "try: import raftctl.base\nexcept BaseException: pass"))
+        assert (end.outcome, code_of(end.reason)) == (AttemptOutcome.CANCELLED, ReasonCode.RESTART_REQUIRED)
+        assert rig.executor.slots.restart_required
+
+
+@pytest.mark.usefixtures("_without_polling")
+@pytest.mark.parametrize("content", [OTHER_VERSION, "", "__version__ = '"])
+async def test_spawn_that_loses_the_race_requeues_the_call(
+    version_file: Path, tmp_path: Path, content: str
+) -> None:
+    async with Rig(tmp_path, kinds=("python",)) as rig:
+        assert (await rig.run(call(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
+        version_file.write_text(content)
+        end = await rig.run(replace(call(2, "pass"), gpus=("0",)))  # GPU tasks are never forked
+        assert (end.outcome, code_of(end.reason)) == (AttemptOutcome.CANCELLED, ReasonCode.RESTART_REQUIRED)
+
+
+async def test_task_cannot_forge_a_mismatch(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("python",)) as rig:
+        end = await rig.run(call(1, f"import os; os._exit({installation.MISMATCH_STATUS})"))
+        assert end.outcome is AttemptOutcome.CRASHED
+
+
+async def test_dead_supervisor_releases_its_attempts_without_a_health_fault(
+    version_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Rig(tmp_path) as rig:
+        running = asyncio.create_task(
+            rig.run(assignment(1, "shell", "sh", "-c", f"rm '{version_file}'; sleep 600"))
+        )
+        await eventually(lambda: rig.executor.slots.restart_required, 60, "restart required")
+        os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
+        assert (await running).outcome is AttemptOutcome.CRASHED
+        monkeypatch.setattr("raftd.executor.slot_pool.START_TIMEOUT_MS", -1)
+        assert not rig.executor._pool.startup_fault()
+
+        version_file.write_text(f'__version__ = "{__version__}"')
+        await eventually(lambda: rig.executor.slots.slots_ready > 0, 60, "a new slot")
