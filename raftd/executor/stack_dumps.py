@@ -17,7 +17,7 @@ _MAX_DUMP_BYTES = 1024 * 1024
 _MAX_POLLS = 20
 
 _ROOT = re.escape(str(Path(__file__).parents[2]))
-_OWN_FRAME = re.compile(rf'  File "({_ROOT}/raft(d|ctl)/|<frozen runpy>|<string>", line \d+ in <module>).*\n')
+_OWN_FRAME = re.compile(rf'  File "({_ROOT}/raft(d|ctl)/|<string>", line \d+ in <module>).*\n')
 _THREAD = re.compile(r"^(?:Current thread|Thread) 0x.*\n(?:  .*\n)*?  File .*\n(?:  .*\n)*", re.MULTILINE)
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (\S+)', re.MULTILINE)
 _LIBRARY = re.compile(r"/lib(64)?/python3|<frozen ")
