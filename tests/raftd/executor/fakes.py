@@ -262,6 +262,7 @@ class FakeSlotCore(SlotCore):
         self._wait_counts = Counter()
         self.is_closed = False
         self.fault = ""
+        self.restart_required = False
 
     @property
     def is_stuck(self) -> bool:

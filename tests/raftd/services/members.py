@@ -70,6 +70,7 @@ class RecordingExecutor:
     attached_to = "n1"
     slots_ready = 1
     fault = ""
+    restart_required = False
 
     def __init__(self, path: Path) -> None:
         self.calls: list[tuple[object, ...]] = []

@@ -448,7 +448,7 @@ def test_each_error_code_keeps_its_exit_code() -> None:
     theirs = [
         kind
         for _, kind in inspect.getmembers(raftd.errors, inspect.isclass)
-        if issubclass(kind, raftd.errors.RaftdError)
+        if issubclass(kind, raftd.errors.RaftdError) and kind.code  # the others are never sent
     ]
     exits = {
         raftd.errors.InvalidRequest: ExitCode.USAGE,
