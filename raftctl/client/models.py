@@ -367,7 +367,7 @@ class Attempt(Record, kw_only=True):
         started_at_ms: when execution started.
         ended_at_ms: when execution finished.
         stopping: whether a stop has been requested but has not completed.
-        reserved: whether it is prefetched, waiting behind the slot's current attempt.
+        prefetched: whether it is prefetched, waiting behind the slot's current attempt.
         extra_slots: the additional slots of a multi-slot task.
         exit_status: follows shell conventions: 128 + N for signal N, 126 or 127 if the program could not start. None if
             it is unfinished, not a program, or the status is unknown.
@@ -393,7 +393,7 @@ class Attempt(Record, kw_only=True):
     started_at_ms: int | None
     ended_at_ms: int | None
     stopping: bool
-    reserved: bool = False
+    prefetched: bool = False
     extra_slots: tuple[int, ...] = ()
     exit_status: int | None = None
     gpus: tuple[str, ...] = ()
@@ -678,7 +678,7 @@ class NodeRow(Record):
         pid: None if the node did not respond.
         last_seen_ms: the time since its last contact with the leader; None if there was none.
         drain_deadline_ms: when a draining node's remaining tasks are requeued.
-        reserved: the number of prefetched attempts.
+        prefetched: the number of prefetched attempts.
         lease_left_ms: the time until its first task is rescheduled if it stays unreachable. None in follower reads.
         memory_mib: its memory capacity, of which `memory_free_mib` is unallocated.
         gpus: its GPU count, of which `gpus_free` are unallocated.
@@ -702,7 +702,7 @@ class NodeRow(Record):
     reachable: bool
     labels: Mapping[str, str] = field(default_factory=dict)
     drain_deadline_ms: int | None = None
-    reserved: int = 0
+    prefetched: int = 0
     lease_left_ms: int | None = None
     memory_mib: int = 0
     memory_free_mib: int = 0

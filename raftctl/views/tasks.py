@@ -212,8 +212,8 @@ def render_attempts(task: Task, now: int) -> Table:
 
 
 def _format_active_state(attempt: Attempt) -> str:
-    """Return an unfinished attempt's state. ``reserved`` means prefetched."""
-    return "stopping" if attempt.stopping else "reserved" if attempt.reserved else "running"
+    """Return an unfinished attempt's state. ``prefetched`` means prefetched."""
+    return "stopping" if attempt.stopping else "prefetched" if attempt.prefetched else "running"
 
 
 def _format_dependency(dependency: Dependency) -> str:

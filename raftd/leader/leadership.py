@@ -188,7 +188,7 @@ class Leadership:
         nodes = self._member.state.nodes
         return all(
             isinstance(command, Occupy)
-            and command.reserve
+            and command.prefetch
             and prefetched_on(nodes[command.node], command.slot)
             for command in commands
         )

@@ -1606,7 +1606,7 @@ class Attempt(_message.Message):
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
     ENDED_AT_MS_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
-    RESERVED_FIELD_NUMBER: _builtins.int
+    PREFETCHED_FIELD_NUMBER: _builtins.int
     EXTRA_SLOTS_FIELD_NUMBER: _builtins.int
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
     GPUS_FIELD_NUMBER: _builtins.int
@@ -1631,7 +1631,7 @@ class Attempt(_message.Message):
     """when it finished on the slot"""
     stopping: _builtins.bool
     """told to stop, but not finished yet"""
-    reserved: _builtins.bool
+    prefetched: _builtins.bool
     """prefetched: queued on the node until the slot is free"""
     exit_status: _builtins.int
     """Follows shell conventions: 128 + N after signal N, and 126 or 127 if the program could not be started."""
@@ -1674,7 +1674,7 @@ class Attempt(_message.Message):
         started_at_ms: _builtins.int = ...,
         ended_at_ms: _builtins.int = ...,
         stopping: _builtins.bool = ...,
-        reserved: _builtins.bool = ...,
+        prefetched: _builtins.bool = ...,
         extra_slots: _abc.Iterable[_builtins.int] | None = ...,
         exit_status: _builtins.int | None = ...,
         gpus: _abc.Iterable[_builtins.str] | None = ...,
@@ -1686,7 +1686,7 @@ class Attempt(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "reserved", b"reserved", "slot", b"slot", "started_at_ms", b"started_at_ms", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "prefetched", b"prefetched", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "slot", b"slot", "started_at_ms", b"started_at_ms", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -3114,7 +3114,7 @@ class NodeRow(_message.Message):
     REACHABLE_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     DRAIN_DEADLINE_MS_FIELD_NUMBER: _builtins.int
-    RESERVED_FIELD_NUMBER: _builtins.int
+    PREFETCHED_FIELD_NUMBER: _builtins.int
     LEASE_LEFT_MS_FIELD_NUMBER: _builtins.int
     MEMORY_MIB_FIELD_NUMBER: _builtins.int
     MEMORY_FREE_MIB_FIELD_NUMBER: _builtins.int
@@ -3144,7 +3144,7 @@ class NodeRow(_message.Message):
     """a voter from which the leader heard within the last election timeout"""
     drain_deadline_ms: _builtins.int
     """when running attempts are requeued; 0 = never"""
-    reserved: _builtins.int
+    prefetched: _builtins.int
     """prefetched attempts"""
     lease_left_ms: _builtins.int
     """time until the first of its tasks is reassigned; only the leader sets it"""
@@ -3183,7 +3183,7 @@ class NodeRow(_message.Message):
         reachable: _builtins.bool = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         drain_deadline_ms: _builtins.int = ...,
-        reserved: _builtins.int = ...,
+        prefetched: _builtins.int = ...,
         lease_left_ms: _builtins.int | None = ...,
         memory_mib: _builtins.int = ...,
         memory_free_mib: _builtins.int = ...,
@@ -3194,7 +3194,7 @@ class NodeRow(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "raft_role", b"raft_role", "reachable", b"reachable", "reserved", b"reserved", "restart_required", b"restart_required", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "prefetched", b"prefetched", "raft_role", b"raft_role", "reachable", b"reachable", "restart_required", b"restart_required", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_seen_ms: _TypeAlias = _typing.Literal["last_seen_ms"]  # noqa: Y015
     _WhichOneofArgType__last_seen_ms: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms"]  # noqa: Y015

@@ -34,7 +34,7 @@ class Settings(SparseRecord):
         placement: the strategy for choosing among feasible nodes.
         max_dependencies: maximum dependencies per task.
         max_graph: maximum tasks per graph.
-        reserve_depth: maximum prefetched attempts per slot; 0 disables prefetching.
+        prefetch_depth: maximum prefetched attempts per slot; 0 disables prefetching.
         blob_retention_ms: how long an unreferenced blob is retained.
         client_timeout_ms: how long a client may be unreachable before the tasks tied to it are cancelled.
         max_queue_bytes: maximum encoded size of all unfinished tasks' specs, values and payloads. Submissions that
@@ -59,7 +59,7 @@ class Settings(SparseRecord):
     placement: Placement = Placement.SPREAD
     max_dependencies: int = 1_000
     max_graph: int = 10_000
-    reserve_depth: int = 256
+    prefetch_depth: int = 256
     blob_retention_ms: int = 600_000
     client_timeout_ms: int = 60_000
     max_queue_bytes: int = 8 * 1024**3

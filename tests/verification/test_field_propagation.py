@@ -108,13 +108,13 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     model.PendingRetry: {"request_id job_id owner memory_mib worklist": STORAGE_STEPS},
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
-        "operator_labels drain_deadline_ms reserved out_of_memory_at_ms waiting added_slots ended_at_ms "
+        "operator_labels drain_deadline_ms prefetched out_of_memory_at_ms waiting added_slots ended_at_ms "
         "invitation dismissal temporary ends_at_ms stopped forget_at_ms down_at_ms": STORAGE_STEPS,
     },
     Settings: {
         "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
         "tasks_kept_ms max_attempts_kept crash_limit lease_ms ageing_ms placement max_dependencies max_graph "
-        "reserve_depth blob_retention_ms client_timeout_ms max_queue_bytes max_queue_memory_bytes "
+        "prefetch_depth blob_retention_ms client_timeout_ms max_queue_bytes max_queue_memory_bytes "
         "cordon_new_nodes": STORAGE_STEPS,
     },
     model.RequestRecord: {
@@ -139,7 +139,7 @@ MOVED: dict[type[Struct], str] = {
     "extra_slots seal gpus measured",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
     "changed_index uncreated returned usage uncreated_cancelled retried",
-    model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
+    model.Node: "name store_id incarnation role health eligibility executing changed_index prefetched "
     "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms down_at_ms",
 }
 
@@ -238,7 +238,7 @@ def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: st
     world.run(first)  # the dependency of the task has ended, so the task is pending
     second = world.submit()
     world.occupy(second)
-    world.reserve(task_id)
+    world.prefetch(task_id)
     value = change() if record is Attempt else value
     world.end(second)  # this frees the slot, and the task that is reserved for the slot starts
     world.stop(task_id, StopReason.DRAINED)
@@ -451,7 +451,7 @@ PLAIN: dict[type, Any] = {
     Measured: Measured(),
     Dependency: Dependency(1),
     Job: JOB,
-    model.Node: replace(populate(model.Node), executing=(None, None), reserved=()),
+    model.Node: replace(populate(model.Node), executing=(None, None), prefetched=()),
     Settings: Settings(),
     model.RequestRecord: model.RequestRecord("r", b"digest", 1, 1, None, 5, has_age=False),
     model.BlobRecord: model.BlobRecord(BlobRef("ab" * 32, 1), ("n1",)),
@@ -472,7 +472,7 @@ ALTERNATIVE_VALUES: dict[tuple[type, str], Any] = {
     (Task, "spec"): TaskSpec("noop", name="other"),
     (TaskSpec, "files"): (("scene.xml", "cd" * 32),),
     (model.Node, "executing"): (None, None, None),
-    (model.Node, "reserved"): ((), (7,)),
+    (model.Node, "prefetched"): ((), (7,)),
 }
 
 

@@ -239,7 +239,7 @@ async def _wait_until_drained(
             status = await client.status(recent_count=0)
         except errors.Unavailable as error:  # `Poller` would retry, indefinitely without --timeout
             raise CliError(error.message, error.hint, error.exit_code, error.parameter) from error
-        remaining = {row.name: row.reserved for row in status.nodes if row.name in names}
+        remaining = {row.name: row.prefetched for row in status.nodes if row.name in names}
         for name in remaining:  # count tasks, not slots: one task may occupy several
             remaining[name] += len({row.task_id for row in status.executing if row.node == name})
         text = ", ".join(f"{name}: {count} left" for name, count in remaining.items() if count)

@@ -327,7 +327,7 @@ async def _cancel_remaining(client: AsyncClient, job_id: str) -> None:
 def _label_tile(task: Task) -> tuple[str, tuple[int, int, int]] | None:
     """Return a tile's preview label and its colour. A takeover stays labelled, since it may be too brief to notice."""
     attempt = task.last_attempt
-    is_running = attempt and attempt.outcome is AttemptOutcome.RUNNING and not attempt.reserved
+    is_running = attempt and attempt.outcome is AttemptOutcome.RUNNING and not attempt.prefetched
     node = attempt.node if attempt and (is_running or task.state is TaskState.SUCCEEDED) else "?"
     if lost := _lost_nodes(task):
         return f"{lost[-1]}→{node}", TAKEOVER_COLOUR

@@ -192,7 +192,7 @@ async def follow_task(
     last_printed = 0
     if tail is not None:
         last_printed = (
-            max((prior.number for prior in watch.task.attempts if not prior.reserved), default=1) - 1
+            max((prior.number for prior in watch.task.attempts if not prior.prefetched), default=1) - 1
         )
     reported_unreadable = False
     while True:
@@ -235,7 +235,7 @@ async def release_output(client: AsyncClient, task_id: str, attempt: int) -> Non
 
 
 def next_attempt(task: Task, last_printed: int) -> Attempt | None:
-    started = (attempt for attempt in task.attempts if not attempt.reserved)
+    started = (attempt for attempt in task.attempts if not attempt.prefetched)
     return next((attempt for attempt in started if attempt.number > last_printed), None)
 
 

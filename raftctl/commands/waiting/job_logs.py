@@ -96,7 +96,7 @@ async def _list_tasks(
 
 def _find_attempt(task: Task, number: int) -> Attempt | None:
     """Return the attempt with this number, or the latest for 0. Prefetched attempts do not count."""
-    matches = (item for item in reversed(task.attempts) if number in (0, item.number) and not item.reserved)
+    matches = (item for item in reversed(task.attempts) if number in (0, item.number) and not item.prefetched)
     return next(matches, None)
 
 

@@ -114,7 +114,7 @@ class ResultRecorder:
         Prefetched tasks start without the leader, so the node stays busy even if its results are committed late.
         """
         node = self._member.state.nodes.get(name)
-        return node is not None and sum(map(len, node.reserved)) >= 2 * ended_count
+        return node is not None and sum(map(len, node.prefetched)) >= 2 * ended_count
 
     async def record_waiting(self, session: Session, waiting: Waiting, ended: Sequence[AttemptEnded]) -> None:
         """Commit results, then any change in which attempts are blocked on other tasks."""

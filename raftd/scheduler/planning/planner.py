@@ -106,7 +106,7 @@ class InFlight:
         """Track newly proposed commands."""
         for command in commands:
             match command:
-                case Occupy(reserve=True):
+                case Occupy(prefetch=True):
                     self.tasks.add(command.task_id)
                     self.prefetched.setdefault((command.node, command.slot), []).append(command.task_id)
                 case Occupy():
@@ -134,7 +134,7 @@ class InFlight:
         """Stop tracking commands that were applied or whose proposal failed."""
         for command in commands:
             match command:
-                case Occupy(reserve=True):
+                case Occupy(prefetch=True):
                     self.tasks.discard(command.task_id)
                     queued = self.prefetched.get((command.node, command.slot), [])
                     if command.task_id in queued:
@@ -314,7 +314,7 @@ def _plan_drains(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
     commands: list[Command] = []
     for deadline_ms, name in state.indexes.unready:
         node = state.nodes[name]
-        stops = [(task_id, StopReason.WITHDRAWN) for queued in node.reserved for task_id in queued]
+        stops = [(task_id, StopReason.WITHDRAWN) for queued in node.prefetched for task_id in queued]
         if deadline_ms <= now_ms:
             stops += [(task_id, StopReason.DRAINED) for task_id in node.occupants]
         for task_id, reason in stops:
@@ -388,7 +388,7 @@ def _plan_placements(
         if command is None and prefetcher is not None and prefetcher.accepts(task):
             prefetching.add(restricted)
             if target := prefetcher.allocate(prefetchable):
-                command = Occupy(task.id, *target, reserve=True)
+                command = Occupy(task.id, *target, prefetch=True)
         elif command is None:
             if queue.top_owners:
                 blocked.add(task, task_class)

@@ -159,7 +159,7 @@ class Prefetcher:
                 proposed = in_flight.get((name, slot), ())
                 wait_us = self._expected_wait_us(state, node, slot, proposed)
                 depth = len(prefetched_on(node, slot)) + len(proposed)
-                if wait_us is not None and depth < state.settings.reserve_depth:
+                if wait_us is not None and depth < state.settings.prefetch_depth:
                     self._depths[name, slot] = depth
                     entries.append((wait_us, name, slot))
             if entries:
@@ -214,7 +214,7 @@ class Prefetcher:
         """Allow prefetching behind a task that this plan has just placed."""
         state = self._state
         run_us = self.run_times.estimate_us(task_class.kind)
-        if run_us is not None and state.settings.reserve_depth:
+        if run_us is not None and state.settings.prefetch_depth:
             self._add_slots(state.nodes[name], [(run_us, name, slot)])
             self._depths[name, slot] = 0
             self._dirty[name] = None
@@ -241,7 +241,7 @@ class Prefetcher:
         self._entries[name][1].remove(entry)
         self._ranked[kinds].remove(entry)
         depth = self._depths.pop((name, slot)) + 1
-        if wait_us + run_us <= MAX_WAIT_US and depth < self._state.settings.reserve_depth:
+        if wait_us + run_us <= MAX_WAIT_US and depth < self._state.settings.prefetch_depth:
             self._add_slots(node, [(wait_us + run_us, name, slot)])
             self._depths[name, slot] = depth
         # The leader may drop this command without proposing it. No effect would then show that the slot is still open,
@@ -323,7 +323,7 @@ def plan_retractions(
         node = state.nodes[name]
         if node.eligibility is not Eligibility.READY:
             continue
-        for slot, queued in enumerate(node.reserved):
+        for slot, queued in enumerate(node.prefetched):
             if not queued:
                 continue
             running = state.tasks[node.executing[slot] or 0]

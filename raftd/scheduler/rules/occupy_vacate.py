@@ -2,7 +2,7 @@
 
 Commands are validated against the replicated state alone, never against what the leader knew when it proposed them.
 
-A slot executes at most one task. More attempts can be *prefetched* to it (``TaskState.RESERVED``): they already have a
+A slot executes at most one task. More attempts can be *prefetched* to it (``TaskState.PREFETCHED``): they already have a
 number and a fencing token, and wait in FIFO order. When an entry vacates the slot, the next attempt is promoted after
 the entry's commands have been applied, without a command of its own. The executor runs ahead of the log: it may start
 or even finish the next attempt before the previous Vacate is applied. A prefetched attempt's outcome therefore counts
@@ -77,13 +77,13 @@ TRANSITIONS: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
     {
         TaskState.PENDING: (
             TaskState.RUNNING,
-            TaskState.RESERVED,
+            TaskState.PREFETCHED,
             TaskState.FAILED,  # queue timeout
             TaskState.CANCELLED,
         ),
         # A prefetched task can skip RUNNING in the replicated state: the executor starts it as soon as its predecessor
         # finishes, and both may finish before the predecessor's Vacate is applied.
-        TaskState.RESERVED: (
+        TaskState.PREFETCHED: (
             TaskState.PENDING,
             TaskState.RUNNING,
             TaskState.SUCCEEDED,
@@ -174,7 +174,7 @@ def settle(
         return Settlement(TaskState.PENDING, Charge.NOTHING, 0)
     if attempt.stopping is StopReason.TIMED_OUT:
         outcome = AttemptOutcome.TIMED_OUT
-    if outcome is AttemptOutcome.LOST and task.state is TaskState.RESERVED:
+    if outcome is AttemptOutcome.LOST and task.state is TaskState.PREFETCHED:
         # The node never reported starting this attempt, so do not charge the task a crash.
         return Settlement(TaskState.PENDING, Charge.NOTHING, 0)
     charge = CHARGES[outcome]
@@ -251,7 +251,7 @@ def splitmix64(random_u64: int, salt: int) -> int:
 def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     """Start an attempt of a pending task on a free slot. The node must be up and ready.
 
-    With ``command.reserve``, the slot may be occupied, and the attempt is then prefetched behind the others on it.
+    With ``command.prefetch``, the slot may be occupied, and the attempt is then prefetched behind the others on it.
     """
     state = ctx.state
     task = state.tasks.get(command.task_id)
@@ -267,7 +267,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     if rejection is not None:
         return rejection
     # If the slot has been freed since the proposal, start the attempt immediately.
-    is_prefetch = command.reserve and slots.is_occupied(command.slot)
+    is_prefetch = command.prefetch and slots.is_occupied(command.slot)
     if is_prefetch:
         rejection = _validate_prefetch(state, slots, command.slot)
         if rejection is not None:
@@ -293,7 +293,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     history = task.attempts[-(state.settings.max_attempts_kept - 1) :] if task.attempts else ()
     placed = replace(
         task,
-        state=TaskState.RESERVED if is_prefetch else TaskState.RUNNING,
+        state=TaskState.PREFETCHED if is_prefetch else TaskState.RUNNING,
         attempts=(*history, attempt),
         changed_index=ctx.index,
     )
@@ -301,7 +301,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     ctx.effects.append(Assigned(ctx.index, node.name, node.incarnation, placed, attempt))
     if is_prefetch:
         # Prefetching is visible only to the executor. Users still see the task as pending.
-        slots.reserve(command.slot, task.id)
+        slots.prefetch(command.slot, task.id)
     else:
         slots.occupy(attempt.slots, task.id)
         _report_running(ctx, placed, node.name)
@@ -440,7 +440,7 @@ def end_attempt(
     """
     state = ctx.state
     attempt = task.attempts[-1]
-    was_prefetched = task.state is TaskState.RESERVED
+    was_prefetched = task.state is TaskState.PREFETCHED
     reason = reason and reason.truncated()
     started_at_ms, ended_at_ms = times_ms or (0, ctx.now_ms)
     settlement = settle(task, outcome, reason, measured, state.settings.crash_limit, ctx.random_u64)
@@ -532,7 +532,7 @@ def _validate_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Reject
     for slot in requested:
         if not 0 <= slot < len(slots.executing):
             return _retryable(f"node {node.name!r} has no slot {slot}")
-        if slots.is_occupied(slot) and not (command.reserve and len(requested) == 1):
+        if slots.is_occupied(slot) and not (command.prefetch and len(requested) == 1):
             return _retryable(f"slot {slot} of node {node.name!r} is occupied")
     if not slots.has_capacity(len(requested)) and not any(map(slots.is_occupied, requested)):
         return _retryable(f"all slots of node {node.name!r} are busy")
@@ -549,8 +549,8 @@ def _validate_prefetch(state: State, slots: NodeSlots, slot: int) -> Rejection |
         return _retryable(f"cannot prefetch to slot {slot} of {name!r}: t{running_id} occupies several slots")
     if running_id in slots.waiting:
         return _retryable(f"cannot prefetch to slot {slot} of {name!r}: t{running_id} waits for other tasks")
-    depth = state.settings.reserve_depth
-    if len(slots.reserved[slot]) >= depth:
+    depth = state.settings.prefetch_depth
+    if len(slots.prefetched[slot]) >= depth:
         return _retryable(f"slot {slot} of {name!r} is at its prefetch limit of {depth}")
     return None
 

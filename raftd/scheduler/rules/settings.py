@@ -59,7 +59,7 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "placement": SettingRange(min(Placement), max(Placement)),
         "max_dependencies": SettingRange(0, 10_000),
         "max_graph": SettingRange(1, 20_000),
-        "reserve_depth": SettingRange(0, 1_024),
+        "prefetch_depth": SettingRange(0, 1_024),
         # An input must survive between its upload and the submission that references it.
         "blob_retention_ms": SettingRange(60_000, 10 * 365 * _DAY_MS),
         "client_timeout_ms": SettingRange(1_000, 365 * _DAY_MS),

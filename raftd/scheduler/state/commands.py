@@ -161,7 +161,7 @@ class Occupy(Record, tag=3):
 
     Attributes:
         extra_slots: additional slots for a multi-slot task, in ascending order.
-        reserve: if the slot is busy, prefetch the task to it instead of rejecting the command.
+        prefetch: if the slot is busy, prefetch the task to it instead of rejecting the command.
         seal: see ``Attempt``.
     """
 
@@ -170,7 +170,7 @@ class Occupy(Record, tag=3):
     incarnation: int
     slot: int
     extra_slots: tuple[int, ...] = ()
-    reserve: bool = False
+    prefetch: bool = False
     seal: bytes = b""
 
 

@@ -21,25 +21,25 @@ class NodeSlots:
     Attributes:
         node: the node record, with its slots as they were before the entry.
         executing: per slot, the id of the running task, or None.
-        reserved: per slot, the queue of prefetched task ids.
+        prefetched: per slot, the queue of prefetched task ids.
         waiting: ids of the tasks blocked on other tasks.
         ended_at_ms: per slot, when the last attempt finished.
         changed: whether the node record needs to be rewritten.
     """
 
-    __slots__ = ("changed", "ended_at_ms", "executing", "node", "reserved", "waiting")
+    __slots__ = ("changed", "ended_at_ms", "executing", "node", "prefetched", "waiting")
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.executing = list(node.executing)
-        self.reserved = [list(queue) for queue in node.reserved] or [[] for _ in node.executing]
+        self.prefetched = [list(queue) for queue in node.prefetched] or [[] for _ in node.executing]
         self.waiting = node.waiting
         self.ended_at_ms = list(node.ended_at_ms) or [0] * len(node.executing)
         self.changed = False
 
     def is_occupied(self, slot: int) -> bool:
         """Return whether a slot has a running or prefetched task."""
-        return self.executing[slot] is not None or bool(self.reserved[slot])
+        return self.executing[slot] is not None or bool(self.prefetched[slot])
 
     def has_capacity(self, count: int) -> bool:
         """Return whether ``count`` more slots may be occupied.
@@ -66,10 +66,10 @@ class NodeSlots:
         for slot in slots:
             self.executing[slot] = task_id
 
-    def reserve(self, slot: int, task_id: int) -> None:
+    def prefetch(self, slot: int, task_id: int) -> None:
         """Append a task to a busy slot's prefetch queue."""
         self.changed = True
-        self.reserved[slot].append(task_id)
+        self.prefetched[slot].append(task_id)
 
     def remove(self, slots: Sequence[int], task_id: int) -> None:
         """Remove a task that is running on ``slots`` or prefetched to the first of them."""
@@ -78,13 +78,13 @@ class NodeSlots:
             for slot in slots:
                 self.executing[slot] = None
         else:
-            self.reserved[slots[0]].remove(task_id)
+            self.prefetched[slots[0]].remove(task_id)
 
     def retain_only(self, task_ids: Collection[int], now_ms: int) -> None:
         """Remove all tasks except the running tasks in ``task_ids``, freeing their slots as of ``now_ms``."""
         self.changed = True
         for slot, task_id in enumerate(self.executing):
-            self.reserved[slot].clear()
+            self.prefetched[slot].clear()
             if task_id not in task_ids:
                 self.executing[slot] = None
                 self.ended_at_ms[slot] = now_ms
@@ -108,7 +108,7 @@ class NodeSlots:
     def promote(self) -> list[int]:
         """Start the next prefetched task on each free slot, and return the started task ids."""
         promoted = []
-        for slot, queue in enumerate(self.reserved):
+        for slot, queue in enumerate(self.prefetched):
             if queue and self.executing[slot] is None:
                 self.executing[slot] = queue.pop(0)
                 promoted.append(self.executing[slot] or 0)
@@ -117,11 +117,11 @@ class NodeSlots:
     def to_record(self, index: int) -> Node:
         """Return the updated node record."""
         added_slots = self._resize() if self.waiting or self.node.added_slots else 0
-        reserved = tuple(map(tuple, self.reserved)) if any(self.reserved) else ()
+        prefetched = tuple(map(tuple, self.prefetched)) if any(self.prefetched) else ()
         return replace(
             self.node,
             executing=tuple(self.executing),
-            reserved=reserved,
+            prefetched=prefetched,
             changed_index=index,
             waiting=self.waiting,
             added_slots=added_slots,
@@ -130,15 +130,15 @@ class NodeSlots:
 
     def _resize(self) -> int:
         """Grow or shrink the slot lists to compensate for blocked tasks. Return the new ``Node.added_slots``."""
-        assigned = {*self.executing, *(task_id for queue in self.reserved for task_id in queue)}
+        assigned = {*self.executing, *(task_id for queue in self.prefetched for task_id in queue)}
         self.waiting = tuple(task_id for task_id in self.waiting if task_id in assigned)
         needed = self.node.slots + sum(task_id in self.waiting for task_id in self.executing)
-        while len(self.executing) > needed and self.executing[-1] is None and not self.reserved[-1]:
+        while len(self.executing) > needed and self.executing[-1] is None and not self.prefetched[-1]:
             self.executing.pop()
-            self.reserved.pop()
+            self.prefetched.pop()
         while len(self.executing) < needed:
             self.executing.append(None)
-            self.reserved.append([])
+            self.prefetched.append([])
         # Keep removed slots' timestamps, so that attempts on a re-added slot cannot overlap earlier ones.
         self.ended_at_ms += [0] * (needed - len(self.ended_at_ms))
         return len(self.executing) - self.node.slots

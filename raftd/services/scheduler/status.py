@@ -234,7 +234,7 @@ class ClusterView(MemberService):
             row.kinds.extend(node.kinds)
             row.labels.update(dict(node.all_labels))
             row.drain_deadline_ms = self._member.state.dates.date_ms(node.drain_deadline_ms)
-            row.reserved = sum(map(len, node.reserved))
+            row.prefetched = sum(map(len, node.prefetched))
             if (ttl_ms := self._lease_ttl_ms(node)) is not None:
                 row.lease_left_ms = ttl_ms
         return row

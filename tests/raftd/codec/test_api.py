@@ -75,12 +75,12 @@ def test_a_reserved_task_is_pending_with_a_reserved_attempt() -> None:
     world = SchedulerWorld(["n1"])
     head, task_id = world.submit(), world.submit()
     world.occupy(head)
-    world.reserve(task_id)
+    world.prefetch(task_id)
     task = encode_task(world.state.tasks[task_id], DATES)
-    assert (int(task.state), task.attempts[0].reserved) == (int(TaskState.PENDING), True)
+    assert (int(task.state), task.attempts[0].prefetched) == (int(TaskState.PENDING), True)
     world.end(head)
     task = encode_task(world.state.tasks[task_id], DATES)
-    assert (int(task.state), task.attempts[0].reserved) == (int(TaskState.RUNNING), False)
+    assert (int(task.state), task.attempts[0].prefetched) == (int(TaskState.RUNNING), False)
 
 
 def test_dependencies_are_decoded_and_part_of_the_digest() -> None:

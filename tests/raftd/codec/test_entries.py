@@ -134,7 +134,7 @@ COMMANDS: list[Command] = [
         max_failures=2,
     ),
     SubmitGraph("", b"", 0, "", ()),
-    Occupy(17, "n1", 3, 0, (1, 3), reserve=True),
+    Occupy(17, "n1", 3, 0, (1, 3), prefetch=True),
     OccupyNew(1, 2, "n1", 3, 4, (5,)),
     Retry(17, "id", b"\x00\xff", 1_800_000_000_000),
     Expire(17),

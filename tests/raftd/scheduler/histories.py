@@ -155,8 +155,8 @@ _EXTREME_ARRAYS = (
 _SETTINGS = (
     (("ageing_ms", 0),),
     (("ageing_ms", 2_000), ("placement", 2)),
-    (("reserve_depth", 0),),
-    (("reserve_depth", 3), ("placement", 1)),
+    (("prefetch_depth", 0),),
+    (("prefetch_depth", 3), ("placement", 1)),
     (("max_queue", 6), ("max_attempts_kept", 2)),
     (("max_queue", 10), ("crash_limit", 2)),
     (("lease_ms", 5),),
@@ -502,9 +502,9 @@ class Historian:
         name = self._name(state)
         node = state.nodes.get(name)
         incarnation = random.choice((0 if node is None else node.incarnation, random.randrange(4)))
-        slot, reserve = random.choice((0, 1, _U32)), random.random() < 0.3
+        slot, prefetch = random.choice((0, 1, _U32)), random.random() < 0.3
         extra = random.choice(((), (), (1,), (0,), (1, 2), (_U32,)))
-        return Occupy(self._task_id(state), name, incarnation, slot, extra, reserve)
+        return Occupy(self._task_id(state), name, incarnation, slot, extra, prefetch)
 
     def _prefetch(self, state: State) -> Command:
         """Prefetch a pending task to an occupied slot."""
@@ -513,7 +513,7 @@ class Historian:
             return self._submit(state)
         row = self._random.choice(busy)
         incarnation = state.nodes[row.node].incarnation
-        return Occupy(self._random.choice(waiting).id, row.node, incarnation, row.slot, reserve=True)
+        return Occupy(self._random.choice(waiting).id, row.node, incarnation, row.slot, prefetch=True)
 
     def _place_new(self, state: State, commands: tuple[Command, ...]) -> Command:
         """Return a command that starts a task created by one of ``commands``, which precede it in the same entry."""

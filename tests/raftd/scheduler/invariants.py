@@ -103,9 +103,13 @@ def tables_partition(state: State, tasks: Tasks) -> None:
         running,
         slots_by_task,
     )
-    reserved = [task.id for task in tasks.values() if task.state is TaskState.RESERVED]
+    prefetched = [task.id for task in tasks.values() if task.state is TaskState.PREFETCHED]
     _require(
-        sorted(reserved) == sorted(waiting), "TablesPartition", "reserved {}, waiting {}", reserved, waiting
+        sorted(prefetched) == sorted(waiting),
+        "TablesPartition",
+        "reserved {}, waiting {}",
+        prefetched,
+        waiting,
     )
 
 
@@ -223,11 +227,11 @@ def _check_placement(tasks: Tasks, node: Node, slots: list[int], task_id: int) -
 
 def _check_prefetch_queues(tasks: Tasks, node: Node) -> list[int]:
     """Check a node's prefetch queues and return the task ids in them."""
-    if not node.reserved:
+    if not node.prefetched:
         return []
-    fits = len(node.reserved) == len(node.executing) and any(node.reserved)
-    _require(fits, "TablesPartition", "{} has the reservations {}", node.name, node.reserved)
-    for slot, line in enumerate(node.reserved):
+    fits = len(node.prefetched) == len(node.executing) and any(node.prefetched)
+    _require(fits, "TablesPartition", "{} has the reservations {}", node.name, node.prefetched)
+    for slot, line in enumerate(node.prefetched):
         if not line:
             continue
         head_id = node.executing[slot]
@@ -249,7 +253,7 @@ def _check_prefetch_queues(tasks: Tasks, node: Node) -> list[int]:
         )
         early = [attempt for attempt in attempts[1:] if attempt.occupied_at_ms]
         _require(not early, "TablesPartition", "{} are reserved, but have already started", early)
-    return [task_id for line in node.reserved for task_id in line]
+    return [task_id for line in node.prefetched for task_id in line]
 
 
 def tasks_conserved(state: State, tasks: Tasks) -> None:
@@ -268,7 +272,7 @@ def tasks_conserved(state: State, tasks: Tasks) -> None:
 
 def _check_task(task: Task) -> None:
     open_attempts = [attempt for attempt in task.attempts if attempt.outcome is None]
-    running = task.state in (TaskState.RUNNING, TaskState.RESERVED)
+    running = task.state in (TaskState.RUNNING, TaskState.PREFETCHED)
     _require(
         open_attempts == ([task.attempts[-1]] if running else []),
         "TasksConserved",
@@ -333,7 +337,7 @@ def jobs_count(state: State, tasks: Tasks) -> None:
         total = job.pending + job.running + job.succeeded + job.failed + job.cancelled
         kept = job.total - job.forgotten - job.uncreated
         _require(total == job.total and kept == counted.total(), "JobsCount", "{} has {}", job, counted)
-        pending = counted[TaskState.PENDING] + counted[TaskState.RESERVED]
+        pending = counted[TaskState.PENDING] + counted[TaskState.PREFETCHED]
         pending += job.uncreated_pending
         _require(
             (job.pending, job.running) == (pending, counted[TaskState.RUNNING]),
@@ -369,7 +373,7 @@ def jobs_limited(state: State) -> None:
     task_ids = [
         task_id
         for node in state.nodes.values()
-        for ids in (node.occupants, *node.reserved)
+        for ids in (node.occupants, *node.prefetched)
         for task_id in ids
     ]
     active = Counter(state.tasks[task_id].job_id for task_id in task_ids)

@@ -218,7 +218,7 @@ def test_histories_reach_every_case_of_a_reservation() -> None:
             outcome = play(machine, index, entry)
             for task in state.tasks.values():
                 old = before.get(task.id)
-                if old is not None and old.state is TaskState.RESERVED and task.state is not old.state:
+                if old is not None and old.state is TaskState.PREFETCHED and task.state is not old.state:
                     ended = task.attempts[-1].outcome
                     missing.discard(
                         f"{task.state.name.lower()}, {'-' if ended is None else ended.name.lower()}"
@@ -306,18 +306,18 @@ def _occupy_for_two(state: State) -> None:
 
 
 def _let_one_wait_for_a_free_slot(state: State) -> None:
-    state.put_node(replace(state.nodes["n2"], reserved=((2,),)))
+    state.put_node(replace(state.nodes["n2"], prefetched=((2,),)))
 
 
 def _let_one_wait_without_an_attempt(state: State) -> None:
-    state.put_node(replace(state.nodes["n1"], reserved=((2,),)))
+    state.put_node(replace(state.nodes["n1"], prefetched=((2,),)))
 
 
 def _forget_who_waits(state: State) -> None:
     task = state.tasks[2]
     attempt = replace(state.tasks[1].attempts[0], token=FencingToken(1, 2), occupied_at_ms=0)
     state.token_counter = 2
-    state.replace_task(task, replace(task, state=TaskState.RESERVED, attempts=(attempt,)))
+    state.replace_task(task, replace(task, state=TaskState.PREFETCHED, attempts=(attempt,)))
 
 
 def _occupy_a_slot_more(state: State) -> None:

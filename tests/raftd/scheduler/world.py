@@ -251,10 +251,10 @@ class SchedulerWorld:
         assert isinstance(reply, Occupied), reply
         return reply
 
-    def reserve(self, task_id: int, node: str = "n1", slot: int = 0) -> Occupied:
+    def prefetch(self, task_id: int, node: str = "n1", slot: int = 0) -> Occupied:
         """Prefetch a task to an occupied slot."""
         incarnation = self.state.nodes[node].incarnation
-        reply = self.do(Occupy(task_id, node, incarnation, slot, reserve=True))
+        reply = self.do(Occupy(task_id, node, incarnation, slot, prefetch=True))
         assert isinstance(reply, Occupied), reply
         return reply
 

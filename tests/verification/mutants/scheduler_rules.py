@@ -202,7 +202,7 @@ PREFETCHING = (
         (
             Edit(
                 ATTEMPTS,
-                "if outcome is AttemptOutcome.LOST and task.state is TaskState.RESERVED:",
+                "if outcome is AttemptOutcome.LOST and task.state is TaskState.PREFETCHED:",
                 "if False:",
             ),
         ),
@@ -228,7 +228,7 @@ PREFETCHING = (
         (
             Edit(
                 "raftd/scheduler/rules/cancellation.py",
-                "if command.reason is StopReason.WITHDRAWN and task.state is not TaskState.RESERVED:",
+                "if command.reason is StopReason.WITHDRAWN and task.state is not TaskState.PREFETCHED:",
                 "if False:",
             ),
         ),

@@ -47,7 +47,7 @@ MUTANTS = (
         (
             Edit(
                 ATTEMPTS,
-                "        if slots.is_occupied(slot) and not (command.reserve and len(requested) == 1):\n",
+                "        if slots.is_occupied(slot) and not (command.prefetch and len(requested) == 1):\n",
                 "        if False:\n",
             ),
         ),

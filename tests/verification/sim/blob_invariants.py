@@ -55,7 +55,10 @@ class BlobInvariants:
         }
         lost -= {blob_key(digest) for _, digest in self._destroyed_at_s}
         for node in state.nodes.values() if lost else ():
-            for task_id in (*node.occupants, *(queued_id for queue in node.reserved for queued_id in queue)):
+            for task_id in (
+                *node.occupants,
+                *(queued_id for queue in node.prefetched for queued_id in queue),
+            ):
                 # An attempt references a blob before storing it.
                 lost -= {blob_key(digest) for digest in state.tasks[task_id].stored}
         if lost:

@@ -194,10 +194,10 @@ class ReferenceScheduler:
                 case Assigned():
                     task = self._tasks[effect.task.id]
                     task.token = effect.attempt.token
-                    if effect.task.state is TaskState.RESERVED:
-                        task.state = TaskState.RESERVED
+                    if effect.task.state is TaskState.PREFETCHED:
+                        task.state = TaskState.PREFETCHED
                 case StopRequested():
-                    is_prefetched = self._tasks[effect.task_id].state is TaskState.RESERVED
+                    is_prefetched = self._tasks[effect.task_id].state is TaskState.PREFETCHED
                     if effect.reason is StopReason.WITHDRAWN and not is_prefetched:
                         raise ModelViolation(
                             "CostsCorrect", f"t{effect.task_id} was withdrawn although it has already started"
@@ -216,7 +216,7 @@ class ReferenceScheduler:
         self._freed.add(task.id)
         stop = self._stops.pop(effect.token, None)
         outcome = AttemptOutcome.LOST if command is None else command.outcome
-        was_prefetched = task.state is TaskState.RESERVED
+        was_prefetched = task.state is TaskState.PREFETCHED
         if was_prefetched:
             task.state = TaskState.PENDING
         if command is not None and command.started_at_ms:

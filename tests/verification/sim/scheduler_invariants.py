@@ -111,7 +111,7 @@ class SchedulerInvariants:
             results = tuple(zip(commands, replies, strict=True))
             self._reference.on_applied(results, effects, batch.header.cluster_time_ms, state)
             self._count_completed_retries(entry, state)
-        for task_state in (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING):
+        for task_state in (TaskState.PENDING, TaskState.PREFETCHED, TaskState.RUNNING):
             if self._counts[task_state] != state.indexes.count(task_state):
                 raise ModelViolation(
                     "TasksConserved",
@@ -140,7 +140,7 @@ class SchedulerInvariants:
         if self._states.get(task.id) is not TaskState.PENDING or task.id in self._tokens:
             raise ModelViolation("TasksConserved", f"t{task.id} was started, but was not pending")
         self._last_token = self._tokens[task.id] = token
-        if task.state is TaskState.RESERVED:
+        if task.state is TaskState.PREFETCHED:
             if slot not in self._slots:
                 raise ModelViolation("TablesPartition", f"{token} waits for {slot}, which is free")
             if effect.attempt.extra_slots or self._slots[slot] in self._extra_slots:
@@ -149,10 +149,10 @@ class SchedulerInvariants:
                 )
             queue = self._prefetch_queues.setdefault(slot, [])
             queue.append(token)
-            if len(queue) > self._reference.settings.reserve_depth:
+            if len(queue) > self._reference.settings.prefetch_depth:
                 raise ModelViolation("WithinLimits", f"{len(queue)} attempts are reserved on {slot}")
-            self._set_state(task.id, TaskState.RESERVED)
-            self._trace.count("reserved")
+            self._set_state(task.id, TaskState.PREFETCHED)
+            self._trace.count("prefetched")
             return
         extra = tuple((effect.node, effect.incarnation, index) for index in effect.attempt.extra_slots)
         for task_slot in (slot, *extra):
@@ -185,7 +185,7 @@ class SchedulerInvariants:
                 raise ModelViolation(
                     "TablesPartition", f"{effect.token} frees {task_slot}, but does not occupy it"
                 )
-        if self._states[effect.task_id] is TaskState.RESERVED:
+        if self._states[effect.task_id] is TaskState.PREFETCHED:
             # If the same entry also finishes the task, a later effect reports that.
             self._set_state(effect.task_id, TaskState.PENDING)
             self._requeue_count += 1
@@ -207,7 +207,7 @@ class SchedulerInvariants:
             )
         if previous is TaskState.RUNNING and effect.change is TaskChange.CANCELLED:
             self._trace.count("cancelled while running")
-        if previous is TaskState.RESERVED and task.state is TaskState.RUNNING:
+        if previous is TaskState.PREFETCHED and task.state is TaskState.RUNNING:
             if self._tokens[task.id] not in self._slots.values():
                 raise ModelViolation("TablesPartition", f"t{task.id} runs although another attempt is next")
             self._trace.count("promoted")

@@ -93,7 +93,7 @@ class SettingsOperator:
         changes = (
             ("placement", random.choice((Placement.SPREAD, Placement.BINPACK))),
             ("ageing_ms", random.choice((0, 1_000, 300_000))),
-            ("reserve_depth", random.choice((0, 1, 2, 8))),
+            ("prefetch_depth", random.choice((0, 1, 2, 8))),
             ("max_dependencies", random.choice((3, 1_000))),
         )
         selection = random.sample(changes, random.choice((1, 2)))

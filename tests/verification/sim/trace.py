@@ -79,7 +79,7 @@ EXPECTED_EVENTS = (
     "reordered",
     "replay delivered",
     "required label found",
-    "reserved",
+    "prefetched",
     "needs met",
     "new task placed at once",
     "retry spanned a failover",

@@ -234,7 +234,7 @@ class SimulatedWorld:
         if leader is None:
             return False
         indexes = leader.state.indexes
-        open_states = (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING, TaskState.SCHEDULED)
+        open_states = (TaskState.PENDING, TaskState.PREFETCHED, TaskState.RUNNING, TaskState.SCHEDULED)
         return not leader.state.retries and not any(indexes.count(state) for state in open_states)
 
     def _has_converged(self) -> bool:

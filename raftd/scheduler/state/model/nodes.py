@@ -50,7 +50,7 @@ class Node(Record):
         executing: per slot, the id of the running task, or None.
         operator_labels: labels set by an operator. They override ``labels`` and survive restarts.
         drain_deadline_ms: when a draining node's running tasks are stopped and requeued; 0 for no deadline.
-        reserved: per slot, the queue of prefetched task ids; empty if nothing is prefetched.
+        prefetched: per slot, the queue of prefetched task ids; empty if nothing is prefetched.
         out_of_memory_at_ms: when the machine last ran out of memory during this incarnation; 0 if never.
         waiting: ids of its tasks that are blocked on other tasks. Their slots may be backfilled.
         added_slots: the number of slots appended to ``executing`` for backfilling.
@@ -76,7 +76,7 @@ class Node(Record):
     changed_index: int
     operator_labels: tuple[tuple[str, str], ...] = ()
     drain_deadline_ms: int = 0
-    reserved: tuple[tuple[int, ...], ...] = ()
+    prefetched: tuple[tuple[int, ...], ...] = ()
     out_of_memory_at_ms: int = 0
     waiting: tuple[int, ...] = ()
     added_slots: int = 0
@@ -123,7 +123,7 @@ class Node(Record):
     @property
     def task_ids(self) -> tuple[int, ...]:
         """The ids of all assigned tasks: ``occupants``, followed by each slot's prefetched tasks."""
-        return (*self.occupants, *chain.from_iterable(self.reserved))
+        return (*self.occupants, *chain.from_iterable(self.prefetched))
 
     @property
     def slots_free(self) -> int:

@@ -68,8 +68,8 @@ class Leader:
         return [command.task_id for command in commands]
 
 
-def make_leader(*names: str, slots: int = 1, reserve_depth: int = 4) -> tuple[SchedulerWorld, Leader]:
-    world = SchedulerWorld(names or ("n1",), slots=slots, settings=Settings(reserve_depth=reserve_depth))
+def make_leader(*names: str, slots: int = 1, prefetch_depth: int = 4) -> tuple[SchedulerWorld, Leader]:
+    world = SchedulerWorld(names or ("n1",), slots=slots, settings=Settings(prefetch_depth=prefetch_depth))
     return world, Leader(world)
 
 

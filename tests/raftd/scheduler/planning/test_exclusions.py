@@ -121,7 +121,7 @@ def test_prefetched_tasks_are_retracted_from_a_failing_node() -> None:
     job.exclude_n1()
     for node, task_id in (("n1", 10), ("n2", 20)):
         job.occupy(task_id, node)
-        job.reserve(task_id + 1, node)
+        job.prefetch(task_id + 1, node)
     assert Leader(job).retractions() == [11]
 
 

@@ -184,7 +184,7 @@ def test_tasks_that_wait_for_their_children_do_not_count() -> None:
 
 @pytest.mark.parametrize(("kind", "wanted"), [("noop", None), ("sleep", None), ("sleep", needs(mem=1))])
 def test_reservations_do_not_keep_a_late_owner_waiting(kind: str, wanted: Needs | None) -> None:
-    leader = Leader(world := cluster(2, slots=2, settings=Settings(reserve_depth=2)))
+    leader = Leader(world := cluster(2, slots=2, settings=Settings(prefetch_depth=2)))
     leader.train("noop", 1)
     submit(world, "anna", 50, "noop")
     leader.place()

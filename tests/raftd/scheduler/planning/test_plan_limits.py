@@ -25,7 +25,7 @@ from tests.support.profiling import count_calls
 
 def farm(nodes: int, slots: int = 8) -> tuple[SchedulerWorld, Leader]:
     """Return a cluster whose leader knows that `noop` is short."""
-    world, leader = make_leader(slots=slots, reserve_depth=256)
+    world, leader = make_leader(slots=slots, prefetch_depth=256)
     leader.train("noop", 1)
     leader.apply(*[registration(f"n{number}", slots=slots) for number in range(2, nodes + 1)])
     return world, leader

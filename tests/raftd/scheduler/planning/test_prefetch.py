@@ -22,7 +22,7 @@ def prefetches(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
     return [
         (command.task_id, command.node, command.slot)
         for command in commands
-        if isinstance(command, Occupy) and command.reserve
+        if isinstance(command, Occupy) and command.prefetch
     ]
 
 
@@ -35,7 +35,7 @@ def test_nothing_is_reserved_after_a_kind_with_unknown_run_time() -> None:
 
 
 def test_short_tasks_are_reserved_up_to_the_limit() -> None:
-    world, leader = make_leader(reserve_depth=3)
+    world, leader = make_leader(prefetch_depth=3)
     leader.train("noop", 1)
     tasks = [world.submit() for _ in range(6)]
     leader.place()
@@ -47,7 +47,7 @@ def test_short_tasks_are_reserved_up_to_the_limit() -> None:
 
 
 def test_the_expected_wait_limits_the_number_of_reservations() -> None:
-    world, leader = make_leader(reserve_depth=100)
+    world, leader = make_leader(prefetch_depth=100)
     leader.train("noop", MAX_WAIT_US * 2 // 5 // 1_000)
     tasks = [world.submit() for _ in range(6)]
     leader.place()
@@ -95,7 +95,7 @@ def test_attempts_that_did_not_run_do_not_change_the_estimate() -> None:
 
 
 def test_free_slots_are_used_first_and_then_the_shortest_wait() -> None:
-    world, leader = make_leader("n1", "n2", reserve_depth=2)
+    world, leader = make_leader("n1", "n2", prefetch_depth=2)
     leader.train("noop", 1)
     tasks = [world.submit() for _ in range(5)]
     leader.place()
@@ -126,7 +126,7 @@ def test_nothing_is_reserved_on_a_slot_with_a_long_wait(why: str) -> None:
 
 
 def test_reservations_in_flight_count() -> None:
-    world, leader = make_leader(reserve_depth=2)
+    world, leader = make_leader(prefetch_depth=2)
     leader.train("noop", 1)
     leader.apply(submission("head", TaskSpec("noop")))
     leader.place()
@@ -140,7 +140,7 @@ def test_reservations_in_flight_count() -> None:
 
 
 def test_a_dropped_reservation_is_proposed_again() -> None:
-    world, leader = make_leader(reserve_depth=2)
+    world, leader = make_leader(prefetch_depth=2)
     leader.train("noop", 1)
     tasks = [world.submit() for _ in range(3)]
     first = leader.plan()
@@ -156,7 +156,7 @@ def test_a_task_that_cannot_be_reserved_does_not_starve() -> None:
     A task needs a free slot if its run time is unknown. A reserved slot does not become free: when its task ends, the
     next task starts at once.
     """
-    world, leader = make_leader(reserve_depth=2)
+    world, leader = make_leader(prefetch_depth=2)
     leader.train("noop", 1)
     first = world.submit("noop")
     world.occupy(first)
@@ -183,12 +183,12 @@ def test_a_task_that_has_started_before_is_not_reserved() -> None:
 
 
 def test_reserved_tasks_are_withdrawn_when_another_slot_is_idle() -> None:
-    world, leader = make_leader("n1", "n2", reserve_depth=8)
+    world, leader = make_leader("n1", "n2", prefetch_depth=8)
     leader.train("noop", 9)
     head, second, third = (world.submit() for _ in range(3))
     world.occupy(head, "n1")
-    world.reserve(second, "n1")
-    world.reserve(third, "n1")
+    world.prefetch(second, "n1")
+    world.prefetch(third, "n1")
     assert leader.retractions() == [third]
     leader.disconnected = frozenset({"n2"})
     assert leader.retractions() == []
@@ -202,7 +202,7 @@ def test_a_task_does_not_wait_for_a_slow_one_of_a_quick_kind_while_a_slot_is_idl
     leader.train("noop", 1)
     head, second = world.submit(), world.submit()
     world.occupy(head, "n1")
-    world.reserve(second, "n1")
+    world.prefetch(second, "n1")
     assert leader.retractions() == []
     world.later(LATE_MS + 1)
     assert leader.retractions() == [second]
@@ -319,7 +319,7 @@ def test_the_slot_of_a_new_task_is_released_when_its_entry_is_settled() -> None:
 
 
 def test_the_reservations_of_several_nodes_can_be_full_at_the_same_time() -> None:
-    world, leader = make_leader("n1", "n2", "n3", reserve_depth=1)
+    world, leader = make_leader("n1", "n2", "n3", prefetch_depth=1)
     leader.train("noop", 1)
     tasks = [world.submit() for _ in range(12)]
     leader.place()

@@ -240,7 +240,7 @@ def test_attempts_that_are_not_in_the_record_any_more_count_as_starts() -> None:
     world.occupy(head)
     world.later(100_000)
     for _ in range(2):
-        assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, reserve=True)), Rejection)
+        assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, prefetch=True)), Rejection)
         attempt = world.attempt(task_id)
         world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.WITHDRAWN))
     assert [attempt.occupied_at_ms for attempt in world.task(task_id).attempts] == [0, 0]
@@ -252,7 +252,7 @@ def test_a_withdrawn_reservation_does_not_count_as_a_start() -> None:
     head, task_id = world.submit(), submit_with_timeout(world)
     world.occupy(head)
     world.later(900)
-    assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, reserve=True)), Rejection)
+    assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, prefetch=True)), Rejection)
     world.later(100)
     assert world.expect_rejection(Expire(task_id)) == "rejected"
     attempt = world.attempt(task_id)
@@ -266,7 +266,7 @@ def test_a_reservation_on_a_lost_node_does_not_count_as_a_start() -> None:
     world = SchedulerWorld(["n1"])
     head, task_id = world.submit(), submit_with_timeout(world)
     world.occupy(head)
-    assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, reserve=True)), Rejection)
+    assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, prefetch=True)), Rejection)
     world.later(1_000)
     world.do(NodeLost("n1", 1))
     assert world.do(Expire(task_id)) == Expired(task_id)
@@ -299,7 +299,7 @@ def test_reserved_tasks_are_counted_as_pending() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=3))
     job = world.submit_array(3)
     world.occupy(job.task_ids[0])
-    assert not isinstance(world.do(Occupy(job.task_ids[1], "n1", 1, 0, reserve=True)), Rejection)
+    assert not isinstance(world.do(Occupy(job.task_ids[1], "n1", 1, 0, prefetch=True)), Rejection)
     record = world.state.jobs[1]
     assert (record.pending, record.running) == (2, 1)
     world.submit()

@@ -53,7 +53,7 @@ def test_neither_the_planner_nor_a_stale_command_books_anything_twice(wanted: Ne
     assert world.plan(in_flight) == ()
     world.apply(*commands, Occupy(second, "n1", 1, 1))
     assert running(world) == [first]
-    assert world.expect_rejection(Occupy(second, "n1", 1, 0, reserve=True)) == "rejected"
+    assert world.expect_rejection(Occupy(second, "n1", 1, 0, prefetch=True)) == "rejected"
     world.end(first)
     assert len(world.plan(in_flight)) == 1, "an applied command does not count again"
 
@@ -127,7 +127,7 @@ def test_a_task_at_its_limit_keeps_nothing_free() -> None:
 
 
 def test_reservations_do_not_keep_a_task_from_the_node_that_has_its_gpu() -> None:
-    world = cluster(2, slots=2, settings=Settings(reserve_depth=2))
+    world = cluster(2, slots=2, settings=Settings(prefetch_depth=2))
     leader = Leader(world)
     leader.train("noop", 1)
     world.occupy(world.submit("sleep", needs=needs(gpus=2)))

@@ -163,8 +163,8 @@ def test_a_reserved_task_lists_the_tasks_before_it() -> None:
     world = SchedulerWorld(["n1"])
     first, second, third = world.submit(), world.submit(), world.submit()
     world.occupy(first)
-    world.reserve(second)
-    world.reserve(third)
+    world.prefetch(second)
+    world.prefetch(third)
     assert explain_task(world, third).waits == ("slot 0 of n1, after t1, t2",)
 
 

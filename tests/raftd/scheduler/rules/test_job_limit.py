@@ -108,7 +108,7 @@ def test_tasks_are_prefetched_up_to_the_limit() -> None:
     assert world.on_slot() == [first, second, third]
     world.register("n2")
     world.expect_rejection(Occupy(fourth, "n2", 1, 0))
-    world.expect_rejection(Occupy(fourth, "n1", 1, 0, reserve=True))
+    world.expect_rejection(Occupy(fourth, "n1", 1, 0, prefetch=True))
     world.end(third, AttemptOutcome.WITHDRAWN)
     assert place(world) == [first, third]
 

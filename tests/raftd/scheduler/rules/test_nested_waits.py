@@ -95,14 +95,14 @@ def test_nothing_is_reserved_behind_a_waiting_task() -> None:
     outer, inner = world.submit(), world.submit()
     world.occupy(outer)
     world.wait(outer)
-    assert world.expect_rejection(Occupy(inner, "n1", 1, 0, reserve=True)) == "rejected"
+    assert world.expect_rejection(Occupy(inner, "n1", 1, 0, prefetch=True)) == "rejected"
 
 
 def test_a_task_that_was_reserved_behind_a_waiting_one_can_be_returned() -> None:
     world = SchedulerWorld(["n1"])
     outer, inner = world.submit(), world.submit()
     world.occupy(outer)
-    world.reserve(inner)
+    world.prefetch(inner)
     world.wait(outer)
     world.end(inner, AttemptOutcome.WITHDRAWN)
     world.place()

@@ -18,7 +18,7 @@ def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_array=3))
     world.submit_array(5, retries=1)
     world.occupy(1)
-    world.reserve(2)
+    world.prefetch(2)
     assert world.do(SetPaused(True, job_id=1)) == Affected(5, None)
     assert (world.attempt(1).stopping, world.attempt(2).stopping) == (None, StopReason.WITHDRAWN)
     world.end(1, FAILED)

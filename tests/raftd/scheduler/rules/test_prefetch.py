@@ -22,13 +22,13 @@ from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def world_with_prefetch(length: int = 3, reserve_depth: int = 8) -> tuple[SchedulerWorld, list[int]]:
+def world_with_prefetch(length: int = 3, prefetch_depth: int = 8) -> tuple[SchedulerWorld, list[int]]:
     """Return a world with one slot, a running task and prefetched tasks behind it."""
-    world = SchedulerWorld(["n1"], settings=Settings(reserve_depth=reserve_depth))
+    world = SchedulerWorld(["n1"], settings=Settings(prefetch_depth=prefetch_depth))
     tasks = [world.submit() for _ in range(length)]
     world.occupy(tasks[0])
     for task_id in tasks[1:]:
-        world.reserve(task_id)
+        world.prefetch(task_id)
     return world, tasks
 
 
@@ -44,13 +44,13 @@ def costs(world: SchedulerWorld, task_id: int) -> tuple[int, int, int]:
 def test_a_reserved_attempt_is_assigned_with_its_token_at_once() -> None:
     world, (head, _) = world_with_prefetch(2)
     third = world.submit()
-    reply = world.reserve(third)
+    reply = world.prefetch(third)
     assert reply == Occupied(third, 1, FencingToken(1, 3))
     (assigned,) = world.last_effects(Assigned)
     assert (assigned.node, assigned.attempt.token, assigned.attempt.slot) == ("n1", reply.token, 0)
     assert changes(world) == []
     attempt = world.attempt(third)
-    assert (world.task(third).state, attempt.occupied_at_ms) == (TaskState.RESERVED, 0)
+    assert (world.task(third).state, attempt.occupied_at_ms) == (TaskState.PREFETCHED, 0)
     assert world.executing() == {("n1", 0): head}
 
 
@@ -58,7 +58,7 @@ def test_a_reserved_task_is_shown_as_pending() -> None:
     world, _ = world_with_prefetch(3)
     assert queries.count_tasks(world.state).pending == 2
     job = world.submit_array(2)
-    world.reserve(job.first_task_id)
+    world.prefetch(job.first_task_id)
     assert job.job_id is not None
     assert world.state.jobs[job.job_id].pending == 2
     assert world.state.jobs[job.job_id].running == 0
@@ -99,10 +99,10 @@ def test_a_reserved_attempt_ends_only_with_its_own_token() -> None:
     "command",
     [
         Occupy(4, "n1", 1, 0),
-        Occupy(4, "n1", 2, 0, reserve=True),
-        Occupy(4, "n1", 1, 1, reserve=True),
-        Occupy(1, "n1", 1, 0, reserve=True),
-        Occupy(2, "n1", 1, 0, reserve=True),
+        Occupy(4, "n1", 2, 0, prefetch=True),
+        Occupy(4, "n1", 1, 1, prefetch=True),
+        Occupy(1, "n1", 1, 0, prefetch=True),
+        Occupy(2, "n1", 1, 0, prefetch=True),
     ],
 )
 def test_an_invalid_reservation_is_refused(command: Occupy) -> None:
@@ -112,14 +112,14 @@ def test_an_invalid_reservation_is_refused(command: Occupy) -> None:
 
 
 def test_the_number_of_reservations_on_a_slot_is_limited() -> None:
-    world, _ = world_with_prefetch(3, reserve_depth=2)
-    assert world.expect_rejection(Occupy(world.submit(), "n1", 1, 0, reserve=True)) == "rejected"
+    world, _ = world_with_prefetch(3, prefetch_depth=2)
+    assert world.expect_rejection(Occupy(world.submit(), "n1", 1, 0, prefetch=True)) == "rejected"
 
 
 def test_a_reservation_on_a_free_slot_starts_at_once() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
-    world.reserve(task_id)
+    world.prefetch(task_id)
     assert world.executing() == {("n1", 0): task_id}
     assert changes(world) == [(task_id, TaskChange.RUNNING)]
 
@@ -130,7 +130,7 @@ def test_the_assignments_of_a_node_include_reserved_tasks_in_order() -> None:
     world.occupy(tasks[0], slot=1)
     world.occupy(tasks[1], slot=0)
     for task_id, slot in ((tasks[2], 1), (tasks[3], 0), (tasks[4], 1)):
-        world.reserve(task_id, slot=slot)
+        world.prefetch(task_id, slot=slot)
     wanted = queries.node_assignments(world.state, "n1")
     assert [(each.slot, each.task_id) for each in wanted] == [
         (0, tasks[1]),
@@ -146,7 +146,7 @@ def test_a_cancelled_reserved_attempt_is_asked_to_stop() -> None:
     world.cancel(second)
     (stop,) = world.last_effects(StopRequested)
     assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.CANCELLED)
-    assert world.task(second).state is TaskState.RESERVED
+    assert world.task(second).state is TaskState.PREFETCHED
     world.end(head)
     assert world.on_slot() == [second, third]
     assert world.attempt(second).stopping is StopReason.CANCELLED
@@ -160,13 +160,13 @@ def test_stopping_a_job_stops_its_reserved_tasks() -> None:
     job = world.submit_array(4, max_failures=1)
     first, second, third, _ = job.task_ids
     world.occupy(first)
-    world.reserve(second)
-    world.reserve(third)
+    world.prefetch(second)
+    world.prefetch(third)
     world.end(first, AttemptOutcome.FAILED, reason="boom")
     assert [world.task(task_id).state for task_id in job.task_ids] == [
         TaskState.FAILED,
         TaskState.RUNNING,
-        TaskState.RESERVED,
+        TaskState.PREFETCHED,
         TaskState.CANCELLED,
     ]
     assert {world.attempt(task_id).stopping for task_id in (second, third)} == {StopReason.CANCELLED}
@@ -187,7 +187,7 @@ def test_a_withdrawn_task_returns_to_its_position_in_the_queue() -> None:
     assert world.queue() == [second, later]
     assert (world.task(second).state, costs(world, second)) == (TaskState.PENDING, (0, 0, 0))
     assert third in world.on_slot()
-    world.reserve(second)
+    world.prefetch(second)
     assert world.attempt(second).number == 2
 
 
@@ -203,7 +203,7 @@ def test_a_running_attempt_cannot_be_withdrawn() -> None:
     world = SchedulerWorld(["n1"])
     head, second = world.submit(), world.submit(run_timeout_ms=500)
     world.occupy(head)
-    world.reserve(second)
+    world.prefetch(second)
     world.withdraw(second)
     world.later(10_000)
     world.end(head)
@@ -221,7 +221,7 @@ def test_the_run_timeout_does_not_count_while_a_task_is_reserved() -> None:
     world = SchedulerWorld(["n1"])
     head, second = world.submit(), world.submit(run_timeout_ms=500)
     world.occupy(head)
-    world.reserve(second)
+    world.prefetch(second)
     assert not list(world.state.indexes.run_deadlines)
     attempt = world.attempt(second)
     time_out = MarkStopping(second, attempt.number, attempt.token, StopReason.TIMED_OUT)
@@ -308,9 +308,9 @@ def test_tasks_that_need_several_slots_have_no_reservations() -> None:
     world = SchedulerWorld(["n1"], slots=3)
     wide, single = world.submit(slots=2), world.submit()
     world.occupy(single, "n1", 2)
-    assert world.expect_rejection(Occupy(wide, "n1", 1, 1, (2,), reserve=True)) == "rejected"
+    assert world.expect_rejection(Occupy(wide, "n1", 1, 1, (2,), prefetch=True)) == "rejected"
     world.occupy(wide, "n1", 0, 1)
     for slot in (0, 1):
-        assert world.expect_rejection(Occupy(world.submit(), "n1", 1, slot, reserve=True)) == "rejected"
+        assert world.expect_rejection(Occupy(world.submit(), "n1", 1, slot, prefetch=True)) == "rejected"
     world.end(wide)
     assert world.free() == {"n1": 2}

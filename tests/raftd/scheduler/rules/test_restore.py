@@ -27,14 +27,14 @@ def restore(world: SchedulerWorld, stored_blobs: tuple[str, ...] = ()) -> Schedu
 
 def test_tasks_of_old_nodes_return_to_the_queue_without_a_crash() -> None:
     world = SchedulerWorld(["n1", "n6"])
-    running, reserved, pending = world.submit(), world.submit(), world.submit()
+    running, prefetched, pending = world.submit(), world.submit(), world.submit()
     for _ in range(world.state.settings.crash_limit - 1):
         world.occupy(running)
         world.end(running, AttemptOutcome.CRASHED)
     world.occupy(running)
-    world.reserve(reserved)
+    world.prefetch(prefetched)
     restore(world)
-    assert world.queue() == [running, reserved, pending]
+    assert world.queue() == [running, prefetched, pending]
     assert world.task(running).crashes == world.state.settings.crash_limit - 1
     assert not world.state.nodes
     world.register("n1")

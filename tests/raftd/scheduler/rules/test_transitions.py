@@ -18,7 +18,7 @@ P, R, S, F, C, W = (
     TaskState.SUCCEEDED,
     TaskState.FAILED,
     TaskState.CANCELLED,
-    TaskState.RESERVED,
+    TaskState.PREFETCHED,
 )
 
 
@@ -32,7 +32,7 @@ def world_with_task_in(state: TaskState) -> tuple[SchedulerWorld, int]:
         world.cancel(task_id)
     elif state is W:
         world.occupy(world.submit())
-        world.reserve(task_id)
+        world.prefetch(task_id)
     elif state is not P:
         world.occupy(task_id)
         if state is not R:

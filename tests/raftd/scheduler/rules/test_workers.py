@@ -38,12 +38,12 @@ def submit_with_timeout(world: SchedulerWorld, run_timeout_ms: int, grace_ms: in
 
 def test_a_temporary_worker_that_stops_is_removed_and_tasks_on_their_way_to_it_have_no_crash() -> None:
     world = with_worker(worker(temporary=True))
-    placed, reserved = world.submit(), world.submit()
+    placed, prefetched = world.submit(), world.submit()
     world.occupy(placed, "w7")
-    world.reserve(reserved, "w7")
+    world.prefetch(prefetched, "w7")
     world.do(NodeLost("w7", 1, stopped=True))
     assert not world.state.nodes
-    for task in map(world.task, (placed, reserved)):
+    for task in map(world.task, (placed, prefetched)):
         assert (task.state, task.crashes, task.failures) == (TaskState.PENDING, 0, 0)
 
 
