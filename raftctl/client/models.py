@@ -70,7 +70,7 @@ class AttemptOutcome(StrEnum):
     CRASHED = "crashed"
     LOST = "lost"
     NOT_STARTED = "not_started"
-    WITHDRAWN = "withdrawn"
+    RETRACTED = "retracted"
     OUT_OF_MEMORY = "out_of_memory"
 
 

@@ -111,7 +111,7 @@ class History:
             self._log(now, ROUTINE, index, "Occupy", BUSY_COLOUR, subject + suffix, task)
         elif kind in ("succeeded", "failed", "cancelled", "retrying"):
             bucket = self._buckets[now // 1000]
-            failed = attempt.outcome not in ("succeeded", "cancelled", "withdrawn", "not_started")
+            failed = attempt.outcome not in ("succeeded", "cancelled", "retracted", "not_started")
             if failed:
                 bucket.failed.add(node)
             if attempt.started_at_ms and attempt.ended_at_ms:

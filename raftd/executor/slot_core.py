@@ -291,7 +291,7 @@ class SlotCore:
     def stop(self, token: FencingToken, reason: StopReason) -> None:
         """Stop an attempt: SIGTERM, then SIGKILL after the grace period. Idempotent; unknown tokens are ignored.
 
-        A retraction (``StopReason.WITHDRAWN``) has no effect on an attempt that has already started.
+        A retraction (``StopReason.RETRACTED``) has no effect on an attempt that has already started.
         """
         attempt = self._attempts.get(token)
         if attempt is not None:
@@ -553,7 +553,7 @@ class SlotCore:
         with self._drained_queues([attempt]):
             if self._is_latest(attempt):
                 for unsent in list(self._slots[attempt.assignment.slot].unsent):
-                    self._finish(unsent, AttemptOutcome.WITHDRAWN)
+                    self._finish(unsent, AttemptOutcome.RETRACTED)
 
     def _mark_next_started(self, slot: SlotState) -> None:
         """Mark the slot's first sent attempt as started. The process may actually start it slightly later."""
@@ -570,7 +570,7 @@ class SlotCore:
     def _stop(self, attempt: AttemptState, reason: StopReason) -> None:
         if attempt.stop_outcome is not None:
             return
-        if reason is StopReason.WITHDRAWN and attempt.phase is not Phase.UNSENT:
+        if reason is StopReason.RETRACTED and attempt.phase is not Phase.UNSENT:
             return
         attempt.stopping = reason
         timeout = None

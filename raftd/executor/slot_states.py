@@ -21,7 +21,7 @@ STOP_OUTCOMES = {
     StopReason.TIMED_OUT: AttemptOutcome.TIMED_OUT,
     # Only the attempt is cancelled; the scheduler requeues the task.
     StopReason.DRAINED: AttemptOutcome.CANCELLED,
-    StopReason.WITHDRAWN: AttemptOutcome.WITHDRAWN,
+    StopReason.RETRACTED: AttemptOutcome.RETRACTED,
 }
 """Maps a stop reason to the attempt's outcome."""
 

@@ -72,7 +72,7 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     """its node became unreachable or restarted"""
     ATTEMPT_OUTCOME_NOT_STARTED: _AttemptOutcome.ValueType  # 7
     """the executor could not start it; does not count as a failure"""
-    ATTEMPT_OUTCOME_WITHDRAWN: _AttemptOutcome.ValueType  # 8
+    ATTEMPT_OUTCOME_RETRACTED: _AttemptOutcome.ValueType  # 8
     """retracted by the leader before it started; does not count as a failure"""
     ATTEMPT_OUTCOME_OUT_OF_MEMORY: _AttemptOutcome.ValueType  # 9
     """its node was lost after the machine ran out of memory"""
@@ -94,7 +94,7 @@ ATTEMPT_OUTCOME_LOST: AttemptOutcome.ValueType  # 6
 """its node became unreachable or restarted"""
 ATTEMPT_OUTCOME_NOT_STARTED: AttemptOutcome.ValueType  # 7
 """the executor could not start it; does not count as a failure"""
-ATTEMPT_OUTCOME_WITHDRAWN: AttemptOutcome.ValueType  # 8
+ATTEMPT_OUTCOME_RETRACTED: AttemptOutcome.ValueType  # 8
 """retracted by the leader before it started; does not count as a failure"""
 ATTEMPT_OUTCOME_OUT_OF_MEMORY: AttemptOutcome.ValueType  # 9
 """its node was lost after the machine ran out of memory"""
@@ -159,7 +159,7 @@ class _StopReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StopReason
     STOP_REASON_TIMED_OUT: _StopReason.ValueType  # 2
     STOP_REASON_DRAINED: _StopReason.ValueType  # 3
     """the node's drain deadline has passed"""
-    STOP_REASON_WITHDRAWN: _StopReason.ValueType  # 4
+    STOP_REASON_RETRACTED: _StopReason.ValueType  # 4
     """retracted: the executor drops the attempt only if it has not started"""
 
 class StopReason(_StopReason, metaclass=_StopReasonEnumTypeWrapper): ...
@@ -169,7 +169,7 @@ STOP_REASON_CANCELLED: StopReason.ValueType  # 1
 STOP_REASON_TIMED_OUT: StopReason.ValueType  # 2
 STOP_REASON_DRAINED: StopReason.ValueType  # 3
 """the node's drain deadline has passed"""
-STOP_REASON_WITHDRAWN: StopReason.ValueType  # 4
+STOP_REASON_RETRACTED: StopReason.ValueType  # 4
 """retracted: the executor drops the attempt only if it has not started"""
 Global___StopReason: _TypeAlias = StopReason  # noqa: Y015
 

@@ -70,7 +70,7 @@ def test_each_queued_task_ends_once_after_all_nodes_were_killed(five: ProcessClu
         assert task["state"] == "succeeded"
         assert outcomes[-1] == "succeeded", task
         # Some attempts waited for a slot. They were lost with their node, or withdrawn to run elsewhere.
-        assert set(outcomes[:-1]) <= {"lost", "withdrawn"}, task
+        assert set(outcomes[:-1]) <= {"lost", "retracted"}, task
         assert [attempt["number"] for attempt in task["attempts"]] == list(range(1, len(outcomes) + 1))
 
 

@@ -52,7 +52,7 @@ OutputEvent: TypeAlias = Output | Rerun | Missing | Done
 
 def describe_rerun(attempt: int, node: str, outcome: AttemptOutcome, next_node: str) -> str:
     """Explain why a task restarts after an attempt, or return an empty string if that attempt never ran."""
-    if outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
+    if outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.RETRACTED):
         return ""
     if outcome is AttemptOutcome.LOST:
         return f"lost the connection to {node}; restarting on {next_node}"

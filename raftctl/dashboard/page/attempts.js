@@ -11,7 +11,7 @@ const CATEGORIES = {
   failed: Category.FAILED,
   timed_out: Category.FAILED,
   cancelled: Category.CANCELLED,
-  withdrawn: Category.CANCELLED,
+  retracted: Category.CANCELLED,
 }
 const OUTCOME_LABELS = { lost: 'node lost', out_of_memory: 'node ran out of memory', crashed: 'slot crashed' }
 

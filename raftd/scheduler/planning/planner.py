@@ -314,13 +314,13 @@ def _plan_drains(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
     commands: list[Command] = []
     for deadline_ms, name in state.indexes.unready:
         node = state.nodes[name]
-        stops = [(task_id, StopReason.WITHDRAWN) for queued in node.prefetched for task_id in queued]
+        stops = [(task_id, StopReason.RETRACTED) for queued in node.prefetched for task_id in queued]
         if deadline_ms <= now_ms:
             stops += [(task_id, StopReason.DRAINED) for task_id in node.occupants]
         for task_id, reason in stops:
             attempt = state.tasks[task_id].attempts[-1]
             escalates = attempt.stopping is None or (
-                attempt.stopping is StopReason.WITHDRAWN and reason is StopReason.DRAINED
+                attempt.stopping is StopReason.RETRACTED and reason is StopReason.DRAINED
             )
             if not escalates or task_id in view.in_flight.stopping:
                 continue

@@ -289,7 +289,7 @@ def _may_prefetch(task: Task) -> bool:
     return (
         task.spec.slots == 1
         and task.spec.needs is None
-        and (all(attempt.outcome is AttemptOutcome.WITHDRAWN for attempt in task.attempts_since_retry))
+        and (all(attempt.outcome is AttemptOutcome.RETRACTED for attempt in task.attempts_since_retry))
     )
 
 
@@ -349,7 +349,7 @@ def plan_retractions(
                     if not idle_slots[restricted]:
                         continue
                     idle_slots[restricted] -= 1
-                yield MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN)
+                yield MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED)
 
 
 def _count_idle_slots(state: State, task_class: TaskClass, excluded: AbstractSet[str], now_ms: int) -> int:

@@ -124,7 +124,7 @@ CHARGES: Mapping[AttemptOutcome, Charge] = MappingProxyType(
         AttemptOutcome.CRASHED: Charge.CRASH,
         AttemptOutcome.LOST: Charge.CRASH,
         AttemptOutcome.NOT_STARTED: Charge.RETURN,
-        AttemptOutcome.WITHDRAWN: Charge.NOTHING,
+        AttemptOutcome.RETRACTED: Charge.NOTHING,
         AttemptOutcome.OUT_OF_MEMORY: Charge.CRASH,
     }
 )
@@ -404,7 +404,7 @@ def _promote(ctx: ApplyContext, task: Task) -> None:
     """Mark a prefetched attempt as running, now that its slot is free."""
     attempt = task.attempts[-1]
     # A running attempt cannot be retracted, so drop any pending retraction.
-    retracted = attempt.stopping is StopReason.WITHDRAWN
+    retracted = attempt.stopping is StopReason.RETRACTED
     promoted = replace(
         attempt,
         occupied_at_ms=ctx.now_ms,

@@ -232,7 +232,7 @@ class Renewal(Message):
 class Stop(Message):
     """A request to stop an attempt: SIGTERM, then SIGKILL after the grace period.
 
-    The reason ``WITHDRAWN`` retracts a prefetched attempt, and has no effect once the attempt has started.
+    The reason ``RETRACTED`` retracts a prefetched attempt, and has no effect once the attempt has started.
     """
 
     token: FencingToken

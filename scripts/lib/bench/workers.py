@@ -106,7 +106,7 @@ class FakeSlotCore:
             for assignment in list(queue)[1:]
             if assignment.token == token
         ]:
-            self._report(assignment, AttemptOutcome.WITHDRAWN, 0, 0)
+            self._report(assignment, AttemptOutcome.RETRACTED, 0, 0)
 
     def discard(self, tokens: Collection[FencingToken]) -> None:
         """Drop attempts without reporting them."""

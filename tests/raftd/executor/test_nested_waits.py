@@ -28,9 +28,9 @@ async def test_another_attempt_runs_while_one_waits(tmp_path: Path, monkeypatch:
         rig.leader.start(assignment(1, "sleep", "1000"), assignment(2))
         await wait_until_started(rig, 1)
         with rig.executor.slots.declare_waiting(token(1)):
-            assert (await rig.leader.wait_for_end(token(2))).outcome is AttemptOutcome.WITHDRAWN
+            assert (await rig.leader.wait_for_end(token(2))).outcome is AttemptOutcome.RETRACTED
             await eventually(lambda: waiting_reports(rig)[-1] == [1], WAIT_S, "the leader knows that 1 waits")
-            assert (await rig.run(assignment(3))).outcome is AttemptOutcome.WITHDRAWN, "it would wait for 1"
+            assert (await rig.run(assignment(3))).outcome is AttemptOutcome.RETRACTED, "it would wait for 1"
             rig.leader.start(assignment(4, "sleep", "1000", slot=1))
             await wait_until_started(rig, 4)
             assert rig.executor.slots.slots_ready == 1, "added slots do not count"

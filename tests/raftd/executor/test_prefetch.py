@@ -69,9 +69,9 @@ async def test_queued_attempt_can_be_stopped_while_the_slot_is_suspended(tmp_pat
     async with rig_without_renewals(tmp_path) as one:
         go_on = await busy_slot(one, tmp_path, *(assignment(counter) for counter in range(3, 7)))
         os.kill(slot_pid(one), signal.SIGSTOP)
-        one.leader.stop(token(4), StopReason.WITHDRAWN)
+        one.leader.stop(token(4), StopReason.RETRACTED)
         one.leader.stop(token(5))
-        for counter, outcome in ((4, AttemptOutcome.WITHDRAWN), (5, AttemptOutcome.CANCELLED)):
+        for counter, outcome in ((4, AttemptOutcome.RETRACTED), (5, AttemptOutcome.CANCELLED)):
             end = await one.leader.wait_for_end(token(counter))
             assert (end.outcome, end.started_at_ms) == (outcome, 0)
         os.kill(slot_pid(one), signal.SIGCONT)

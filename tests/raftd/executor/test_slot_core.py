@@ -27,7 +27,7 @@ LOST = AttemptOutcome.LOST
 NOT_STARTED = AttemptOutcome.NOT_STARTED
 SUCCEEDED = AttemptOutcome.SUCCEEDED
 TIMED_OUT = AttemptOutcome.TIMED_OUT
-WITHDRAWN = AttemptOutcome.WITHDRAWN
+RETRACTED = AttemptOutcome.RETRACTED
 
 KILL_AFTER_MS = GRACE_MS + TERM_MARGIN_MS
 BLOB = BlobRef("ab" * 32, 100_000)
@@ -163,9 +163,9 @@ def test_only_an_attempt_that_has_not_begun_can_be_withdrawn() -> None:
     world = SlotWorld()
     world.assign(1, 2)
     world.begin()
-    world.stop(1, StopReason.WITHDRAWN)
-    world.stop(2, StopReason.WITHDRAWN)
-    assert world.outcomes() == {2: WITHDRAWN}
+    world.stop(1, StopReason.RETRACTED)
+    world.stop(2, StopReason.RETRACTED)
+    assert world.outcomes() == {2: RETRACTED}
     assert world.calls == []
     world.stop(1)
     assert world.calls == ["stop 1"], "an attempt that was withdrawn too late can still be cancelled"
@@ -482,11 +482,11 @@ def test_attempts_that_begin_while_others_are_taken_back_are_told_apart() -> Non
     world.run_one()
 
     world.on_retract = world.advance
-    world.stop(4, StopReason.WITHDRAWN)
+    world.stop(4, StopReason.RETRACTED)
     # raftd took 2, the slot 3, raftd 4, the slot 5, raftd 6, the slot 7.
-    assert world.outcomes() == {1: SUCCEEDED, 4: WITHDRAWN}
+    assert world.outcomes() == {1: SUCCEEDED, 4: RETRACTED}
     world.read()
-    assert world.outcomes() == {1: SUCCEEDED, 4: WITHDRAWN, 3: SUCCEEDED, 5: SUCCEEDED}
+    assert world.outcomes() == {1: SUCCEEDED, 4: RETRACTED, 3: SUCCEEDED, 5: SUCCEEDED}
     world.end()
     world.read()
     world.run()
@@ -578,9 +578,9 @@ def test_nothing_stays_behind_an_attempt_that_waits() -> None:
     world.assign(1, 2)
     world.begin()
     world.begin_waiting(1)
-    assert world.outcomes() == {2: WITHDRAWN}
+    assert world.outcomes() == {2: RETRACTED}
     world.assign(3)
-    assert world.outcomes() == {2: WITHDRAWN, 3: WITHDRAWN}
+    assert world.outcomes() == {2: RETRACTED, 3: RETRACTED}
     world.end_waiting(1)
     world.assign(4)
     assert 4 not in world.ended
@@ -602,7 +602,7 @@ def test_nothing_stays_behind_a_waiting_attempt_although_raftd_has_not_read_the_
     world.begin_waiting(3)
     world.assign(4)
     world.read()
-    assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: WITHDRAWN}
+    assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: RETRACTED}
 
 
 def test_an_attempt_waits_until_all_its_waits_have_ended() -> None:

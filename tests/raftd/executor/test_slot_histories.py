@@ -239,6 +239,6 @@ def test_every_attempt_ends_once_as_it_really_has(seed: int, length: int, shuts_
             possible = (
                 possible
                 | {AttemptOutcome.NOT_STARTED}
-                | ({AttemptOutcome.WITHDRAWN} if slots.waited else set())
+                | ({AttemptOutcome.RETRACTED} if slots.waited else set())
             )
         assert end.outcome in possible

@@ -260,7 +260,7 @@ class SchedulerWorld:
 
     def withdraw(self, task_id: int) -> Reply:
         attempt = self.attempt(task_id)
-        return self.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN))
+        return self.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED))
 
     def on_slot(self, node: str = "n1", slot: int = 0) -> list[int]:
         """Return the ids of a slot's running task and the prefetched tasks behind it."""

@@ -215,8 +215,8 @@ PREFETCHING = (
         (
             Edit(
                 ATTEMPTS,
-                "AttemptOutcome.WITHDRAWN: Charge.NOTHING,",
-                "AttemptOutcome.WITHDRAWN: Charge.RETURN,",
+                "AttemptOutcome.RETRACTED: Charge.NOTHING,",
+                "AttemptOutcome.RETRACTED: Charge.RETURN,",
             ),
         ),
         checks=DEFAULT_CHECKS,
@@ -228,7 +228,7 @@ PREFETCHING = (
         (
             Edit(
                 "raftd/scheduler/rules/cancellation.py",
-                "if command.reason is StopReason.WITHDRAWN and task.state is not TaskState.PREFETCHED:",
+                "if command.reason is StopReason.RETRACTED and task.state is not TaskState.PREFETCHED:",
                 "if False:",
             ),
         ),

@@ -198,7 +198,7 @@ class ReferenceScheduler:
                         task.state = TaskState.PREFETCHED
                 case StopRequested():
                     is_prefetched = self._tasks[effect.task_id].state is TaskState.PREFETCHED
-                    if effect.reason is StopReason.WITHDRAWN and not is_prefetched:
+                    if effect.reason is StopReason.RETRACTED and not is_prefetched:
                         raise ModelViolation(
                             "CostsCorrect", f"t{effect.task_id} was withdrawn although it has already started"
                         )
@@ -222,7 +222,7 @@ class ReferenceScheduler:
         if command is not None and command.started_at_ms:
             task.started = True
         failures, crashes, returns = task.costs
-        if outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.WITHDRAWN) or stop is StopReason.CANCELLED:
+        if outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.RETRACTED) or stop is StopReason.CANCELLED:
             return
         if stop is StopReason.DRAINED:
             self._trace.count("stopped by a drain")
@@ -255,7 +255,7 @@ class ReferenceScheduler:
                     "OnlyCurrentTokenAccepted",
                     f"t{task.id} was assigned with {task.token}, but runs with {token}",
                 )
-            if self._stops.get(token) is StopReason.WITHDRAWN:
+            if self._stops.get(token) is StopReason.RETRACTED:
                 del self._stops[token]
             if not task.started and task.spec.delay_ms:
                 self._trace.count("delay passed")

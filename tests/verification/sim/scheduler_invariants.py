@@ -244,7 +244,7 @@ class SchedulerInvariants:
             (AttemptOutcome.CRASHED, "attempt crashed"),
             (AttemptOutcome.FAILED, "attempt failed"),
             (AttemptOutcome.TIMED_OUT, "run timeout"),
-            (AttemptOutcome.WITHDRAWN, "withdrawn"),
+            (AttemptOutcome.RETRACTED, "retracted"),
         ):
             if command.outcome is outcome:
                 self._trace.count(name)

@@ -110,7 +110,7 @@ EXPECTED_EVENTS = (
     "truncated two or more entries",
     "unsynced write survived",
     "wall clock jumped",
-    "withdrawn",
+    "retracted",
     "write in progress at a crash",
 )
 """Events that must happen in a long campaign. If a counter stays at zero, that case was not tested."""

@@ -218,7 +218,7 @@ class _Auditor:
                     if self._was_cancelled(task) or self._overlaps_fault(attempt)
                     else "no client cancelled it"
                 )
-            case "not_started" | "withdrawn":
+            case "not_started" | "retracted":
                 return "" if execution is None else "it had started"
             case AttemptOutcome.LOST | AttemptOutcome.CRASHED:
                 return "" if self._overlaps_fault(attempt) else "its node had no fault"

@@ -11,7 +11,7 @@ from raftd.scheduler.state.model import Attempt, AttemptOutcome, Task, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.services.scheduler.output_reads.merge import StreamMerge
 
-_NEVER_RAN = (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN)
+_NEVER_RAN = (AttemptOutcome.NOT_STARTED, AttemptOutcome.RETRACTED)
 
 
 def encode_error(error: RaftdError) -> pb.Refusal:

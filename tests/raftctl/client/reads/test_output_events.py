@@ -53,7 +53,7 @@ def test_unreachable_attempt_delays_its_rerun_only_briefly() -> None:
 
 def test_withdrawn_attempt_is_not_a_rerun() -> None:
     reader = finished_reader()
-    assert poll(reader, outcome=AttemptOutcome.WITHDRAWN, complete=True, next_attempt=2) == []
+    assert poll(reader, outcome=AttemptOutcome.RETRACTED, complete=True, next_attempt=2) == []
     assert poll(reader, **FINAL) == [Done]
 
 

@@ -200,8 +200,8 @@ async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> N
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*no node has the output"):
         await follow(ScriptedClient((gone, finished_task()), (gone, finished_task())))
     never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
-    withdrawn = task(1, TaskState.CANCELLED, never_started)
-    assert await follow(ScriptedClient((gone, withdrawn), (gone, withdrawn))) == withdrawn
+    retracted = task(1, TaskState.CANCELLED, never_started)
+    assert await follow(ScriptedClient((gone, retracted), (gone, retracted))) == retracted
 
 
 async def test_read_error_after_the_last_byte_is_harmless() -> None:

@@ -64,7 +64,7 @@ class Leader:
             self.world.last_plan.exclusions,
         )
         commands = list(found)
-        assert all(command.reason is StopReason.WITHDRAWN for command in commands)
+        assert all(command.reason is StopReason.RETRACTED for command in commands)
         return [command.task_id for command in commands]
 
 

@@ -222,7 +222,7 @@ def test_reserved_tasks_are_withdrawn_if_the_wait_is_longer_than_expected(why: s
             world.later(OVERDUE_MS + 1)
     assert leader.retractions() == [second]
     attempt = world.attempt(second)
-    stop = MarkStopping(second, attempt.number, attempt.token, StopReason.WITHDRAWN)
+    stop = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
     leader.in_flight.add([stop])
     assert leader.retractions() == []
     leader.apply(stop)
@@ -237,7 +237,7 @@ def test_reservations_on_a_cordoned_node_are_withdrawn() -> None:
     world.set_eligibility("n1", Eligibility.CORDONED)
     leader.learn(world.effects)
     attempt = world.attempt(second)
-    stop = MarkStopping(second, attempt.number, attempt.token, StopReason.WITHDRAWN)
+    stop = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
     assert leader.plan() == (stop,)
     assert leader.retractions() == []
 

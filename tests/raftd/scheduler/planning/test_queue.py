@@ -242,7 +242,7 @@ def test_attempts_that_are_not_in_the_record_any_more_count_as_starts() -> None:
     for _ in range(2):
         assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, prefetch=True)), Rejection)
         attempt = world.attempt(task_id)
-        world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.WITHDRAWN))
+        world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
     assert [attempt.occupied_at_ms for attempt in world.task(task_id).attempts] == [0, 0]
     assert world.expect_rejection(Expire(task_id)) == "rejected"
 
@@ -256,8 +256,8 @@ def test_a_withdrawn_reservation_does_not_count_as_a_start() -> None:
     world.later(100)
     assert world.expect_rejection(Expire(task_id)) == "rejected"
     attempt = world.attempt(task_id)
-    world.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN))
-    world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.WITHDRAWN))
+    world.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED))
+    world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
     assert world.task(task_id).state is P
     assert world.do(Expire(task_id)) == Expired(task_id)
 

@@ -109,7 +109,7 @@ def test_tasks_are_prefetched_up_to_the_limit() -> None:
     world.register("n2")
     world.expect_rejection(Occupy(fourth, "n2", 1, 0))
     world.expect_rejection(Occupy(fourth, "n1", 1, 0, prefetch=True))
-    world.end(third, AttemptOutcome.WITHDRAWN)
+    world.end(third, AttemptOutcome.RETRACTED)
     assert place(world) == [first, third]
 
 

@@ -104,7 +104,7 @@ def test_a_task_that_was_reserved_behind_a_waiting_one_can_be_returned() -> None
     world.occupy(outer)
     world.prefetch(inner)
     world.wait(outer)
-    world.end(inner, AttemptOutcome.WITHDRAWN)
+    world.end(inner, AttemptOutcome.RETRACTED)
     world.place()
     assert world.executing() == {("n1", 0): outer, ("n1", 1): inner}
 

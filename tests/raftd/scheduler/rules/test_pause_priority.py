@@ -20,7 +20,7 @@ def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
     world.occupy(1)
     world.prefetch(2)
     assert world.do(SetPaused(True, job_id=1)) == Affected(5, None)
-    assert (world.attempt(1).stopping, world.attempt(2).stopping) == (None, StopReason.WITHDRAWN)
+    assert (world.attempt(1).stopping, world.attempt(2).stopping) == (None, StopReason.RETRACTED)
     world.end(1, FAILED)
     world.end(2)  # its node had started it; now t4 gets its record
     world.later(100_000)

@@ -180,9 +180,9 @@ def test_a_withdrawn_task_returns_to_its_position_in_the_queue() -> None:
     later = world.submit()
     world.withdraw(second)
     (stop,) = world.last_effects(StopRequested)
-    assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.WITHDRAWN)
+    assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.RETRACTED)
     assert changes(world) == []
-    world.end(second, AttemptOutcome.WITHDRAWN)
+    world.end(second, AttemptOutcome.RETRACTED)
     assert changes(world) == []
     assert world.queue() == [second, later]
     assert (world.task(second).state, costs(world, second)) == (TaskState.PENDING, (0, 0, 0))
@@ -209,11 +209,11 @@ def test_a_running_attempt_cannot_be_withdrawn() -> None:
     world.end(head)
     assert world.attempt(second).stopping is None
     attempt = world.attempt(second)
-    withdraw = MarkStopping(second, attempt.number, attempt.token, StopReason.WITHDRAWN)
+    withdraw = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
     assert world.expect_rejection(withdraw) == "rejected"
     assert [key & 0xFF for key in world.state.indexes.run_deadlines] == [second]
     # The executor may have withdrawn the attempt before it learned that the attempt runs now. Its report is accepted.
-    world.end(second, AttemptOutcome.WITHDRAWN)
+    world.end(second, AttemptOutcome.RETRACTED)
     assert (world.queue(), costs(world, second)) == ([second], (0, 0, 0))
 
 
@@ -235,7 +235,7 @@ def test_a_cancel_replaces_a_withdrawal_but_not_vice_versa() -> None:
     assert world.attempt(second).stopping is StopReason.CANCELLED
     world.withdraw(second)
     assert world.attempt(second).stopping is StopReason.CANCELLED
-    world.end(second, AttemptOutcome.WITHDRAWN)
+    world.end(second, AttemptOutcome.RETRACTED)
     assert world.task(second).state is TaskState.CANCELLED
 
 

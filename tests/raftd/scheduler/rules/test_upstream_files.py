@@ -57,7 +57,7 @@ def files(world: SchedulerWorld, task_id: int) -> dict[str, int]:
     """Return a pending task's input files as blob numbers."""
     world.occupy(task_id)
     found = {name: int(one, 16) for name, one in build_assignment(world.task(task_id)).files.items()}
-    world.end(task_id, AttemptOutcome.WITHDRAWN)
+    world.end(task_id, AttemptOutcome.RETRACTED)
     return found
 
 
