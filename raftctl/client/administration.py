@@ -366,7 +366,7 @@ class Administration:
             )
         ).token
 
-    async def uninvite(
+    async def revoke_invitation(
         self, name: str, *, now: bool = False, timeout: Duration | None = None
     ) -> dict[str, int]:
         """Revoke an invitation. Its workers finish their running tasks and then leave.
@@ -380,9 +380,9 @@ class Administration:
         Raises:
             NotFound: no invitation has this name.
         """
-        request = admin.UninviteRequest(name=name, now=now)
+        request = admin.RevokeInvitationRequest(name=name, now=now)
         response = await self._sender.call_once(
-            lambda s: s.admin.Uninvite, request, timeout, f"{prog()} cluster invitations"
+            lambda s: s.admin.RevokeInvitation, request, timeout, f"{prog()} cluster invitations"
         )
         return dict(sorted(response.workers.items()))
 

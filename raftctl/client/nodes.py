@@ -234,7 +234,7 @@ class Invitation(Record):
 
     Attributes:
         left_ms: the remaining lifetime; None if it never expires or has already expired.
-        state: ``valid``, ``expired`` or ``withdrawn`` (revoked). The last two are only listed while workers remain.
+        state: ``valid``, ``expired`` or ``revoked``. The last two are only listed while workers remain.
         workers: the names of the workers that joined with it.
     """
 

@@ -105,7 +105,7 @@ class BlockingAdministration(_SyncWrapper[Administration]):
     settings = _blocking(Administration.settings)
     set_settings = _blocking(Administration.set_settings)
     invite = _blocking(Administration.invite)
-    uninvite = _blocking(Administration.uninvite)
+    revoke_invitation = _blocking(Administration.revoke_invitation)
     renew_key = _blocking(Administration.renew_key)
     invitations = _blocking(Administration.invitations)
 

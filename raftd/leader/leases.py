@@ -145,8 +145,8 @@ class NodeLeases:
             The attempt leases that outlast the node's, or None if the lease is revoked or leadership is lost.
         """
         node = self._member.state.nodes.get(name)
-        if node is not None and node.dismissal and not node.task_ids:
-            # A dismissed worker receives no more tasks, so let its lease run out while it replicates its remaining
+        if node is not None and node.revocation and not node.task_ids:
+            # A revoked worker receives no more tasks, so let its lease run out while it replicates its remaining
             # output. Respond anyway, or it would keep reconnecting.
             return ()
         attempts = self._attempt_leases(name)

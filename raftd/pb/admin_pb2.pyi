@@ -1337,7 +1337,7 @@ class InviteResponse(_message.Message):
 Global___InviteResponse: _TypeAlias = InviteResponse  # noqa: Y015
 
 @_typing.final
-class UninviteRequest(_message.Message):
+class RevokeInvitationRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -1357,10 +1357,10 @@ class UninviteRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UninviteRequest: _TypeAlias = UninviteRequest  # noqa: Y015
+Global___RevokeInvitationRequest: _TypeAlias = RevokeInvitationRequest  # noqa: Y015
 
 @_typing.final
-class UninviteResponse(_message.Message):
+class RevokeInvitationResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -1399,7 +1399,7 @@ class UninviteResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UninviteResponse: _TypeAlias = UninviteResponse  # noqa: Y015
+Global___RevokeInvitationResponse: _TypeAlias = RevokeInvitationResponse  # noqa: Y015
 
 @_typing.final
 class Invitation(_message.Message):
@@ -1415,7 +1415,7 @@ class Invitation(_message.Message):
     left_ms: _builtins.int
     """remaining token lifetime; 0 = valid until revoked, or already expired"""
     state: _builtins.str
-    """valid; or expired or withdrawn, if it still has workers"""
+    """valid; or expired or revoked, if it still has workers"""
     @_builtins.property
     def workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(

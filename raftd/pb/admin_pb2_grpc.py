@@ -134,10 +134,10 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.InviteRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.InviteResponse.FromString,
                 _registered_method=True)
-        self.Uninvite = channel.unary_unary(
-                '/raftd.v2.Admin/Uninvite',
-                request_serializer=raftd_dot_pb_dot_admin__pb2.UninviteRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_admin__pb2.UninviteResponse.FromString,
+        self.RevokeInvitation = channel.unary_unary(
+                '/raftd.v2.Admin/RevokeInvitation',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.RevokeInvitationRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.RevokeInvitationResponse.FromString,
                 _registered_method=True)
         self.GetInvitations = channel.unary_unary(
                 '/raftd.v2.Admin/GetInvitations',
@@ -304,7 +304,7 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Uninvite(self, request, context):
+    def RevokeInvitation(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -441,10 +441,10 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.InviteRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.InviteResponse.SerializeToString,
             ),
-            'Uninvite': grpc.unary_unary_rpc_method_handler(
-                    servicer.Uninvite,
-                    request_deserializer=raftd_dot_pb_dot_admin__pb2.UninviteRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_admin__pb2.UninviteResponse.SerializeToString,
+            'RevokeInvitation': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeInvitation,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.RevokeInvitationRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.RevokeInvitationResponse.SerializeToString,
             ),
             'GetInvitations': grpc.unary_unary_rpc_method_handler(
                     servicer.GetInvitations,
@@ -1018,7 +1018,7 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
-    def Uninvite(request,
+    def RevokeInvitation(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1031,9 +1031,9 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Admin/Uninvite',
-            raftd_dot_pb_dot_admin__pb2.UninviteRequest.SerializeToString,
-            raftd_dot_pb_dot_admin__pb2.UninviteResponse.FromString,
+            '/raftd.v2.Admin/RevokeInvitation',
+            raftd_dot_pb_dot_admin__pb2.RevokeInvitationRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.RevokeInvitationResponse.FromString,
             options,
             channel_credentials,
             insecure,

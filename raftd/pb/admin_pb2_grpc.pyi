@@ -60,7 +60,7 @@ class AdminStub:
     """Expiring, revocable tokens for users and workers. Every member accepts these RPCs and forwards changes to the
     leader.
     """
-    Uninvite: _aio.UnaryUnaryMultiCallable[_admin_pb2.UninviteRequest, _admin_pb2.UninviteResponse]
+    RevokeInvitation: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeInvitationRequest, _admin_pb2.RevokeInvitationResponse]
     GetInvitations: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetInvitationsRequest, _admin_pb2.GetInvitationsResponse]
     RenewKey: _aio.UnaryUnaryMultiCallable[_admin_pb2.RenewKeyRequest, _admin_pb2.RenewKeyResponse]
     """Advances the rotation of the certificate signing key, and with it the cluster token, by one step. The client
@@ -239,11 +239,11 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
-    def Uninvite(
+    def RevokeInvitation(
         self,
-        request: _admin_pb2.UninviteRequest,
-        context: _aio.ServicerContext[_admin_pb2.UninviteRequest, _abc.Awaitable[_admin_pb2.UninviteResponse]],
-    ) -> _abc.Awaitable[_admin_pb2.UninviteResponse]: ...
+        request: _admin_pb2.RevokeInvitationRequest,
+        context: _aio.ServicerContext[_admin_pb2.RevokeInvitationRequest, _abc.Awaitable[_admin_pb2.RevokeInvitationResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.RevokeInvitationResponse]: ...
 
     @_abc_1.abstractmethod
     def GetInvitations(

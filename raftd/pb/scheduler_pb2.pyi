@@ -3466,7 +3466,7 @@ class Change(_message.Message):
     Schedules: fired, reset, skipped.
     Jobs (named in `message`): job_submitted, job_stopping, job_finished, job_requeued, job_paused, job_resumed.
     Nodes: node_up, node_updated, node_unreachable, node_lost, node_stopped, node_removed, leader.
-    Cluster: invited, uninvited, settings, key_replaced, backup.
+    Cluster: invited, invitation_revoked, settings, key_replaced, backup.
     """
     node: _builtins.str
     message: _builtins.str

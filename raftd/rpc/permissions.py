@@ -84,7 +84,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Admin/GetSettings": _OPERATORS,
     "Admin/SetSettings": _OPERATORS,
     "Admin/Invite": _OPERATORS,
-    "Admin/Uninvite": _OPERATORS,
+    "Admin/RevokeInvitation": _OPERATORS,
     "Admin/GetInvitations": _OPERATORS,
     "Admin/RenewKey": _OPERATORS,
     "Admin/UpdateKeys": _MEMBERS,

@@ -53,7 +53,7 @@ class MemberVerifier(CredentialVerifier):
             )
         if principal.attempt is not None:
             self._require_task(principal.attempt)
-            if principal.owner in self._member.state.withdrawn_owners:
+            if principal.owner in self._member.state.revoked_owners:
                 raise Unauthenticated(
                     f"access denied for {principal.user}: the invitation of its owner {principal.owner} was revoked",
                     hint=f"ask an operator to run raftctl cluster invite {principal.owner} --role submitter",
@@ -95,7 +95,7 @@ class MemberVerifier(CredentialVerifier):
         if invitation is None and state.applied_index < index:
             # Do not wait for the log: anyone can forge a token with an arbitrary index.
             self._require_leader(f"the invitation {name}")
-        if invitation is None or invitation.withdrawn:
+        if invitation is None or invitation.revoked:
             raise _revoked_error(name)
         # A worker token permits only ``Join``, which accepts an expired token from previously admitted workers.
         if invitation.role != WORKER and not invitation.is_valid(self._member.cluster_clock.now_ms()):

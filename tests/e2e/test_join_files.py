@@ -149,14 +149,14 @@ def test_workers_and_persons_join_by_invitation(farm: ProcessCluster, start: Sta
     # This also asks the worker. Members pass the question on, because persons send their tokens only to members.
     wait_until_ready(farm, "anna.join")
 
-    farm.run(*member, "uninvite", "anna")
+    farm.run(*member, "revoke", "anna")
     assert "expired or was revoked" in farm.run(*person, "status", code=1).stderr
 
     # The worker finishes its task. Then it ends with a code at which systemd does not restart it.
     farm.run(*member[:2], "node", "cordon", "n1")
     farm.run(*member[:2], "submit", "sleep", "5")
     wait_until(lambda: farm.json(*member[:2], "task", "info", "t1")["state"] == "running", 60, "t1 runs")
-    farm.run(*member, "uninvite", "gpu")
+    farm.run(*member, "revoke", "gpu")
     farm.run(*member[:2], "wait", "t1")
     assert worker.wait(COMMAND_TIMEOUT_S) == 3
     for words in (options, ("--name", "w2", "--listen", f"127.0.0.1:{free_port()}")):

@@ -115,7 +115,7 @@ def test_a_worker_outlives_the_ports_of_all_members_its_invitation_and_any_date(
     made.run(*on_worker)
     assert made.pid("w1") == worker
 
-    made.run("cluster", "uninvite", "local-workers", "--now")
+    made.run("cluster", "revoke", "local-workers", "--now")
     made.run("cluster", "restart")
     made.run("node", "label", "w1", "at=w1")
     made.run(*on_worker)

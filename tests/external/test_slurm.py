@@ -82,7 +82,7 @@ def test_wrong_options_and_a_join_file_that_is_not_valid_end_the_pool(site: Site
     assert "would submit 1 allocation" in site.run(f"{POOL} --max 1 --mem 1G --time-limit 1h --dry-run")
     assert not site.run("squeue -h")
 
-    site.run("raftctl cluster uninvite workers")
+    site.run("raftctl cluster revoke workers")
     said = site.run(f"{POOL} --max 1", code=1)
     assert said.count("submitted") == 3
     assert "invitation" in said

@@ -109,7 +109,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
         "operator_labels drain_deadline_ms prefetched out_of_memory_at_ms waiting added_slots ended_at_ms "
-        "invitation dismissal temporary ends_at_ms stopped forget_at_ms down_at_ms": STORAGE_STEPS,
+        "invitation revocation temporary ends_at_ms stopped forget_at_ms down_at_ms": STORAGE_STEPS,
     },
     Settings: {
         "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
@@ -123,7 +123,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     },
     model.BlobRecord: {"ref holders used_at_ms is_payload last_removed unreadable": STORAGE_STEPS},
     model.BlobName: {"name digest removed": STORAGE_STEPS},
-    model.Invitation: {"name role token_digest ends_ms withdrawn": STORAGE_STEPS},
+    model.Invitation: {"name role token_digest ends_ms revoked": STORAGE_STEPS},
     model.Keys: {"trusted new removed_count": STORAGE_STEPS},
     members.MemberRecord: {"name store_id address standing promote replaces by departing": STORAGE_STEPS},
     members.Genesis: {"cluster_id epoch members": f"log {STORAGE_STEPS}"},
@@ -140,7 +140,7 @@ MOVED: dict[type[Struct], str] = {
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
     "changed_index uncreated returned usage uncreated_cancelled retried",
     model.Node: "name store_id incarnation role health eligibility executing changed_index prefetched "
-    "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms down_at_ms",
+    "waiting added_slots ended_at_ms invitation revocation stopped forget_at_ms down_at_ms",
 }
 
 # Small values that are tested only as parts of the records in `ROUTES`.

@@ -174,7 +174,7 @@ def _parse_host_options(members: str | None, workers: str | None) -> tuple[NodeR
 app.command()(join_files.prepare)
 app.command()(join_files.invite)
 app.command()(join_files.invitations)
-app.command()(join_files.uninvite)
+app.command()(join_files.revoke)
 app.command("renew-key")(keys.renew_key)
 app.command("update-file")(keys.update_file)
 app.command()(recovery.recover)

@@ -103,7 +103,7 @@ async def invite(
     name: InvitationName,
     role: Annotated[str, typer.Option(metavar="ROLE", help="worker, submitter, viewer or operator.")],
     expires: Annotated[
-        str | None, typer.Option(metavar="1d", help="Validity period. [default: until `uninvite`]")
+        str | None, typer.Option(metavar="1d", help="Validity period. [default: until `revoke`]")
     ] = None,
     allow: AllowOnly = None,
     force: Force = False,
@@ -136,7 +136,7 @@ async def invite(
     join_files.write(file, content, overwrite=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
     validity = (
-        f"for {format_duration(duration_ms)}" if duration_ms else f"until {prog()} cluster uninvite {name}"
+        f"for {format_duration(duration_ms)}" if duration_ms else f"until {prog()} cluster revoke {name}"
     )
     emit(
         options,
@@ -164,22 +164,22 @@ def format_members(membership: Membership) -> tuple[str, ...]:
     return tuple(f"{member.name}={member.store_id}@{member.address}" for member in membership.members)
 
 
-async def uninvite(
+async def revoke(
     options: GlobalOptions,
     client: AsyncClient,
     name: InvitationName,
     now: Annotated[bool, typer.Option("--now", help="Lock out its workers immediately.")] = False,
 ) -> None:
-    """Withdraw an invitation. Its file cannot be used any more.
+    """Revoke an invitation. Its file cannot be used any more.
 
     Its workers get no new tasks, and end after their running ones.
 
     Examples:
-      raftctl cluster uninvite anna
-      raftctl cluster uninvite farm --now
+      raftctl cluster revoke anna
+      raftctl cluster revoke farm --now
     """
     schedules = [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=name)]
-    workers = await client.admin.uninvite(name, now=now)
+    workers = await client.admin.revoke_invitation(name, now=now)
     if client.cluster:
         join_files.delete_invitation(ClusterDirectory(client.cluster), name)
     text = f"revoked invitation {name}"
@@ -189,7 +189,7 @@ async def uninvite(
         text += f"; these workers {effect}: {', '.join(labels)}"
     emit(options, {"name": name, "workers": list(workers)}, [name], lambda: text)
     if any(workers.values()):
-        hint = f"to lock them out immediately: {prog()} cluster uninvite {name} --now"
+        hint = f"to lock them out immediately: {prog()} cluster revoke {name} --now"
         notify(options, "note: their tasks restart elsewhere when their leases expire" if now else hint)
     if now and workers:
         await report_node_schedules(options, client, workers)

@@ -70,7 +70,7 @@ async def uncordon(
     names = await resolve_nodes(client, nodes) if nodes else cordoned
     check_leader_alias(nodes or [], cordoned, "cordoned", "node uncordon", names)
     if all_:
-        leaving = [entry.workers for entry in await client.admin.invitations() if entry.state == "withdrawn"]
+        leaving = [entry.workers for entry in await client.admin.invitations() if entry.state == "revoked"]
         names = [name for name in names if not any(name in workers for workers in leaving)]
     running = {name: await client.admin.set_eligibility(name, "ready") for name in names}
     if all_:

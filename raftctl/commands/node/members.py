@@ -226,7 +226,7 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
     output.notify(
         options,
         f"note: {name} is locked out; its tasks restart elsewhere when their leases expire. Its join file "
-        f"may still admit new workers; to revoke it: {prog()} cluster uninvite {invitation}",
+        f"may still admit new workers; to revoke it: {prog()} cluster revoke {invitation}",
     )
 
 

@@ -100,7 +100,7 @@ class AdmissionControl:
                 f"incarnation {hello.incarnation}, but the latest is {node.incarnation}",
                 hint="remove the node and rejoin with a new data directory",
             )
-        if node is not None and node.dismissal and node.incarnation != hello.incarnation:
+        if node is not None and node.revocation and node.incarnation != hello.incarnation:
             raise Unavailable(still_leaving_error(node).message)  # a Welcome would make it look ready
         if self._leases.is_revoked(hello.name, hello.incarnation) or (
             node is not None

@@ -7,11 +7,18 @@ from msgspec.structs import replace
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.guards import MAX_NAME_CHARS
-from raftd.scheduler.rules.nodes import dismiss_worker
-from raftd.scheduler.state.commands import Invite, Uninvite
-from raftd.scheduler.state.model import SUBMITTING_ROLES, Dismissal, Invitation, TaskState
+from raftd.scheduler.rules.nodes import revoke_worker
+from raftd.scheduler.state.commands import Invite, RevokeInvitation
+from raftd.scheduler.state.model import SUBMITTING_ROLES, Invitation, Revocation, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Affected, ClusterChange, NodeUpdated, Rejection, Reply, Uninvited
+from raftd.scheduler.state.replies import (
+    Affected,
+    ClusterChange,
+    InvitationRevoked,
+    NodeUpdated,
+    Rejection,
+    Reply,
+)
 from raftd.spec.limits import MAX_DURATION_MS
 
 MAX_INVITATIONS = 1_000
@@ -30,11 +37,11 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
         return Rejection(
             "name_taken",
             f"invitation {command.name!r} already exists",
-            f"another name, or first: raftctl cluster uninvite {command.name}",
+            f"another name, or first: raftctl cluster revoke {command.name}",
         )
     if len(current) >= MAX_INVITATIONS:
         return Rejection(
-            "rejected", f"too many invitations (limit: {MAX_INVITATIONS})", "raftctl cluster uninvite NAME"
+            "rejected", f"too many invitations (limit: {MAX_INVITATIONS})", "raftctl cluster revoke NAME"
         )
     if Invitation.derive_id(command.token_digest) in [inv.id for inv in current]:
         return Rejection("name_taken", "another invitation has the same token", "run the command again")
@@ -42,13 +49,13 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
     invitation = Invitation(command.name, command.role, command.token_digest, expiry_ms)
     ctx.state.invitations = (*current, invitation)
     if invitation.role in SUBMITTING_ROLES:
-        ctx.state.withdrawn_owners -= {invitation.name}
+        ctx.state.revoked_owners -= {invitation.name}
     ctx.cluster_changed(ClusterChange.INVITED, f"{invitation.name} as {invitation.role}")
     return Affected(1, None)
 
 
-def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
-    """Revoke all invitations with a name (at most one is valid), dismiss their workers and cancel their schedules."""
+def revoke_invitation(ctx: ApplyContext, command: RevokeInvitation) -> Reply:
+    """Revoke all invitations with a name (at most one is valid), revoke their workers and cancel their schedules."""
     state = ctx.state
     ids = {inv.id for inv in current_invitations(state, ctx.now_ms) if inv.name == command.name}
     if not ids:
@@ -57,18 +64,18 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
             f"invitation {command.name[:MAX_NAME_CHARS]!r} not found",
             "raftctl cluster invitations",
         )
-    ctx.cluster_changed(ClusterChange.UNINVITED, command.name)
+    ctx.cluster_changed(ClusterChange.INVITATION_REVOKED, command.name)
     if any(inv.id in ids and inv.role in SUBMITTING_ROLES for inv in state.invitations):
-        state.withdrawn_owners |= {command.name}
+        state.revoked_owners |= {command.name}
         for task, _ in state.schedules():
             if task.spec.owner == command.name:
                 reason = Reason.of(ReasonCode.INVITATION_REVOKED, name=command.name)
                 finish_pending(ctx, task, TaskState.CANCELLED, reason)
     workers = [node for node in state.nodes.values() if node.invitation in ids and not node.is_locked_out]
     for node in workers:
-        dismiss_worker(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)
+        revoke_worker(ctx, node, Revocation.IMMEDIATE if command.now else Revocation.GRACEFUL)
     state.invitations = tuple(
-        replace(inv, withdrawn=True) if inv.name == command.name else inv for inv in state.invitations
+        replace(inv, revoked=True) if inv.name == command.name else inv for inv in state.invitations
     )
     state.invitations = current_invitations(state, ctx.now_ms)
-    return Uninvited(tuple(NodeUpdated(node.name, len(node.occupants)) for node in workers))
+    return InvitationRevoked(tuple(NodeUpdated(node.name, len(node.occupants)) for node in workers))

@@ -26,7 +26,7 @@ from raftd.scheduler.state.commands import (
     SetLabels,
     SetWaiting,
 )
-from raftd.scheduler.state.model import AttemptOutcome, Dismissal, Eligibility, Health, Node, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Eligibility, Health, Node, Revocation, TaskState
 from raftd.scheduler.state.node_slots import NodeSlots
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import (
@@ -127,9 +127,9 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, updated)
     reason = Reason.of(ReasonCode.NODE_LOST, node=node.name)
     ended_count = _end_attempts(ctx, node, reason, command.heard_ms, kept)
-    if not kept and (node.dismissal or node.store_id in state.removed_stores):
+    if not kept and (node.revocation or node.store_id in state.removed_stores):
         drop_node(ctx, updated)
-        if node.dismissal is Dismissal.AFTER_TASKS:
+        if node.revocation is Revocation.GRACEFUL:
             ctx.node_changed(NodeChange.REMOVED, updated)
     return Lost(node.name, ended_count)
 
@@ -144,8 +144,8 @@ def _handle_shutdown(ctx: ApplyContext, node: Node) -> Reply:
     no_output = Measured(stdout_bytes=0, stderr_bytes=0)
     for task_id in node.task_ids:
         end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason, measured=no_output)
-    if node.temporary or node.dismissal or node.store_id in ctx.state.removed_stores:
-        dismiss_worker(ctx, updated, Dismissal.AT_ONCE)
+    if node.temporary or node.revocation or node.store_id in ctx.state.removed_stores:
+        revoke_worker(ctx, updated, Revocation.IMMEDIATE)
     return Lost(node.name, len(node.task_ids))
 
 
@@ -172,14 +172,14 @@ def drop_node(ctx: ApplyContext, node: Node) -> None:
     remove_holder(ctx.state, node.name)
 
 
-def dismiss_worker(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:
+def revoke_worker(ctx: ApplyContext, node: Node, revocation: Revocation) -> None:
     """Drain a worker and tell it to leave. Its attempts stay current, because they may still be running."""
     if node.health is Health.LOST:
         drop_node(ctx, node)
         ctx.node_changed(NodeChange.REMOVED, node)
-    elif dismissal > node.dismissal:
-        change = NodeChange.REMOVED if dismissal is Dismissal.AT_ONCE else NodeChange.UPDATED
-        ctx.change_node(change, replace(node, eligibility=Eligibility.DRAINING, dismissal=dismissal))
+    elif revocation > node.revocation:
+        change = NodeChange.REMOVED if revocation is Revocation.IMMEDIATE else NodeChange.UPDATED
+        ctx.change_node(change, replace(node, eligibility=Eligibility.DRAINING, revocation=revocation))
 
 
 def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
@@ -191,7 +191,7 @@ def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
         return Rejection(
             "store_removed", f"node {node.name} was removed; it is listed until its lease expires"
         )
-    if node.dismissal and command.eligibility is not Eligibility.DRAINING:
+    if node.revocation and command.eligibility is not Eligibility.DRAINING:
         return invitation_error(node.name)
     deadline_ms = 0
     if command.eligibility is Eligibility.DRAINING:
@@ -247,7 +247,7 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
             else "stop it and wait for its lease to expire",
             retryable=True,
         )
-    dismiss_worker(ctx, node, Dismissal.AT_ONCE)
+    revoke_worker(ctx, node, Revocation.IMMEDIATE)
     return NodeDeleted(node.name)
 
 
@@ -358,7 +358,7 @@ def _validate_worker(ctx: ApplyContext, command: RegisterNode) -> Rejection | No
     if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
         return invitation_error(command.name)
     # A new incarnation would end the old one's attempts before their leases expire.
-    if old is not None and old.dismissal and (old.is_locked_out or old.incarnation != command.incarnation):
+    if old is not None and old.revocation and (old.is_locked_out or old.incarnation != command.incarnation):
         return still_leaving_error(old)
     return None
 
@@ -373,7 +373,7 @@ def invitation_error(name: str) -> Rejection:
 
 
 def still_leaving_error(node: Node) -> Rejection:
-    """Return the rejection for a dismissed worker that restarted. It is retryable: the invitation may be new."""
+    """Return the rejection for a revoked worker that restarted. It is retryable: the invitation may be new."""
     return Rejection("unavailable", f"{node.name} must wait for its old leases to expire", retryable=True)
 
 

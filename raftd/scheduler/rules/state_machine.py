@@ -24,7 +24,7 @@ from raftd.scheduler.rules.blob_records import (
 )
 from raftd.scheduler.rules.cancellation import cancel, enforce_max_failures, expire, mark_stopping
 from raftd.scheduler.rules.dependencies import update_dependents
-from raftd.scheduler.rules.invitations import invite, uninvite
+from raftd.scheduler.rules.invitations import invite, revoke_invitation
 from raftd.scheduler.rules.key_rotation import change_keys
 from raftd.scheduler.rules.membership import (
     add_initial_members,
@@ -76,6 +76,7 @@ from raftd.scheduler.state.commands import (
     RegisterNode,
     RemoveBlobName,
     Retry,
+    RevokeInvitation,
     SetDeparting,
     SetEligibility,
     SetLabels,
@@ -86,7 +87,6 @@ from raftd.scheduler.state.commands import (
     SetWaiting,
     Submit,
     SubmitGraph,
-    Uninvite,
     UseFormat,
     Vacate,
 )
@@ -143,7 +143,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     RemoveBlobName: remove_blob_name,
     SetWaiting: set_waiting,
     Invite: invite,
-    Uninvite: uninvite,
+    RevokeInvitation: revoke_invitation,
     ChangeKeys: change_keys,
     UseFormat: use_format,
     CompareStates: _compare_states,

@@ -473,7 +473,7 @@ class Invite(Record, tag=24):
     by: str = ""
 
 
-class Uninvite(Record, tag=25):
+class RevokeInvitation(Record, tag=25):
     """Revoke an invitation, including the tokens of its user's attempts. Its workers leave once their tasks finish.
 
     Attributes:
@@ -578,7 +578,7 @@ Command: TypeAlias = (
     | RemoveBlobName
     | SetWaiting
     | Invite
-    | Uninvite
+    | RevokeInvitation
     | UseFormat
     | CompareStates
     | RecordBackup

@@ -53,7 +53,7 @@ class Head(Record):
     invitations: tuple[Invitation, ...]
     format: int
     keys: Keys
-    withdrawn_owners: tuple[str, ...]
+    revoked_owners: tuple[str, ...]
     lacking_output: tuple[tuple[str, int], ...]
     retries: tuple[PendingRetry, ...]
 

@@ -185,8 +185,8 @@ class NodeDeleted(Struct, frozen=True, gc=False):
     name: str
 
 
-class Uninvited(Struct, frozen=True, gc=False):
-    """Reply to Uninvite, listing the invitation's workers and their running task counts."""
+class InvitationRevoked(Struct, frozen=True, gc=False):
+    """Reply to RevokeInvitation, listing the invitation's workers and their running task counts."""
 
     workers: tuple[NodeUpdated, ...]
 
@@ -217,7 +217,7 @@ Reply: TypeAlias = (
     | Purged
     | NodeUpdated
     | NodeDeleted
-    | Uninvited
+    | InvitationRevoked
     | SettingsUpdated
     | ComparisonDue
 )
@@ -289,7 +289,7 @@ class ClusterChange(StrEnum):
     """Event types for cluster-wide operator actions, as sent to clients on the Watch stream."""
 
     INVITED = "invited"
-    UNINVITED = "uninvited"
+    INVITATION_REVOKED = "invitation_revoked"
     SETTINGS = "settings"
     KEY_REPLACED = "key_replaced"
     BACKUP = "backup"

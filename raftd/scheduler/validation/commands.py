@@ -119,7 +119,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     commands.SetEligibility: None,
     commands.SetUnreadable: None,
     commands.SetWaiting: None,
-    commands.Uninvite: None,
+    commands.RevokeInvitation: None,
     # The leader creates these itself.
     commands.ChangeKeys: None,
     commands.CompareStates: None,

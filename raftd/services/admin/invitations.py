@@ -11,8 +11,8 @@ from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.rpc.grpc_status import Context, rpc_handler
 from raftd.rpc.principal import Principal, current_principal
 from raftd.scheduler.rules.invitations import current_invitations
-from raftd.scheduler.state.commands import Invite, Uninvite
-from raftd.scheduler.state.replies import Uninvited
+from raftd.scheduler.state.commands import Invite, RevokeInvitation
+from raftd.scheduler.state.replies import InvitationRevoked
 from raftd.security.certificates import derive_store_id
 from raftd.security.join_file import INVITED_ROLES
 from raftd.services.member_service import MemberService, on_leader
@@ -36,12 +36,14 @@ class InvitationMixin(MemberService):
 
     @rpc_handler
     @on_leader()
-    async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
+    async def RevokeInvitation(
+        self, request: pb.RevokeInvitationRequest, context: Context
+    ) -> pb.RevokeInvitationResponse:
         """Revoke an invitation; see admin.proto."""
-        command = Uninvite(request.name, current_principal().user, request.now)
+        command = RevokeInvitation(request.name, current_principal().user, request.now)
         reply = await self._execute(command, context)
-        assert isinstance(reply, Uninvited)
-        return pb.UninviteResponse(workers={worker.name: worker.running for worker in reply.workers})
+        assert isinstance(reply, InvitationRevoked)
+        return pb.RevokeInvitationResponse(workers={worker.name: worker.running for worker in reply.workers})
 
     @rpc_handler
     async def GetInvitations(
@@ -55,7 +57,7 @@ class InvitationMixin(MemberService):
                 name=entry.name,
                 role=entry.role,
                 left_ms=max(0, entry.ends_ms - now_ms),
-                state="valid" if entry.is_valid(now_ms) else "withdrawn" if entry.withdrawn else "expired",
+                state="valid" if entry.is_valid(now_ms) else "revoked" if entry.revoked else "expired",
             )
             for entry in current_invitations(state, now_ms)
         }

@@ -47,7 +47,7 @@ REMOTE = (
     "raft transfer-leader n2",
     "raft snapshot n1",
     "cluster invite anna --role viewer",
-    "cluster uninvite anna",
+    "cluster revoke anna",
     "cluster renew-key",
     "cluster update-file anna.join",
     "bench commit --duration 1s",

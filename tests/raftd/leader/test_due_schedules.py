@@ -19,10 +19,10 @@ from raftd.scheduler.state.commands import (
     GraphTask,
     Invite,
     Purge,
+    RevokeInvitation,
     SetPaused,
     SetSettings,
     Submit,
-    Uninvite,
 )
 from raftd.scheduler.state.model import Dependency, Eligibility, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection, TaskChanged
@@ -224,7 +224,7 @@ def test_a_restored_schedule_waits_for_an_uncordoned_node_and_can_still_be_withd
     world.set_eligibility("n1", Eligibility.READY)
     world.tick(NOON + HOUR)
     assert (world.dates, world.merged) == ([NOON + HOUR], 59)
-    world.apply(Invite("anna", "submitter", b"\1" * 32), Uninvite("anna"))
+    world.apply(Invite("anna", "submitter", b"\1" * 32), RevokeInvitation("anna"))
     assert world.task(1).state is TaskState.CANCELLED
 
 

@@ -20,8 +20,8 @@ from tests.raftd.services.servers import channel_to, rpc_failure
 from tests.support.waiting import eventually
 
 
-async def uninvite(leader: ServedMember) -> None:
-    await leader.admin.Uninvite(admin_pb2.UninviteRequest(name="anna"))
+async def revoke_invitation(leader: ServedMember) -> None:
+    await leader.admin.RevokeInvitation(admin_pb2.RevokeInvitationRequest(name="anna"))
 
 
 async def error_code(call: Awaitable[object]) -> str:
@@ -44,7 +44,7 @@ async def test_a_request_that_is_held_back_until_after_uninvite_is_refused(tmp_p
         async with channel_to(leader.address, await invite(leader, role="operator")) as channel:
             call: Any = channel.stream_unary("/raftd.v2.Admin/TakeSnapshot")()
             await SchedulerStub(channel).List(pb.ListRequest())  # so the call above has begun
-            await uninvite(leader)
+            await revoke_invitation(leader)
             await call.write(b"")
             await call.done_writing()
             assert await error_code(call) == "unauthenticated"
@@ -57,7 +57,7 @@ async def test_nothing_is_submitted_over_an_open_stream_after_uninvite(tmp_path:
             stream = Stream(SchedulerStub(channel).Run())
             await stream.write(pb.RunRequest(number=1, submit=submission("a")))
             await stream.read()
-            await uninvite(leader)
+            await revoke_invitation(leader)
             with pytest.raises(grpc.aio.AioRpcError):  # noqa:PT012  # the stream may have ended already
                 await stream.write(pb.RunRequest(number=2, submit=submission("b")))
                 await stream.read()
@@ -76,7 +76,7 @@ async def test_a_follower_that_has_missed_the_withdrawal_changes_nothing(tmp_pat
             await stream.write(pb.RunRequest(number=1, submit=submission("a")))
             await stream.read()
             served.cluster.wire.isolate(follower.member.store_id)  # only Raft's messages are lost
-            await uninvite(leader)
+            await revoke_invitation(leader)
             await stream.write(pb.RunRequest(number=2, submit=submission("b")))
             assert (await stream.read()).answers[0].replies[0].refusal.code == "unauthenticated"
             assert await error_code(stub.Cancel(pb.CancelRequest(ids=["t1"]))) == "unauthenticated"

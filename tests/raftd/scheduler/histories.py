@@ -49,6 +49,7 @@ from raftd.scheduler.state.commands import (
     RecordBackup,
     RecordBlob,
     RegisterNode,
+    RevokeInvitation,
     SetDeparting,
     SetEligibility,
     SetLabels,
@@ -58,7 +59,6 @@ from raftd.scheduler.state.commands import (
     SetUnreadable,
     SetWaiting,
     Submit,
-    Uninvite,
     UseFormat,
     Vacate,
     Variant,
@@ -634,7 +634,7 @@ class Historian:
                 return random.choice(
                     (
                         invite,
-                        Uninvite(invited, now=random.random() < 0.5),
+                        RevokeInvitation(invited, now=random.random() < 0.5),
                         CompareStates(),
                         ContinueRetries(),
                         RecordBackup("n1"),

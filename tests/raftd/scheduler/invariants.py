@@ -646,13 +646,13 @@ def members_stand(state: State) -> None:
 
 def workers_invited(state: State) -> None:
     """WorkersInvited: every worker's invitation is revocable, and a dismissed worker accepts no tasks."""
-    withdrawn = {one.id: one.withdrawn for one in state.invitations}
+    revoked = {one.id: one.revoked for one in state.invitations}
     for node in state.nodes.values():
         if node.invitation and not node.is_locked_out:
-            fits = withdrawn.get(node.invitation) == bool(node.dismissal)
+            fits = revoked.get(node.invitation) == bool(node.revocation)
             _require(fits, "WorkersInvited", "{} does not fit its invitation", node.name)
         stays = node.eligibility is not Eligibility.DRAINING or node.health is Health.LOST
-        _require(not (node.dismissal and stays), "WorkersInvited", "{} is dismissed, but stays", node.name)
+        _require(not (node.revocation and stays), "WorkersInvited", "{} is dismissed, but stays", node.name)
 
 
 def holders_known(state: State) -> None:

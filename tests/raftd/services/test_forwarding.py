@@ -97,7 +97,7 @@ async def test_a_node_that_becomes_the_leader_asks_again_whether_the_caller_is_a
 
     def check() -> None:
         if node.is_leader:  # only now it has applied the withdrawal
-            raise errors.Unauthenticated("withdrawn")
+            raise errors.Unauthenticated("revoked")
 
     async def submit() -> pb.SubmitResponse:
         return pb.SubmitResponse()

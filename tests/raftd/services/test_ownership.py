@@ -317,17 +317,17 @@ def test_a_new_field_about_tasks_is_noticed() -> None:
 async def test_a_submission_that_waits_does_not_outlive_its_invitation(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         # Large calls are checked one after the other, so a caller can make its own calls wait for minutes.
-        check, waiting, withdrawn = SubmissionHandler._check_spec, threading.Event(), threading.Event()
+        check, waiting, revoked = SubmissionHandler._check_spec, threading.Event(), threading.Event()
 
         async def slow_check(*arguments: Any) -> None:
             waiting.set()
-            await asyncio.to_thread(withdrawn.wait, 30)
+            await asyncio.to_thread(revoked.wait, 30)
             await check(*arguments)
 
         with patch.object(SubmissionHandler, "_check_spec", slow_check):
             submitting = asyncio.create_task(submit(connect("anna")))
             await asyncio.to_thread(waiting.wait, 30)
-            cluster.propose(commands.Uninvite("anna"))
-            withdrawn.set()
+            cluster.propose(commands.RevokeInvitation("anna"))
+            revoked.set()
             assert await error_code(submitting) == "unauthenticated"
         assert not cluster.tasks

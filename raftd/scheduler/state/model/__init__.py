@@ -11,7 +11,7 @@ only while the cluster is running. ``State.dates`` converts it to wall-clock tim
 from raftd.scheduler.state.model.blobs import BlobName, BlobRecord
 from raftd.scheduler.state.model.credentials import SUBMITTING_ROLES, Invitation, Keys
 from raftd.scheduler.state.model.jobs import Job, LargeArray
-from raftd.scheduler.state.model.nodes import Dismissal, Eligibility, Health, Node, NodeRole
+from raftd.scheduler.state.model.nodes import Eligibility, Health, Node, NodeRole, Revocation
 from raftd.scheduler.state.model.tasks import (
     Attempt,
     AttemptOutcome,
@@ -31,7 +31,31 @@ from raftd.scheduler.state.model.tasks import (
 )
 
 __all__ = [
-    "SUBMITTING_ROLES", "Attempt", "AttemptOutcome", "BlobName", "BlobRecord", "Condition", "Dependency", "Dismissal",
-    "Eligibility", "Health", "Invitation", "Job", "JobId", "Keys", "LargeArray", "Node", "NodeRole", "PendingRetry",
-    "ReceivedFile", "RequestRecord", "RetryResult", "Schedule", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState",
+    "SUBMITTING_ROLES",
+    "Attempt",
+    "AttemptOutcome",
+    "BlobName",
+    "BlobRecord",
+    "Condition",
+    "Dependency",
+    "Eligibility",
+    "Health",
+    "Invitation",
+    "Job",
+    "JobId",
+    "Keys",
+    "LargeArray",
+    "Node",
+    "NodeRole",
+    "PendingRetry",
+    "ReceivedFile",
+    "RequestRecord",
+    "RetryResult",
+    "Revocation",
+    "Schedule",
+    "StopReason",
+    "Task",
+    "TaskId",
+    "TaskSpec",
+    "TaskState",
 ]  # fmt: skip

@@ -24,12 +24,12 @@ class Eligibility(IntEnum):
     DRAINING = 3
 
 
-class Dismissal(IntEnum):
+class Revocation(IntEnum):
     """Whether a worker must leave the cluster. If so, its record is deleted when its lease expires."""
 
     NONE = 0
-    AFTER_TASKS = 1  # its lease is renewed only while it has tasks
-    AT_ONCE = 2  # it is locked out: all its RPCs are rejected
+    GRACEFUL = 1  # its lease is renewed only while it has tasks
+    IMMEDIATE = 2  # it is locked out: all its RPCs are rejected
 
 
 class NodeRole(IntEnum):
@@ -82,7 +82,7 @@ class Node(Record):
     added_slots: int = 0
     ended_at_ms: tuple[int, ...] = ()
     invitation: str = ""
-    dismissal: Dismissal = Dismissal.NONE
+    revocation: Revocation = Revocation.NONE
     temporary: bool = False
     ends_at_ms: int = 0
     stopped: bool = False
@@ -97,7 +97,7 @@ class Node(Record):
     @property
     def is_locked_out(self) -> bool:
         """Whether this worker's RPCs are rejected. Its attempts may keep running until their leases expire."""
-        return self.dismissal is Dismissal.AT_ONCE
+        return self.revocation is Revocation.IMMEDIATE
 
     @property
     def slots(self) -> int:

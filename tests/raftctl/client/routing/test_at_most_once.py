@@ -28,7 +28,7 @@ SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "DeclareDead": lambda client: client.admin.declare_node_dead("w1"),
     "ForgetNode": lambda client: client.admin.forget_node("w1"),
     "Invite": lambda client: client.admin.invite("anna", "viewer"),
-    "Uninvite": lambda client: client.admin.uninvite("anna"),
+    "RevokeInvitation": lambda client: client.admin.revoke_invitation("anna"),
     "RenewKey": lambda client: client.admin.renew_key(),
     "SetSettings": lambda client: client.admin.set_settings({"max_queue": 7}),
     "SetPaused": lambda client: client.pause("t1"),

@@ -16,7 +16,7 @@ from raftd.pb.admin_pb2 import BackupRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.rpc import authorization
 from raftd.rpc.authentication.tokens import InvitationToken
-from raftd.scheduler.state.commands import Uninvite
+from raftd.scheduler.state.commands import RevokeInvitation
 from raftd.services.member_service import ServingMember
 from raftd.services.revocation import MemberVerifier
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -64,12 +64,12 @@ def test_a_command_that_follows_ends_with_its_invitation(
     use_invitation(cluster, joined, "anna", "viewer")
     node = cluster.nodes["n1"]
 
-    def uninvite() -> None:
+    def revoke() -> None:
         wait_until(lambda: any(node.open[one] for one in ("Watch", "WatchRaft", "Logs")), 20, "a stream")
-        cluster.propose(Uninvite("anna"))
+        cluster.propose(RevokeInvitation("anna"))
 
     with ThreadPoolExecutor() as pool:
-        pool.submit(uninvite)
+        pool.submit(revoke)
         ran = shell(*command.split())
     assert ran.code
     assert "invitation anna expired or was revoked" in ran.err
@@ -92,7 +92,7 @@ def test_the_events_say_who_has_changed_the_cluster(cluster: ThreadedCluster, sh
     endpoints = cluster.invite("anna", "operator")
     with Client(endpoints) as client:
         client.admin.invite("ben", "viewer")
-        client.admin.uninvite("ben")
+        client.admin.revoke_invitation("ben")
         client.admin.set_settings({"max_queue": 7})
 
     async def back_up() -> None:
@@ -102,7 +102,7 @@ def test_the_events_say_who_has_changed_the_cluster(cluster: ThreadedCluster, sh
     asyncio.run(back_up())
     assert [" ".join(line.split()[2:]) for line in shell("events").out.splitlines() if "by anna" in line] == [
         "invited ben as viewer; by anna",
-        "uninvited ben; by anna",
+        "invitation revoked ben; by anna",
         "settings max_queue=7; by anna",
         "backup started on n2; by anna",
     ]
@@ -114,7 +114,7 @@ def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(
     anna = cluster.invite("anna", "submitter")
     cluster.submit(owner="anna")
     token = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
-    ran = shell("cluster", "uninvite", "anna")
+    ran = shell("cluster", "revoke", "anna")
     with Client(replace(anna, token=token)) as attempt:
         with pytest.raises(errors.Unauthenticated, match="invitation of its owner anna was revoked"):
             attempt.whoami()
@@ -122,7 +122,7 @@ def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(
         cluster.invite("anna", "viewer")
         with pytest.raises(errors.Unauthenticated):
             attempt.whoami()
-        cluster.propose(Uninvite("anna"))
+        cluster.propose(RevokeInvitation("anna"))
         cluster.invite("anna", "submitter")
         assert attempt.whoami().owner == "anna"
 
@@ -131,7 +131,7 @@ def test_a_withdrawn_token_is_not_valid_again_while_a_member_reads_its_log(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = InvitationToken.parse(cluster.invite("anna", "viewer").token.encode())
-    cluster.propose(Uninvite("anna"))
+    cluster.propose(RevokeInvitation("anna"))
     cluster.submit()  # this also writes to the disk that the withdrawal is committed
     cluster.stop("n1")
     allowed: list[int] = []

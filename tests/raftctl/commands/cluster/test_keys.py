@@ -282,7 +282,7 @@ def test_a_renewal_includes_a_worker_that_leaves_but_not_one_that_is_locked_out(
     cluster.start_worker("w2")
     cluster.submit()
     cluster.start("t1", on="w1")
-    raftctl("n1", "cluster", "uninvite", "for-w1")
+    raftctl("n1", "cluster", "revoke", "for-w1")
     cluster.stop("w2")
     assert begin().missing.keys() == {"w2"}
     raftctl("n1", "node", "remove", "w2", "--force")

@@ -1,4 +1,4 @@
-"""``cluster uninvite`` and ``node remove --force``, and what a hostile worker can do afterwards."""
+"""``cluster revoke`` and ``node remove --force``, and what a hostile worker can do afterwards."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_an_expired_invitation_keeps_only_its_registered_workers(
     unregistered_worker(cluster, token, private_key(worker.tls.identity))
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
     assert shell("cluster", "invitations").out.split()[-4:] == ["farm", "worker", "expired", "w1"]
-    assert "locked out: w1" in shell("cluster", "uninvite", "farm", "--now").out
+    assert "locked out: w1" in shell("cluster", "revoke", "farm", "--now").out
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
 
 
@@ -97,7 +97,7 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
     cluster.start("t1", on="w1")
-    assert "exit after their running tasks: w1 (1 running)" in shell("cluster", "uninvite", "for-w1").out
+    assert "exit after their running tasks: w1 (1 running)" in shell("cluster", "revoke", "for-w1").out
     assert "was revoked" in shell("node", "uncordon", "w1").err
     assert shell("node", "uncordon", "--all").code == 0
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
@@ -113,7 +113,7 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
 
 
 @pytest.mark.cluster(3)
-@pytest.mark.parametrize("words", ["cluster uninvite for-w1 --now", "node remove w1 --force"])
+@pytest.mark.parametrize("words", ["cluster revoke for-w1 --now", "node remove w1 --force"])
 def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
     cluster: ThreadedCluster, shell: Shell, words: str
 ) -> None:
@@ -124,7 +124,7 @@ def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
     token = attempt.assignment.access_token
     ran = shell(*words.split())
     assert ran.code == 0
-    assert "--force" not in words or "cluster uninvite for-w1" in ran.err
+    assert "--force" not in words or "cluster revoke for-w1" in ran.err
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
     cluster.lead("n2")
     for name in ("n1", "n2", "n3"):
@@ -190,7 +190,7 @@ def test_a_worker_cannot_be_added_as_a_member(cluster: ThreadedCluster) -> None:
         assert client.admin.members().member("w1") is None
 
 
-@pytest.mark.parametrize("words", ["node remove w1 --force", "cluster uninvite for-w1 --now"])
+@pytest.mark.parametrize("words", ["node remove w1 --force", "cluster revoke for-w1 --now"])
 def test_the_schedules_from_a_locked_out_worker_are_listed(
     shell: Shell, cluster: ThreadedCluster, words: str
 ) -> None:

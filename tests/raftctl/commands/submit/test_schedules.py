@@ -154,7 +154,7 @@ def test_the_schedules_of_a_person_and_of_her_tasks_end_with_her_invitation(
         task.submit(Submission("noop", cron=RARE))
     state = cluster.nodes["n1"].member.state
     assert [schedule.invitation for _, schedule in state.schedules()] == [state.invitations[0].id] * 2
-    assert "t1 t3" in shell("cluster", "uninvite", "anna").err
+    assert "t1 t3" in shell("cluster", "revoke", "anna").err
     assert shell("task", "list", "--state", "cancelled", "-q").out == "t1\nt3\n"
 
 

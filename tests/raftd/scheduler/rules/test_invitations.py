@@ -12,11 +12,11 @@ from raftd.scheduler.state.commands import (
     NodeLost,
     Occupy,
     RegisterNode,
+    RevokeInvitation,
     SetEligibility,
-    Uninvite,
 )
 from raftd.scheduler.state.model import Eligibility, Invitation, NodeRole, TaskState
-from raftd.scheduler.state.replies import Affected, NodeUpdated, Uninvited
+from raftd.scheduler.state.replies import Affected, InvitationRevoked, NodeUpdated
 from raftd.spec.limits import MAX_DURATION_MS
 from tests.raftd.scheduler.world import SchedulerWorld, registration
 
@@ -33,9 +33,9 @@ def test_an_invitation_is_valid_until_it_is_withdrawn() -> None:
     assert world.state.invitations == (Invitation("anna", "operator", DIGEST),)
     assert world.expect_rejection(Invite("anna", "viewer", b"other")) == "name_taken"
     assert world.expect_rejection(Invite("ben", "viewer", DIGEST)) == "name_taken"
-    assert world.do(Uninvite("anna")) == Uninvited(())
+    assert world.do(RevokeInvitation("anna")) == InvitationRevoked(())
     assert names(world) == []
-    assert world.expect_rejection(Uninvite("anna")) == "not_found"
+    assert world.expect_rejection(RevokeInvitation("anna")) == "not_found"
     world.do(Invite("anna", "viewer", b"other"))
     assert names(world) == ["anna"]
 
@@ -48,7 +48,7 @@ def test_an_invitation_ends_by_itself() -> None:
     assert [len(current_invitations(world.state, first.ends_ms - left_ms)) for left_ms in (1, 0)] == [2, 1]
     world.later(5_000)
     assert names(world) == ["ben"]
-    assert world.expect_rejection(Uninvite("farm")) == "not_found"
+    assert world.expect_rejection(RevokeInvitation("farm")) == "not_found"
     world.do(Invite("farm", "worker", DIGEST))
     assert [one.name for one in world.state.invitations] == ["ben", "farm"], (
         "the one that has ended is deleted"
@@ -99,14 +99,14 @@ def test_an_expired_invitation_keeps_its_workers_and_is_deleted_after_the_last_o
     assert world.state.nodes["w7"].incarnation == 2
     assert names(world) == ["farm", "anna"]
     world.lose("w7")
-    assert world.do(Uninvite("farm")) == Uninvited((NodeUpdated("w7", 0),))
+    assert world.do(RevokeInvitation("farm")) == InvitationRevoked((NodeUpdated("w7", 0),))
     assert "w7" not in world.state.nodes
     assert [one.name for one in world.state.invitations] == ["anna"]
 
 
 def test_a_worker_of_a_withdrawn_invitation_only_finishes_its_tasks() -> None:
     world = farm()
-    assert world.do(Uninvite("farm")) == Uninvited((NodeUpdated("w7", 1),))
+    assert world.do(RevokeInvitation("farm")) == InvitationRevoked((NodeUpdated("w7", 1),))
     world.do(Invite("farm", "worker", b"new"))
     assert world.expect_rejection(Occupy(world.submit(), "w7", 1, 1))
     for command in (SetEligibility("w7", Eligibility.READY), worker("w8")):
@@ -127,13 +127,13 @@ def test_a_worker_of_a_withdrawn_invitation_only_finishes_its_tasks() -> None:
 @pytest.mark.parametrize(
     "commands",
     [
-        [Uninvite("farm", now=True)],
-        [Uninvite("farm"), Uninvite("farm", now=True)],
-        [ForgetNode("w7", force=True), Uninvite("farm")],
+        [RevokeInvitation("farm", now=True)],
+        [RevokeInvitation("farm"), RevokeInvitation("farm", now=True)],
+        [ForgetNode("w7", force=True), RevokeInvitation("farm")],
     ],
 )
 def test_the_tasks_of_a_worker_that_is_locked_out_wait_for_their_leases(
-    commands: list[Uninvite | ForgetNode],
+    commands: list[RevokeInvitation | ForgetNode],
 ) -> None:
     world = farm()
     world.apply(*commands)

@@ -39,7 +39,7 @@ async def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
             assert await token_error(leader, forged) == "unauthenticated"
         listed = await leader.admin.GetInvitations(pb.GetInvitationsRequest())
         assert [(one.name, one.role) for one in listed.invitations] == [("anna", "viewer")]
-        await leader.admin.Uninvite(pb.UninviteRequest(name="anna"))
+        await leader.admin.RevokeInvitation(pb.RevokeInvitationRequest(name="anna"))
         await invite(leader)
         assert await token_error(leader, token) == "unauthenticated", "a new invitation has the same name"
 

@@ -280,7 +280,7 @@ async def test_settings_are_listed_with_their_limits_and_changed_together(tmp_pa
 
 CHANGES = (
     "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "SetEligibility", "SetLabels", "DeclareDead",
-    "ForgetNode", "SetSettings", "Invite", "Uninvite", "RenewKey",
+    "ForgetNode", "SetSettings", "Invite", "RevokeInvitation", "RenewKey",
 )  # fmt: skip
 
 
