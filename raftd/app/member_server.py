@@ -169,7 +169,7 @@ class MemberServer:
             change_feed=ChangeFeed(),
             awaited=TaskNotifier(member.applier),
             output_replicas=ReplicaStore(
-                config.data_dir / "copies", config.output_retention_attempts, config.output_retention_bytes
+                config.data_dir / "replicas", config.output_retention_attempts, config.output_retention_bytes
             ),
             signing_keys=SigningKeys(member, join_file),
         )

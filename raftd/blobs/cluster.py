@@ -67,7 +67,7 @@ from raftd.errors import (
 )
 from raftd.scheduler.reads.blob_replication import quorum_size
 from raftd.scheduler.rules.blob_records import LOST_BLOB_HINT
-from raftd.scheduler.state.commands import DropCopies, SetUnreadable
+from raftd.scheduler.state.commands import DropReplicas, SetUnreadable
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import BlobRef
 
@@ -128,7 +128,7 @@ RecordHolders: TypeAlias = Callable[[BlobRef, Sequence[str], int], Awaitable[Non
 After a ``RaftdError`` the outcome is unknown, but it is safe to retry.
 """
 
-ReplicaReport: TypeAlias = DropCopies | SetUnreadable
+ReplicaReport: TypeAlias = DropReplicas | SetUnreadable
 
 ReportReplicas: TypeAlias = Callable[[ReplicaReport], Awaitable[None]]
 """Logs a change to this member's own replicas. Raises ``RaftdError``."""
@@ -405,7 +405,7 @@ class ClusterBlobs:
             log.warning(
                 "lost %d blob replicas and failed to refetch them, such as %s", len(lost), lost[0][:12]
             )
-            await self._report(DropCopies(self._node, tuple(lost)))
+            await self._report(DropReplicas(self._node, tuple(lost)))
         if unreadable and self._report:
             await self._report(SetUnreadable(self._node, tuple(unreadable), True))
 

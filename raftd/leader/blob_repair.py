@@ -108,7 +108,7 @@ class RepairPass:
         self.failures.update({digest: f"{name}: {reason}" for digest, reason in failures.items()})
         stored = [blob for blob in group if blob.ref.digest not in failures]
         if commands := [
-            RecordBlob(blob.ref, (name,), is_copy=True)
+            RecordBlob(blob.ref, (name,), is_replica=True)
             for blob in stored
             if name not in blob.replicas.readable
         ]:

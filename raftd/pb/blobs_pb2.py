@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from raftd.pb import scheduler_pb2 as raftd_dot_pb_dot_scheduler__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14raftd/pb/blobs.proto\x12\x08raftd.v2\x1a\x18raftd/pb/scheduler.proto\";\n\tPutHeader\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04J\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"?\n\nPutRequest\x12#\n\x06header\x18\x01 \x01(\x0b\x32\x13.raftd.v2.PutHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"Q\n\x0bPutResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x03 \x01(\x08\"&\n\x0eGetBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\tJ\x04\x08\x02\x10\x03\"3\n\x0fGetBlobResponse\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"5\n\x0fStatBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\tJ\x04\x08\x03\x10\x04\"\x9c\x01\n\x10StatBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\r\n\x05local\x18\x03 \x01(\x08\x12\r\n\x05names\x18\x04 \x03(\t\x12\x12\n\nuser_count\x18\x05 \x01(\r\x12\x10\n\x08task_ids\x18\x06 \x03(\t\x12\x12\n\nunreadable\x18\x07 \x03(\t\"o\n\x10ListBlobsRequest\x12\x0e\n\x06unused\x18\x01 \x01(\x08\x12\x13\n\x0bname_prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x0f\n\x07lacking\x18\x05 \x01(\x08\"W\n\x11ListBlobsResponse\x12)\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x1a.raftd.v2.StatBlobResponse\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"/\n\x0fNameBlobRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\"3\n\x10NameBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\"4\n\x12RemoveBlobsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07\x64igests\x18\x02 \x03(\t\",\n\x13RemoveBlobsResponse\x12\x15\n\rremoved_count\x18\x01 \x01(\r\"#\n\x11VerifyBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\"<\n\x12VerifyBlobResponse\x12\x17\n\nwas_intact\x18\x01 \x01(\x08H\x00\x88\x01\x01\x42\r\n\x0b_was_intact\"V\n\x11RecordBlobRequest\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\x04\":\n\x12RecordBlobResponse\x12\x0f\n\x07holders\x18\x01 \x03(\t\x12\x13\n\x0bnext_voters\x18\x02 \x03(\t\":\n\x06\x43opies\x12\x1e\n\x06\x63opies\x18\x01 \x03(\x0b\x32\x0e.raftd.v2.Copy\x12\x10\n\x08has_more\x18\x02 \x01(\x08\"5\n\x04\x43opy\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"%\n\x11PutCopiesResponse\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x08\"#\n\x10GetCopiesRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\"6\n\x12RenewCopiesRequest\x12 \n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x11.raftd.v2.BlobRef\"\x15\n\x13RenewCopiesResponse\"0\n\x0bHoldRequest\x12!\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x12.raftd.v2.HeldBlob\"P\n\x08HeldBlob\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\x12\n\nunreadable\x18\x03 \x03(\t\"w\n\x0cHoldResponse\x12\x36\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32$.raftd.v2.HoldResponse.FailuresEntry\x1a/\n\rFailuresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"$\n\x11\x44ropCopiesRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\"\x14\n\x12\x44ropCopiesResponse\";\n\x14SetUnreadableRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\x12\x12\n\nunreadable\x18\x02 \x01(\x08\"\x17\n\x15SetUnreadableResponse2\xac\x07\n\x05\x42lobs\x12\x36\n\x03Put\x12\x14.raftd.v2.PutRequest\x1a\x15.raftd.v2.PutResponse(\x01\x30\x01\x12<\n\x03Get\x12\x18.raftd.v2.GetBlobRequest\x1a\x19.raftd.v2.GetBlobResponse0\x01\x12=\n\x04Stat\x12\x19.raftd.v2.StatBlobRequest\x1a\x1a.raftd.v2.StatBlobResponse\x12?\n\x04List\x12\x1a.raftd.v2.ListBlobsRequest\x1a\x1b.raftd.v2.ListBlobsResponse\x12=\n\x04Name\x12\x19.raftd.v2.NameBlobRequest\x1a\x1a.raftd.v2.NameBlobResponse\x12\x45\n\x06Remove\x12\x1c.raftd.v2.RemoveBlobsRequest\x1a\x1d.raftd.v2.RemoveBlobsResponse\x12\x45\n\x06Verify\x12\x1b.raftd.v2.VerifyBlobRequest\x1a\x1c.raftd.v2.VerifyBlobResponse0\x01\x12\x43\n\x06Record\x12\x1b.raftd.v2.RecordBlobRequest\x1a\x1c.raftd.v2.RecordBlobResponse\x12>\n\tPutCopies\x12\x10.raftd.v2.Copies\x1a\x1b.raftd.v2.PutCopiesResponse(\x01\x30\x01\x12;\n\tGetCopies\x12\x1a.raftd.v2.GetCopiesRequest\x1a\x10.raftd.v2.Copies0\x01\x12J\n\x0bRenewCopies\x12\x1c.raftd.v2.RenewCopiesRequest\x1a\x1d.raftd.v2.RenewCopiesResponse\x12\x37\n\x04Hold\x12\x15.raftd.v2.HoldRequest\x1a\x16.raftd.v2.HoldResponse0\x01\x12G\n\nDropCopies\x12\x1b.raftd.v2.DropCopiesRequest\x1a\x1c.raftd.v2.DropCopiesResponse\x12P\n\rSetUnreadable\x12\x1e.raftd.v2.SetUnreadableRequest\x1a\x1f.raftd.v2.SetUnreadableResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14raftd/pb/blobs.proto\x12\x08raftd.v2\x1a\x18raftd/pb/scheduler.proto\";\n\tPutHeader\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04J\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"?\n\nPutRequest\x12#\n\x06header\x18\x01 \x01(\x0b\x32\x13.raftd.v2.PutHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"Q\n\x0bPutResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x03 \x01(\x08\"&\n\x0eGetBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\tJ\x04\x08\x02\x10\x03\"3\n\x0fGetBlobResponse\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"5\n\x0fStatBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\tJ\x04\x08\x03\x10\x04\"\x9c\x01\n\x10StatBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\r\n\x05local\x18\x03 \x01(\x08\x12\r\n\x05names\x18\x04 \x03(\t\x12\x12\n\nuser_count\x18\x05 \x01(\r\x12\x10\n\x08task_ids\x18\x06 \x03(\t\x12\x12\n\nunreadable\x18\x07 \x03(\t\"o\n\x10ListBlobsRequest\x12\x0e\n\x06unused\x18\x01 \x01(\x08\x12\x13\n\x0bname_prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x0f\n\x07lacking\x18\x05 \x01(\x08\"W\n\x11ListBlobsResponse\x12)\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x1a.raftd.v2.StatBlobResponse\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"/\n\x0fNameBlobRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\"3\n\x10NameBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\"4\n\x12RemoveBlobsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07\x64igests\x18\x02 \x03(\t\",\n\x13RemoveBlobsResponse\x12\x15\n\rremoved_count\x18\x01 \x01(\r\"#\n\x11VerifyBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\"<\n\x12VerifyBlobResponse\x12\x17\n\nwas_intact\x18\x01 \x01(\x08H\x00\x88\x01\x01\x42\r\n\x0b_was_intact\"V\n\x11RecordBlobRequest\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\x04\":\n\x12RecordBlobResponse\x12\x0f\n\x07holders\x18\x01 \x03(\t\x12\x13\n\x0bnext_voters\x18\x02 \x03(\t\"A\n\x08Replicas\x12#\n\x08replicas\x18\x01 \x03(\x0b\x32\x11.raftd.v2.Replica\x12\x10\n\x08has_more\x18\x02 \x01(\x08\"8\n\x07Replica\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"\'\n\x13PutReplicasResponse\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x08\"%\n\x12GetReplicasRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\"8\n\x14RenewReplicasRequest\x12 \n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x11.raftd.v2.BlobRef\"\x17\n\x15RenewReplicasResponse\"0\n\x0bHoldRequest\x12!\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x12.raftd.v2.HeldBlob\"P\n\x08HeldBlob\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\x12\n\nunreadable\x18\x03 \x03(\t\"w\n\x0cHoldResponse\x12\x36\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32$.raftd.v2.HoldResponse.FailuresEntry\x1a/\n\rFailuresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"&\n\x13\x44ropReplicasRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\"\x16\n\x14\x44ropReplicasResponse\";\n\x14SetUnreadableRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\x12\x12\n\nunreadable\x18\x02 \x01(\x08\"\x17\n\x15SetUnreadableResponse2\xc4\x07\n\x05\x42lobs\x12\x36\n\x03Put\x12\x14.raftd.v2.PutRequest\x1a\x15.raftd.v2.PutResponse(\x01\x30\x01\x12<\n\x03Get\x12\x18.raftd.v2.GetBlobRequest\x1a\x19.raftd.v2.GetBlobResponse0\x01\x12=\n\x04Stat\x12\x19.raftd.v2.StatBlobRequest\x1a\x1a.raftd.v2.StatBlobResponse\x12?\n\x04List\x12\x1a.raftd.v2.ListBlobsRequest\x1a\x1b.raftd.v2.ListBlobsResponse\x12=\n\x04Name\x12\x19.raftd.v2.NameBlobRequest\x1a\x1a.raftd.v2.NameBlobResponse\x12\x45\n\x06Remove\x12\x1c.raftd.v2.RemoveBlobsRequest\x1a\x1d.raftd.v2.RemoveBlobsResponse\x12\x45\n\x06Verify\x12\x1b.raftd.v2.VerifyBlobRequest\x1a\x1c.raftd.v2.VerifyBlobResponse0\x01\x12\x43\n\x06Record\x12\x1b.raftd.v2.RecordBlobRequest\x1a\x1c.raftd.v2.RecordBlobResponse\x12\x44\n\x0bPutReplicas\x12\x12.raftd.v2.Replicas\x1a\x1d.raftd.v2.PutReplicasResponse(\x01\x30\x01\x12\x41\n\x0bGetReplicas\x12\x1c.raftd.v2.GetReplicasRequest\x1a\x12.raftd.v2.Replicas0\x01\x12P\n\rRenewReplicas\x12\x1e.raftd.v2.RenewReplicasRequest\x1a\x1f.raftd.v2.RenewReplicasResponse\x12\x37\n\x04Hold\x12\x15.raftd.v2.HoldRequest\x1a\x16.raftd.v2.HoldResponse0\x01\x12M\n\x0c\x44ropReplicas\x12\x1d.raftd.v2.DropReplicasRequest\x1a\x1e.raftd.v2.DropReplicasResponse\x12P\n\rSetUnreadable\x12\x1e.raftd.v2.SetUnreadableRequest\x1a\x1f.raftd.v2.SetUnreadableResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -68,34 +68,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECORDBLOBREQUEST']._serialized_end=1165
   _globals['_RECORDBLOBRESPONSE']._serialized_start=1167
   _globals['_RECORDBLOBRESPONSE']._serialized_end=1225
-  _globals['_COPIES']._serialized_start=1227
-  _globals['_COPIES']._serialized_end=1285
-  _globals['_COPY']._serialized_start=1287
-  _globals['_COPY']._serialized_end=1340
-  _globals['_PUTCOPIESRESPONSE']._serialized_start=1342
-  _globals['_PUTCOPIESRESPONSE']._serialized_end=1379
-  _globals['_GETCOPIESREQUEST']._serialized_start=1381
-  _globals['_GETCOPIESREQUEST']._serialized_end=1416
-  _globals['_RENEWCOPIESREQUEST']._serialized_start=1418
-  _globals['_RENEWCOPIESREQUEST']._serialized_end=1472
-  _globals['_RENEWCOPIESRESPONSE']._serialized_start=1474
-  _globals['_RENEWCOPIESRESPONSE']._serialized_end=1495
-  _globals['_HOLDREQUEST']._serialized_start=1497
-  _globals['_HOLDREQUEST']._serialized_end=1545
-  _globals['_HELDBLOB']._serialized_start=1547
-  _globals['_HELDBLOB']._serialized_end=1627
-  _globals['_HOLDRESPONSE']._serialized_start=1629
-  _globals['_HOLDRESPONSE']._serialized_end=1748
-  _globals['_HOLDRESPONSE_FAILURESENTRY']._serialized_start=1701
-  _globals['_HOLDRESPONSE_FAILURESENTRY']._serialized_end=1748
-  _globals['_DROPCOPIESREQUEST']._serialized_start=1750
-  _globals['_DROPCOPIESREQUEST']._serialized_end=1786
-  _globals['_DROPCOPIESRESPONSE']._serialized_start=1788
-  _globals['_DROPCOPIESRESPONSE']._serialized_end=1808
-  _globals['_SETUNREADABLEREQUEST']._serialized_start=1810
-  _globals['_SETUNREADABLEREQUEST']._serialized_end=1869
-  _globals['_SETUNREADABLERESPONSE']._serialized_start=1871
-  _globals['_SETUNREADABLERESPONSE']._serialized_end=1894
-  _globals['_BLOBS']._serialized_start=1897
-  _globals['_BLOBS']._serialized_end=2837
+  _globals['_REPLICAS']._serialized_start=1227
+  _globals['_REPLICAS']._serialized_end=1292
+  _globals['_REPLICA']._serialized_start=1294
+  _globals['_REPLICA']._serialized_end=1350
+  _globals['_PUTREPLICASRESPONSE']._serialized_start=1352
+  _globals['_PUTREPLICASRESPONSE']._serialized_end=1391
+  _globals['_GETREPLICASREQUEST']._serialized_start=1393
+  _globals['_GETREPLICASREQUEST']._serialized_end=1430
+  _globals['_RENEWREPLICASREQUEST']._serialized_start=1432
+  _globals['_RENEWREPLICASREQUEST']._serialized_end=1488
+  _globals['_RENEWREPLICASRESPONSE']._serialized_start=1490
+  _globals['_RENEWREPLICASRESPONSE']._serialized_end=1513
+  _globals['_HOLDREQUEST']._serialized_start=1515
+  _globals['_HOLDREQUEST']._serialized_end=1563
+  _globals['_HELDBLOB']._serialized_start=1565
+  _globals['_HELDBLOB']._serialized_end=1645
+  _globals['_HOLDRESPONSE']._serialized_start=1647
+  _globals['_HOLDRESPONSE']._serialized_end=1766
+  _globals['_HOLDRESPONSE_FAILURESENTRY']._serialized_start=1719
+  _globals['_HOLDRESPONSE_FAILURESENTRY']._serialized_end=1766
+  _globals['_DROPREPLICASREQUEST']._serialized_start=1768
+  _globals['_DROPREPLICASREQUEST']._serialized_end=1806
+  _globals['_DROPREPLICASRESPONSE']._serialized_start=1808
+  _globals['_DROPREPLICASRESPONSE']._serialized_end=1830
+  _globals['_SETUNREADABLEREQUEST']._serialized_start=1832
+  _globals['_SETUNREADABLEREQUEST']._serialized_end=1891
+  _globals['_SETUNREADABLERESPONSE']._serialized_start=1893
+  _globals['_SETUNREADABLERESPONSE']._serialized_end=1916
+  _globals['_BLOBS']._serialized_start=1919
+  _globals['_BLOBS']._serialized_end=2883
 # @@protoc_insertion_point(module_scope)

@@ -462,33 +462,33 @@ class RecordBlobResponse(_message.Message):
 Global___RecordBlobResponse: _TypeAlias = RecordBlobResponse  # noqa: Y015
 
 @_typing.final
-class Copies(_message.Message):
+class Replicas(_message.Message):
     """A group is either many blobs of up to 256 KiB, several per message, or one larger blob in chunks of up to 2 MiB."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    COPIES_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
     has_more: _builtins.bool
-    """first PutCopies message only: more follow after `accepted`; if false, there is one response"""
+    """first PutReplicas message only: more follow after `accepted`; if false, there is one response"""
     @_builtins.property
-    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Copy]: ...
+    def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]: ...
     def __init__(
         self,
         *,
-        copies: _abc.Iterable[Global___Copy] | None = ...,
+        replicas: _abc.Iterable[Global___Replica] | None = ...,
         has_more: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "has_more", b"has_more"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Copies: _TypeAlias = Copies  # noqa: Y015
+Global___Replicas: _TypeAlias = Replicas  # noqa: Y015
 
 @_typing.final
-class Copy(_message.Message):
+class Replica(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BLOB_FIELD_NUMBER: _builtins.int
@@ -508,10 +508,10 @@ class Copy(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Copy: _TypeAlias = Copy  # noqa: Y015
+Global___Replica: _TypeAlias = Replica  # noqa: Y015
 
 @_typing.final
-class PutCopiesResponse(_message.Message):
+class PutReplicasResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ACCEPTED_FIELD_NUMBER: _builtins.int
@@ -528,10 +528,10 @@ class PutCopiesResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PutCopiesResponse: _TypeAlias = PutCopiesResponse  # noqa: Y015
+Global___PutReplicasResponse: _TypeAlias = PutReplicasResponse  # noqa: Y015
 
 @_typing.final
-class GetCopiesRequest(_message.Message):
+class GetReplicasRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DIGESTS_FIELD_NUMBER: _builtins.int
@@ -548,10 +548,10 @@ class GetCopiesRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetCopiesRequest: _TypeAlias = GetCopiesRequest  # noqa: Y015
+Global___GetReplicasRequest: _TypeAlias = GetReplicasRequest  # noqa: Y015
 
 @_typing.final
-class RenewCopiesRequest(_message.Message):
+class RenewReplicasRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BLOBS_FIELD_NUMBER: _builtins.int
@@ -568,10 +568,10 @@ class RenewCopiesRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RenewCopiesRequest: _TypeAlias = RenewCopiesRequest  # noqa: Y015
+Global___RenewReplicasRequest: _TypeAlias = RenewReplicasRequest  # noqa: Y015
 
 @_typing.final
-class RenewCopiesResponse(_message.Message):
+class RenewReplicasResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -583,7 +583,7 @@ class RenewCopiesResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RenewCopiesResponse: _TypeAlias = RenewCopiesResponse  # noqa: Y015
+Global___RenewReplicasResponse: _TypeAlias = RenewReplicasResponse  # noqa: Y015
 
 @_typing.final
 class HoldRequest(_message.Message):
@@ -680,7 +680,7 @@ class HoldResponse(_message.Message):
 Global___HoldResponse: _TypeAlias = HoldResponse  # noqa: Y015
 
 @_typing.final
-class DropCopiesRequest(_message.Message):
+class DropReplicasRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DIGESTS_FIELD_NUMBER: _builtins.int
@@ -697,10 +697,10 @@ class DropCopiesRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DropCopiesRequest: _TypeAlias = DropCopiesRequest  # noqa: Y015
+Global___DropReplicasRequest: _TypeAlias = DropReplicasRequest  # noqa: Y015
 
 @_typing.final
-class DropCopiesResponse(_message.Message):
+class DropReplicasResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -712,7 +712,7 @@ class DropCopiesResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DropCopiesResponse: _TypeAlias = DropCopiesResponse  # noqa: Y015
+Global___DropReplicasResponse: _TypeAlias = DropReplicasResponse  # noqa: Y015
 
 @_typing.final
 class SetUnreadableRequest(_message.Message):

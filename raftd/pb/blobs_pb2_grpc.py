@@ -76,30 +76,30 @@ class BlobsStub(object):
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobResponse.FromString,
                 _registered_method=True)
-        self.PutCopies = channel.stream_stream(
-                '/raftd.v2.Blobs/PutCopies',
-                request_serializer=raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.FromString,
+        self.PutReplicas = channel.stream_stream(
+                '/raftd.v2.Blobs/PutReplicas',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.Replicas.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.PutReplicasResponse.FromString,
                 _registered_method=True)
-        self.GetCopies = channel.unary_stream(
-                '/raftd.v2.Blobs/GetCopies',
-                request_serializer=raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
+        self.GetReplicas = channel.unary_stream(
+                '/raftd.v2.Blobs/GetReplicas',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.GetReplicasRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.Replicas.FromString,
                 _registered_method=True)
-        self.RenewCopies = channel.unary_unary(
-                '/raftd.v2.Blobs/RenewCopies',
-                request_serializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesResponse.FromString,
+        self.RenewReplicas = channel.unary_unary(
+                '/raftd.v2.Blobs/RenewReplicas',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.RenewReplicasRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.RenewReplicasResponse.FromString,
                 _registered_method=True)
         self.Hold = channel.unary_stream(
                 '/raftd.v2.Blobs/Hold',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.HoldRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.HoldResponse.FromString,
                 _registered_method=True)
-        self.DropCopies = channel.unary_unary(
-                '/raftd.v2.Blobs/DropCopies',
-                request_serializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.FromString,
+        self.DropReplicas = channel.unary_unary(
+                '/raftd.v2.Blobs/DropReplicas',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.DropReplicasRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.DropReplicasResponse.FromString,
                 _registered_method=True)
         self.SetUnreadable = channel.unary_unary(
                 '/raftd.v2.Blobs/SetUnreadable',
@@ -172,21 +172,21 @@ class BlobsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def PutCopies(self, request_iterator, context):
+    def PutReplicas(self, request_iterator, context):
         """Nodes only. Stores a group of blobs on this node without recording them. Completes once all are durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetCopies(self, request, context):
+    def GetReplicas(self, request, context):
         """Nodes only. Streams the requested blobs that this node has. Fails if a read error leaves nothing to send.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RenewCopies(self, request, context):
+    def RenewReplicas(self, request, context):
         """Nodes only. Extends the GC grace period of replicas that may not be recorded yet. Fails if one is missing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -200,7 +200,7 @@ class BlobsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def DropCopies(self, request, context):
+    def DropReplicas(self, request, context):
         """Member to leader only. Removes the caller from the holders of blobs that it has lost.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -257,30 +257,30 @@ def add_BlobsServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobResponse.SerializeToString,
             ),
-            'PutCopies': grpc.stream_stream_rpc_method_handler(
-                    servicer.PutCopies,
-                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
-                    response_serializer=raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.SerializeToString,
+            'PutReplicas': grpc.stream_stream_rpc_method_handler(
+                    servicer.PutReplicas,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.Replicas.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.PutReplicasResponse.SerializeToString,
             ),
-            'GetCopies': grpc.unary_stream_rpc_method_handler(
-                    servicer.GetCopies,
-                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
+            'GetReplicas': grpc.unary_stream_rpc_method_handler(
+                    servicer.GetReplicas,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.GetReplicasRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.Replicas.SerializeToString,
             ),
-            'RenewCopies': grpc.unary_unary_rpc_method_handler(
-                    servicer.RenewCopies,
-                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesResponse.SerializeToString,
+            'RenewReplicas': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewReplicas,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.RenewReplicasRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.RenewReplicasResponse.SerializeToString,
             ),
             'Hold': grpc.unary_stream_rpc_method_handler(
                     servicer.Hold,
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.HoldRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.HoldResponse.SerializeToString,
             ),
-            'DropCopies': grpc.unary_unary_rpc_method_handler(
-                    servicer.DropCopies,
-                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.SerializeToString,
+            'DropReplicas': grpc.unary_unary_rpc_method_handler(
+                    servicer.DropReplicas,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.DropReplicasRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.DropReplicasResponse.SerializeToString,
             ),
             'SetUnreadable': grpc.unary_unary_rpc_method_handler(
                     servicer.SetUnreadable,
@@ -517,7 +517,7 @@ class Blobs(object):
             _registered_method=True)
 
     @staticmethod
-    def PutCopies(request_iterator,
+    def PutReplicas(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -530,9 +530,9 @@ class Blobs(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/raftd.v2.Blobs/PutCopies',
-            raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
-            raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.FromString,
+            '/raftd.v2.Blobs/PutReplicas',
+            raftd_dot_pb_dot_blobs__pb2.Replicas.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.PutReplicasResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -544,7 +544,7 @@ class Blobs(object):
             _registered_method=True)
 
     @staticmethod
-    def GetCopies(request,
+    def GetReplicas(request,
             target,
             options=(),
             channel_credentials=None,
@@ -557,9 +557,9 @@ class Blobs(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v2.Blobs/GetCopies',
-            raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.SerializeToString,
-            raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
+            '/raftd.v2.Blobs/GetReplicas',
+            raftd_dot_pb_dot_blobs__pb2.GetReplicasRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.Replicas.FromString,
             options,
             channel_credentials,
             insecure,
@@ -571,7 +571,7 @@ class Blobs(object):
             _registered_method=True)
 
     @staticmethod
-    def RenewCopies(request,
+    def RenewReplicas(request,
             target,
             options=(),
             channel_credentials=None,
@@ -584,9 +584,9 @@ class Blobs(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Blobs/RenewCopies',
-            raftd_dot_pb_dot_blobs__pb2.RenewCopiesRequest.SerializeToString,
-            raftd_dot_pb_dot_blobs__pb2.RenewCopiesResponse.FromString,
+            '/raftd.v2.Blobs/RenewReplicas',
+            raftd_dot_pb_dot_blobs__pb2.RenewReplicasRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.RenewReplicasResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -625,7 +625,7 @@ class Blobs(object):
             _registered_method=True)
 
     @staticmethod
-    def DropCopies(request,
+    def DropReplicas(request,
             target,
             options=(),
             channel_credentials=None,
@@ -638,9 +638,9 @@ class Blobs(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Blobs/DropCopies',
-            raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.SerializeToString,
-            raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.FromString,
+            '/raftd.v2.Blobs/DropReplicas',
+            raftd_dot_pb_dot_blobs__pb2.DropReplicasRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.DropReplicasResponse.FromString,
             options,
             channel_credentials,
             insecure,

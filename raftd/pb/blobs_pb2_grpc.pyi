@@ -42,15 +42,15 @@ class BlobsStub:
     """Records a blob's holders. Forwarded to the leader. Clients may set neither holders nor a task: their request only
     restarts the retention period of an unreferenced blob.
     """
-    PutCopies: _aio.StreamStreamMultiCallable[_blobs_pb2.Copies, _blobs_pb2.PutCopiesResponse]
+    PutReplicas: _aio.StreamStreamMultiCallable[_blobs_pb2.Replicas, _blobs_pb2.PutReplicasResponse]
     """Nodes only. Stores a group of blobs on this node without recording them. Completes once all are durable."""
-    GetCopies: _aio.UnaryStreamMultiCallable[_blobs_pb2.GetCopiesRequest, _blobs_pb2.Copies]
+    GetReplicas: _aio.UnaryStreamMultiCallable[_blobs_pb2.GetReplicasRequest, _blobs_pb2.Replicas]
     """Nodes only. Streams the requested blobs that this node has. Fails if a read error leaves nothing to send."""
-    RenewCopies: _aio.UnaryUnaryMultiCallable[_blobs_pb2.RenewCopiesRequest, _blobs_pb2.RenewCopiesResponse]
+    RenewReplicas: _aio.UnaryUnaryMultiCallable[_blobs_pb2.RenewReplicasRequest, _blobs_pb2.RenewReplicasResponse]
     """Nodes only. Extends the GC grace period of replicas that may not be recorded yet. Fails if one is missing."""
     Hold: _aio.UnaryStreamMultiCallable[_blobs_pb2.HoldRequest, _blobs_pb2.HoldResponse]
     """Members only. Verifies this node's replicas of a group, fetches the missing ones, and pins them all."""
-    DropCopies: _aio.UnaryUnaryMultiCallable[_blobs_pb2.DropCopiesRequest, _blobs_pb2.DropCopiesResponse]
+    DropReplicas: _aio.UnaryUnaryMultiCallable[_blobs_pb2.DropReplicasRequest, _blobs_pb2.DropReplicasResponse]
     """Member to leader only. Removes the caller from the holders of blobs that it has lost."""
     SetUnreadable: _aio.UnaryUnaryMultiCallable[_blobs_pb2.SetUnreadableRequest, _blobs_pb2.SetUnreadableResponse]
     """Member to leader only. Records whether the caller's replicas are unreadable."""
@@ -131,27 +131,27 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
-    def PutCopies(
+    def PutReplicas(
         self,
-        request_iterator: _abc.AsyncIterator[_blobs_pb2.Copies],
-        context: _aio.ServicerContext[_abc.AsyncIterator[_blobs_pb2.Copies], _abc.AsyncIterator[_blobs_pb2.PutCopiesResponse]],
-    ) -> _abc.AsyncIterator[_blobs_pb2.PutCopiesResponse]:
+        request_iterator: _abc.AsyncIterator[_blobs_pb2.Replicas],
+        context: _aio.ServicerContext[_abc.AsyncIterator[_blobs_pb2.Replicas], _abc.AsyncIterator[_blobs_pb2.PutReplicasResponse]],
+    ) -> _abc.AsyncIterator[_blobs_pb2.PutReplicasResponse]:
         """Nodes only. Stores a group of blobs on this node without recording them. Completes once all are durable."""
 
     @_abc_1.abstractmethod
-    def GetCopies(
+    def GetReplicas(
         self,
-        request: _blobs_pb2.GetCopiesRequest,
-        context: _aio.ServicerContext[_blobs_pb2.GetCopiesRequest, _abc.AsyncIterator[_blobs_pb2.Copies]],
-    ) -> _abc.AsyncIterator[_blobs_pb2.Copies]:
+        request: _blobs_pb2.GetReplicasRequest,
+        context: _aio.ServicerContext[_blobs_pb2.GetReplicasRequest, _abc.AsyncIterator[_blobs_pb2.Replicas]],
+    ) -> _abc.AsyncIterator[_blobs_pb2.Replicas]:
         """Nodes only. Streams the requested blobs that this node has. Fails if a read error leaves nothing to send."""
 
     @_abc_1.abstractmethod
-    def RenewCopies(
+    def RenewReplicas(
         self,
-        request: _blobs_pb2.RenewCopiesRequest,
-        context: _aio.ServicerContext[_blobs_pb2.RenewCopiesRequest, _abc.Awaitable[_blobs_pb2.RenewCopiesResponse]],
-    ) -> _abc.Awaitable[_blobs_pb2.RenewCopiesResponse]:
+        request: _blobs_pb2.RenewReplicasRequest,
+        context: _aio.ServicerContext[_blobs_pb2.RenewReplicasRequest, _abc.Awaitable[_blobs_pb2.RenewReplicasResponse]],
+    ) -> _abc.Awaitable[_blobs_pb2.RenewReplicasResponse]:
         """Nodes only. Extends the GC grace period of replicas that may not be recorded yet. Fails if one is missing."""
 
     @_abc_1.abstractmethod
@@ -163,11 +163,11 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         """Members only. Verifies this node's replicas of a group, fetches the missing ones, and pins them all."""
 
     @_abc_1.abstractmethod
-    def DropCopies(
+    def DropReplicas(
         self,
-        request: _blobs_pb2.DropCopiesRequest,
-        context: _aio.ServicerContext[_blobs_pb2.DropCopiesRequest, _abc.Awaitable[_blobs_pb2.DropCopiesResponse]],
-    ) -> _abc.Awaitable[_blobs_pb2.DropCopiesResponse]:
+        request: _blobs_pb2.DropReplicasRequest,
+        context: _aio.ServicerContext[_blobs_pb2.DropReplicasRequest, _abc.Awaitable[_blobs_pb2.DropReplicasResponse]],
+    ) -> _abc.Awaitable[_blobs_pb2.DropReplicasResponse]:
         """Member to leader only. Removes the caller from the holders of blobs that it has lost."""
 
     @_abc_1.abstractmethod

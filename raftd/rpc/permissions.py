@@ -92,13 +92,13 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Admin/Join": (AccessRole.NEW_WORKER, AccessRole.WORKER),
     "Scheduler/Attach": _NODES,
     "Scheduler/StoreLogs": _NODES,
-    "Blobs/PutCopies": _NODES,
-    "Blobs/GetCopies": _NODES,
-    "Blobs/RenewCopies": _NODES,
+    "Blobs/PutReplicas": _NODES,
+    "Blobs/GetReplicas": _NODES,
+    "Blobs/RenewReplicas": _NODES,
     # Replicate blobs and task output.
     "Scheduler/HandOverLogs": _MEMBERS,
     "Blobs/Hold": _MEMBERS,
-    "Blobs/DropCopies": _MEMBERS,
+    "Blobs/DropReplicas": _MEMBERS,
     "Blobs/SetUnreadable": _MEMBERS,
     # Replicate the log.
     "Consensus/Stream": _MEMBERS,

@@ -48,7 +48,7 @@ from raftd.scheduler.reads import blob_replication, queries
 from raftd.scheduler.rules.blob_records import is_missing_from_backup
 from raftd.scheduler.state.commands import (
     Command,
-    DropCopies,
+    DropReplicas,
     ForgetBlobs,
     NameBlob,
     RecordBlob,
@@ -68,7 +68,7 @@ from raftd.transport.peer_client import Purpose, RpcFailed
 log = logging.getLogger(__name__)
 
 GET = "/raftd.v2.Blobs/Get"
-DROP_COPIES = "/raftd.v2.Blobs/DropCopies"
+DROP_REPLICAS = "/raftd.v2.Blobs/DropReplicas"
 SET_UNREADABLE = "/raftd.v2.Blobs/SetUnreadable"
 
 DEFAULT_PAGE = 100
@@ -134,41 +134,43 @@ class BlobsService(MemberService, BlobsServicer):
             await asyncio.to_thread(disk.check_upload, ref.digest or None, ref.size_bytes)
 
     @rpc_handler
-    async def PutCopies(
-        self, request_iterator: AsyncIterator[pb.Copies], context: Context
-    ) -> AsyncIterator[pb.PutCopiesResponse]:
+    async def PutReplicas(
+        self, request_iterator: AsyncIterator[pb.Replicas], context: Context
+    ) -> AsyncIterator[pb.PutReplicasResponse]:
         """Store a group of replicas for a peer; see blobs.proto."""
         requests = aiter(request_iterator)
-        first = await anext(requests, pb.Copies())
+        first = await anext(requests, pb.Replicas())
         if not first.has_more:
             # Drain the stream, or gRPC keeps the message alive until the next garbage collection.
             await anext(requests, None)
         responses = self._put_replicas(decode_chunk(first), requests if first.has_more else None)
         async with aclosing(
-            with_keepalives(responses, pb.PutCopiesResponse()) if first.has_more else responses
+            with_keepalives(responses, pb.PutReplicasResponse()) if first.has_more else responses
         ) as stream:
             async for response in stream:
                 yield response
 
     async def _put_replicas(
-        self, first: Chunk, rest: AsyncIterator[pb.Copies] | None
-    ) -> AsyncGenerator[pb.PutCopiesResponse, None]:
+        self, first: Chunk, rest: AsyncIterator[pb.Replicas] | None
+    ) -> AsyncGenerator[pb.PutReplicasResponse, None]:
         local = self._member.blobs.local
         if rest is not None:
             # An earlier put may have succeeded here but failed on another node.
             if len(first) == 1 and not is_small(*first) and await local.pin_intact(list(first)):
                 return
-            yield pb.PutCopiesResponse(accepted=True)
+            yield pb.PutReplicasResponse(accepted=True)
         await local.write(await local.receive_group(_read_chunks(first, rest)))
         if rest is None:
-            yield pb.PutCopiesResponse()
+            yield pb.PutReplicasResponse()
 
     @rpc_handler
-    async def RenewCopies(self, request: pb.RenewCopiesRequest, context: Context) -> pb.RenewCopiesResponse:
+    async def RenewReplicas(
+        self, request: pb.RenewReplicasRequest, context: Context
+    ) -> pb.RenewReplicasResponse:
         """Extend the grace period of new replicas; see blobs.proto."""
         _check_group(request.blobs)
         await self._member.blobs.local.renew(list(map(decode_ref, request.blobs)))
-        return pb.RenewCopiesResponse()
+        return pb.RenewReplicasResponse()
 
     @rpc_handler
     async def Record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
@@ -211,10 +213,10 @@ class BlobsService(MemberService, BlobsServicer):
     # --- read ---------------------------------------------------------------------------------------------------
 
     @rpc_handler
-    @_send_keepalives(pb.Copies())
-    async def GetCopies(
-        self, request: pb.GetCopiesRequest, context: Context
-    ) -> AsyncGenerator[pb.Copies, None]:
+    @_send_keepalives(pb.Replicas())
+    async def GetReplicas(
+        self, request: pb.GetReplicasRequest, context: Context
+    ) -> AsyncGenerator[pb.Replicas, None]:
         """Stream a group of local replicas to a peer; see blobs.proto."""
         _check_group(request.digests)
         local = self._member.blobs.local
@@ -445,12 +447,14 @@ class BlobsService(MemberService, BlobsServicer):
         yield pb.HoldResponse(failures=failures)
 
     @rpc_handler
-    async def DropCopies(self, request: pb.DropCopiesRequest, context: Context) -> pb.DropCopiesResponse:
+    async def DropReplicas(
+        self, request: pb.DropReplicasRequest, context: Context
+    ) -> pb.DropReplicasResponse:
         """Remove the calling member from the blobs' holders; see blobs.proto."""
         _check_group(request.digests)
         name = self._member.members.name_of(current_principal().store_id)
-        await self._execute(DropCopies(name, tuple(map(check_digest, request.digests))), context)
-        return pb.DropCopiesResponse()
+        await self._execute(DropReplicas(name, tuple(map(check_digest, request.digests))), context)
+        return pb.DropReplicasResponse()
 
     @rpc_handler
     async def SetUnreadable(
@@ -470,8 +474,8 @@ class BlobsService(MemberService, BlobsServicer):
             await self._execute(report, local_context())
             return
         request: Message
-        if isinstance(report, DropCopies):
-            method, request = DROP_COPIES, pb.DropCopiesRequest(digests=report.digests)
+        if isinstance(report, DropReplicas):
+            method, request = DROP_REPLICAS, pb.DropReplicasRequest(digests=report.digests)
         else:
             method = SET_UNREADABLE
             request = pb.SetUnreadableRequest(digests=report.digests, unreadable=report.unreadable)
@@ -505,8 +509,8 @@ def _require_header(first: pb.PutRequest | None) -> pb.PutRequest:
     return first
 
 
-async def _read_chunks(first: Chunk, rest: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Chunk]:
-    """Yield the chunks of a ``PutCopies`` stream."""
+async def _read_chunks(first: Chunk, rest: AsyncIterator[pb.Replicas] | None) -> AsyncIterator[Chunk]:
+    """Yield the chunks of a ``PutReplicas`` stream."""
     yield first
     if rest is not None:
         async for request in rest:

@@ -16,7 +16,7 @@ from raftd.base.durability import make_directories, sync_in_place
 from raftd.slot.launch import Launch
 from raftd.tasks.context import TaskFailed
 
-COPY_INTERVAL_MS = 100
+REPLICATION_INTERVAL_MS = 100
 _COPY_BYTES = 1024 * 1024
 
 

@@ -24,7 +24,7 @@ from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import EndReport, RunRequest, describe_error, shorten
 from raftd.slot.launch import Launch, set_limits
-from raftd.slot.log_files import COPY_INTERVAL_MS, LogFiles, open_log_files
+from raftd.slot.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.resource_limits import (
     USAGE_POLL_MS,
     UsageMonitor,
@@ -229,7 +229,7 @@ class ProgramRunner:
                 # Repeat on every iteration, because the processes may still be forking.
                 self._signal_all(signal.SIGKILL)
             if logs.descriptors:
-                self._receive(0 if logs.copy() else COPY_INTERVAL_MS)
+                self._receive(0 if logs.copy() else REPLICATION_INTERVAL_MS)
             else:
                 self._receive(None if usage is None else USAGE_POLL_MS)
             self._forward_signals(pid)

@@ -20,11 +20,11 @@ from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import CONNECT_TIMEOUT_S, PeerClient, Purpose, RpcFailed, wrap_rpc_error
 from raftd.wire.stream import upload
 
-PUT_COPIES = "/raftd.v2.Blobs/PutCopies"
+PUT_REPLICAS = "/raftd.v2.Blobs/PutReplicas"
 STAT = "/raftd.v2.Blobs/Stat"
 RECORD = "/raftd.v2.Blobs/Record"
-GET_COPIES = "/raftd.v2.Blobs/GetCopies"
-RENEW_COPIES = "/raftd.v2.Blobs/RenewCopies"
+GET_REPLICAS = "/raftd.v2.Blobs/GetReplicas"
+RENEW_REPLICAS = "/raftd.v2.Blobs/RenewReplicas"
 HOLD = "/raftd.v2.Blobs/Hold"
 
 Chunk: TypeAlias = Mapping[BlobRef, bytes]
@@ -41,17 +41,17 @@ def decode_ref(message: scheduler_pb2.BlobRef) -> BlobRef:
     return BlobRef(message.digest, message.size_bytes)
 
 
-def encode_chunk(chunk: Chunk, *, has_more: bool = False) -> pb.Copies:
+def encode_chunk(chunk: Chunk, *, has_more: bool = False) -> pb.Replicas:
     """Convert a chunk to protobuf."""
-    message = pb.Copies(has_more=has_more)
+    message = pb.Replicas(has_more=has_more)
     for ref, data in chunk.items():
-        message.copies.add(blob=encode_ref(ref), data=data)
+        message.replicas.add(blob=encode_ref(ref), data=data)
     return message
 
 
-def decode_chunk(message: pb.Copies) -> Chunk:
+def decode_chunk(message: pb.Replicas) -> Chunk:
     """Convert a chunk from protobuf."""
-    return {decode_ref(copy.blob): copy.data for copy in message.copies}
+    return {decode_ref(copy.blob): copy.data for copy in message.replicas}
 
 
 class GrpcPeerBlobs:
@@ -85,11 +85,11 @@ class GrpcPeerBlobs:
         try:
             if all(ref in first and len(first[ref]) == ref.size_bytes for ref in refs):
                 # The peer sees a unary RPC as a single-message stream, and it costs half the CPU of a streaming RPC.
-                rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(PUT_COPIES)
+                rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(PUT_REPLICAS)
                 await rpc(encode_chunk(first).SerializeToString(), metadata=self._client.metadata(remote))
                 await anext(chunks, None)  # the producer counts a chunk as sent when the next is requested
             else:
-                call = BlobsStub(channel).PutCopies(metadata=self._client.metadata(remote))
+                call = BlobsStub(channel).PutReplicas(metadata=self._client.metadata(remote))
                 rest = (encode_chunk(chunk) async for chunk in chunks)
                 await upload(call, encode_chunk(first, has_more=True), rest, progress)
         except grpc.aio.AioRpcError as error:
@@ -99,12 +99,12 @@ class GrpcPeerBlobs:
 
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         """Download a group of blobs, skipping those that the peer does not have."""
-        request = pb.GetCopiesRequest(digests=digests).SerializeToString()
-        async with aclosing(self._stream(node, GET_COPIES, request)) as responses:
+        request = pb.GetReplicasRequest(digests=digests).SerializeToString()
+        async with aclosing(self._stream(node, GET_REPLICAS, request)) as responses:
             with self._pulls[node].join() as progress:
                 async for data in responses:
                     progress()
-                    yield decode_chunk(pb.Copies.FromString(data))
+                    yield decode_chunk(pb.Replicas.FromString(data))
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Have a member verify or fetch a group of blobs. Return the failure messages by digest."""
@@ -133,8 +133,8 @@ class GrpcPeerBlobs:
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
         """Extend the retention of a member's replicas. Raises ``BlobNotFound`` if any is missing."""
-        request = pb.RenewCopiesRequest(blobs=map(encode_ref, refs))
-        await self._unary(node, RENEW_COPIES, request.SerializeToString(), timeout_s)
+        request = pb.RenewReplicasRequest(blobs=map(encode_ref, refs))
+        await self._unary(node, RENEW_REPLICAS, request.SerializeToString(), timeout_s)
 
     async def stat(self, node: str, digest: str, timeout_s: float) -> BlobRecord:
         """Look up a blob's size and holders through a peer. Raises ``BlobNotFound`` if the leader has no record."""

@@ -98,7 +98,7 @@ def test_large_packed_blob(cluster: ClusterDirectory) -> None:
 
 async def test_task_output_and_its_replica(cluster: ClusterDirectory) -> None:
     original = OutputStore(cluster.data("w1") / "attempts", limit_bytes=1 << 20)
-    for store in (original, ReplicaStore(cluster.data("n1") / "copies")):
+    for store in (original, ReplicaStore(cluster.data("n1") / "replicas")):
         store.load()
         assert store.open(1, 1).read("stdout", 0) == (0, b"hello\n")
 

@@ -237,7 +237,9 @@ def test_a_result_has_its_real_size_and_its_real_holders(attacker: HostileWorker
 def test_a_worker_records_only_real_copies_for_its_own_attempts(attacker: HostileWorker) -> None:
     own = int(attacker.start()["task_id"][1:])
     copied = pb.BlobRef(digest=digest_of(b"copied"), size_bytes=6)
-    attacker.call("Blobs/PutCopies", blobs_pb2.Copies(copies=[blobs_pb2.Copy(blob=copied, data=b"copied")]))
+    attacker.call(
+        "Blobs/PutReplicas", blobs_pb2.Replicas(replicas=[blobs_pb2.Replica(blob=copied, data=b"copied")])
+    )
     for blob, holders, task_id, reason in (
         (NOWHERE, ["n1"], own, "n1 does not have"),
         (copied, ["n1", "n2"], own, "n2 does not have"),

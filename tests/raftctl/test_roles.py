@@ -44,9 +44,9 @@ SUBMITTER = VIEWER | calls(
     Blobs="Put Record Name",
 )
 OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")
-OF_NODES = calls(Scheduler="Attach StoreLogs", Admin="Join", Blobs="PutCopies GetCopies RenewCopies")
+OF_NODES = calls(Scheduler="Attach StoreLogs", Admin="Join", Blobs="PutReplicas GetReplicas RenewReplicas")
 OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")} | calls(
-    Scheduler="HandOverLogs", Admin="UpdateKeys", Blobs="Hold DropCopies SetUnreadable"
+    Scheduler="HandOverLogs", Admin="UpdateKeys", Blobs="Hold DropReplicas SetUnreadable"
 )
 OPERATOR = set(CALLS) - OF_ATTEMPTS - OF_NODES - OF_MEMBERS
 EXPECTED = {

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import (
-    DropCopies,
+    DropReplicas,
     ForgetBlobs,
     NameBlob,
     RecordBlob,
@@ -71,11 +71,11 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
         )
     if (task := state.tasks.get(command.task_id)) is not None and task.current is not None:
         state.pin_blob(task, ref.digest)
-    if record is None and (command.is_copy or not command.holders):
-        return Recorded(ref.digest, ()) if command.is_copy or command.task_id else _not_found(ref.digest)
+    if record is None and (command.is_replica or not command.holders):
+        return Recorded(ref.digest, ()) if command.is_replica or command.task_id else _not_found(ref.digest)
     if not (command.holders or command.task_id) and is_lost(state, ref.digest):
         return _lost_error(ref.digest)
-    if record is not None and command.is_copy:
+    if record is not None and command.is_replica:
         # Repair does not count as use, or every member replacement would restart the retention period.
         record = _with_holders(state, record, command.holders)
         state.put_blob(record)
@@ -120,7 +120,7 @@ def _durable_holders(state: State, names: set[str]) -> tuple[str, ...]:
     return tuple(sorted(workers | (names & members)))
 
 
-def drop_copies(ctx: ApplyContext, command: DropCopies) -> Reply:
+def drop_replicas(ctx: ApplyContext, command: DropReplicas) -> Reply:
     """Unregister a member's replicas and reply with their number. A record outlives its last replica."""
     count = 0
     for digest in command.digests:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftd.scheduler.rules.blob_records import (
-    drop_copies,
+    drop_replicas,
     forget_blobs,
     name_blob,
     record_blob,
@@ -58,7 +58,7 @@ from raftd.scheduler.state.commands import (
     ContinueRetries,
     CountLackingOutput,
     DeclareDead,
-    DropCopies,
+    DropReplicas,
     Expire,
     Fire,
     ForgetBlobs,
@@ -134,7 +134,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     SetLabels: set_labels,
     SetSettings: set_settings,
     RecordBlob: record_blob,
-    DropCopies: drop_copies,
+    DropReplicas: drop_replicas,
     SetUnreadable: set_unreadable,
     SetDeparting: set_departing,
     CountLackingOutput: count_lacking_output,

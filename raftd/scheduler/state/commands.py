@@ -383,16 +383,16 @@ class RecordBlob(Record, tag=8):
     Attributes:
         task_id: pin the blob until this task's current attempt finishes (``Task.stored``); 0 for none. An attempt pins
             a blob, with empty ``holders``, before uploading it.
-        is_copy: the leader added these replicas. They do not resurrect a blob that has been deleted since.
+        is_replica: the leader added these replicas. They do not resurrect a blob that has been deleted since.
     """
 
     ref: BlobRef
     holders: tuple[str, ...]
     task_id: int = 0
-    is_copy: bool = False
+    is_replica: bool = False
 
 
-class DropCopies(Record, tag=36):
+class DropReplicas(Record, tag=36):
     """Remove a member from these blobs' holders: it lost its replicas, and no other member could restore them."""
 
     name: str
@@ -569,7 +569,7 @@ Command: TypeAlias = (
     | SetLabels
     | SetSettings
     | RecordBlob
-    | DropCopies
+    | DropReplicas
     | SetUnreadable
     | SetDeparting
     | CountLackingOutput

@@ -112,7 +112,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     commands.Vacate: None,
     # These refer to existing records, so only the state can decide.
     commands.DeclareDead: None,
-    commands.DropCopies: None,
+    commands.DropReplicas: None,
     commands.ForgetBlobs: None,
     commands.ForgetNode: None,
     commands.RemoveBlobName: None,

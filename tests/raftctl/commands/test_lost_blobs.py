@@ -17,7 +17,7 @@ from raftd.base.frame_size import MIN_FRAME_BYTES
 from raftd.errors import ExitCode
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.commands import DropCopies
+from raftd.scheduler.state.commands import DropReplicas
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import BlobRef
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -106,7 +106,7 @@ def test_too_few_copies_are_an_error(
 ) -> None:
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
     cluster.put_blob(b"enough copies")
-    cluster.propose(DropCopies("n1", (cluster.put_blob(DATA),)))
+    cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
     assert "error    1 under-replicated blob" in shell("doctor").out
     assert shell("blob", "list", "--under-replicated", "-q").out.split() == [DIGEST]
 
@@ -116,7 +116,7 @@ async def test_a_check_waits_for_a_short_repair(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", DEADLINE_S)
-    cluster.propose(DropCopies("n1", (cluster.put_blob(DATA),)))
+    cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
     async with AsyncClient(cluster.endpoints) as client:
         assert not (await wait_for_repairs(client.cluster_view)).lacking_blobs
 
@@ -139,7 +139,7 @@ def test_a_task_with_a_lost_payload_is_not_retried(shell: Shell, cluster: Thread
     Path("input").write_bytes(DATA[:20_000])
     shell("run", "-d", "--stdin", "input", "false")
     cluster.end("t1", pb.TASK_STATE_FAILED)
-    cluster.propose(DropCopies("n1", (digest_of(DATA[:20_000]),)))
+    cluster.propose(DropReplicas("n1", (digest_of(DATA[:20_000]),)))
     assert "input is lost" in shell("retry", "t1").err
 
 
@@ -152,7 +152,7 @@ async def test_a_lost_environment_is_sent_again(cluster: ThreadedCluster) -> Non
             client.call(len, DATA)
             await eventually(lambda: len(cluster.tasks) in (2, 4), DEADLINE_S, "the call is accepted")
             assert cluster.spec("t1").files
-            cluster.propose(DropCopies("n1", tuple(cluster.blobs)))
+            cluster.propose(DropReplicas("n1", tuple(cluster.blobs)))
 
 
 async def test_uploads_are_renewed_until_they_are_submitted(

@@ -130,7 +130,9 @@ def test_another_end_of_the_log_is_named_unless_it_is_proven_wrong(cluster: Kill
 
 def test_copies_of_nodes_that_were_killed_are_no_majority(cluster: KilledCluster) -> None:
     """A node refuses such a copy, because votes may be missing in it. So only a recovery can help."""
-    copies = [shutil.copytree(store, cluster.path / "copies" / store.parent.name) for store in cluster.stores]
+    copies = [
+        shutil.copytree(store, cluster.path / "replicas" / store.parent.name) for store in cluster.stores
+    ]
     found = recover(copies, None)
     assert (found.counts.pending, found.lost_nodes) == (SUBMITTED, ())
     assert "n1 cannot start from this directory" in found.text()

@@ -24,7 +24,7 @@ def output_store(directory: Path) -> OutputStore:
 
 
 def replica_store(directory: Path, max_attempts: int = 1000) -> ReplicaStore:
-    copies = ReplicaStore(directory / "copies", max_attempts)
+    copies = ReplicaStore(directory / "replicas", max_attempts)
     copies.load()
     return copies
 
@@ -100,7 +100,7 @@ async def test_missing_batch_does_not_hide_the_others(tmp_path: Path) -> None:
     write(logs, 1, b"x" * LIMIT, "stderr")
     first, second = await take_batches(logs)
     await copies.store(first)
-    (tmp_path / "copies" / "2").write_bytes(second[:-1])
+    (tmp_path / "replicas" / "2").write_bytes(second[:-1])
     after_restart = replica_store(tmp_path)
     for store in (copies, after_restart):
         assert b"".join(content(store.open(1, 1)).values()) == first.partition(b"\n")[2]
@@ -117,7 +117,7 @@ async def test_the_oldest_copies_are_removed_first(tmp_path: Path) -> None:
         assert content(store.open(2, 1)) == content(store.open(3, 1)) == {0: b"why\n"}
         with pytest.raises(LogsGone):
             store.open(1, 1)
-    assert len(list((tmp_path / "copies").iterdir())) == 2
+    assert len(list((tmp_path / "replicas").iterdir())) == 2
 
 
 async def test_output_that_is_sent_again_does_not_displace_other_output(tmp_path: Path) -> None:
@@ -127,7 +127,7 @@ async def test_output_that_is_sent_again_does_not_displace_other_output(tmp_path
     (batch,) = await take_batches(logs)
     for _ in range(3):
         await copies.store(batch)
-    assert len(list((tmp_path / "copies").iterdir())) == 1
+    assert len(list((tmp_path / "replicas").iterdir())) == 1
 
 
 async def test_a_copy_counts_even_if_its_sender_gives_up(
@@ -176,7 +176,7 @@ async def test_a_damaged_batch_is_refused(tmp_path: Path, batch: bytes) -> None:
     copies = replica_store(tmp_path)
     with pytest.raises(InvalidRequest):
         await copies.store(batch)
-    assert list((tmp_path / "copies").iterdir()) == []
+    assert list((tmp_path / "replicas").iterdir()) == []
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -220,7 +220,7 @@ async def test_replica_is_durable_before_it_is_acknowledged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     logs, copies = output_store(tmp_path), replica_store(tmp_path)
-    syncs = SyncRecorder(tmp_path / "copies", monkeypatch)
+    syncs = SyncRecorder(tmp_path / "replicas", monkeypatch)
     write(logs, 1, b"text")
     await replicate(logs, copies)
     assert copies.get((1, 1))

@@ -31,7 +31,7 @@ from raftd.scheduler.state.commands import (
     CompareStates,
     ContinueRetries,
     CountLackingOutput,
-    DropCopies,
+    DropReplicas,
     Expire,
     Fire,
     ForgetNode,
@@ -595,7 +595,7 @@ class Historian:
             name = self._name(state)
             return self._random.choice(
                 (
-                    DropCopies(name, (digest,)),
+                    DropReplicas(name, (digest,)),
                     SetUnreadable(name, (digest,), bool(holders)),
                     SetDeparting(name, bool(holders)),
                     CountLackingOutput(name, len(digest), len(holders)),

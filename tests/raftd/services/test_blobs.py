@@ -514,7 +514,7 @@ async def test_transfers_free_their_bytes_without_the_garbage_collector(
     """The collector counts objects, so a node can move gigabytes between two collections."""
 
     def kept() -> set[int]:
-        kinds = (Blob, pb.Copies, pb.GetBlobResponse, pb.PutRequest)
+        kinds = (Blob, pb.Replicas, pb.GetBlobResponse, pb.PutRequest)
         return {id(one) for one in gc.get_referents(*gc.get_objects()) if type(one) in kinds}
 
     async with three_nodes(tmp_path) as nodes:

@@ -82,7 +82,7 @@ MUTANTS = (
     Mutant(
         "stay the holder of a lost copy",
         "a blob without copies is reported as lost",
-        (Edit(CLUSTER, "await self._report(DropCopies(self._node, tuple(lost)))", "pass"),),
+        (Edit(CLUSTER, "await self._report(DropReplicas(self._node, tuple(lost)))", "pass"),),
         checks=(TESTS,),
         tests=("tests/raftd/node/test_blob_gc.py",),
     ),

@@ -48,12 +48,12 @@ REPEATED = {
     "Cancel": "an ended task never runs again, so there is nothing that a repetition could undo",
     **dict.fromkeys(
         (
-            *("KeepAlive", "Put", "PutCopies", "Record", "StoreLogs", "Verify", "DeclareWaiting", "Attach"),
-            *("ConfirmOutput", "DropCopies", "SetUnreadable"),
+            *("KeepAlive", "Put", "PutReplicas", "Record", "StoreLogs", "Verify", "DeclareWaiting", "Attach"),
+            *("ConfirmOutput", "DropReplicas", "SetUnreadable"),
         ),
         "it reports a fact: that a program runs, where data is stored, or what a client has",
     ),
-    **dict.fromkeys(("Hold", "RenewCopies", "CheckDeparture"), "it only verifies, keeps and adds copies"),
+    **dict.fromkeys(("Hold", "RenewReplicas", "CheckDeparture"), "it only verifies, keeps and adds copies"),
     "EndInterpreters": "an executor that was shut down needs no interpreter again",
     "HandOverLogs": "output that arrives twice is stored once",
     "Join": "a worker that joins again gets the same answer",
@@ -64,7 +64,7 @@ REPEATED = {
 
 READS = (
     "Get GetJob ListJobs List Status Explain GetDemand Watch Logs NodeInfo Members WatchMembers GetSettings "
-    "Stat GetCopies GetInvitations WatchRaft ReadLog ListAttempts Backup WhoAmI Stack ResolveName"
+    "Stat GetReplicas GetInvitations WatchRaft ReadLog ListAttempts Backup WhoAmI Stack ResolveName"
 )
 
 

@@ -158,7 +158,7 @@ def test_output_survives_the_replacement_of_all_members(shell: Shell, cluster: T
 def test_the_next_leader_reports_output_that_was_not_handed_over(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
-    for copies in list(cluster.path.rglob("copies")):
+    for copies in list(cluster.path.rglob("replicas")):
         copies.rmdir()  # now no node can store output
     cluster.submit()
     cluster.write("t1", b"printed\n")

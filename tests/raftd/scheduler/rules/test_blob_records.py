@@ -173,10 +173,10 @@ def test_a_further_copy_does_not_keep_a_payload_after_its_task() -> None:
     submit = submission("r", TaskSpec("noop", payload_ref=ref))
     task_id = world.accept(replace(submit, payload_holders=("n1",))).first_task_id
     assert list(world.state.indexes.inputs.digests) == [DIGEST]
-    world.do(RecordBlob(ref, ("n2",), is_copy=True))
+    world.do(RecordBlob(ref, ("n2",), is_replica=True))
     assert [one.holders for one in world.state.blobs.values()] == [("n1", "n2")]
     world.run(task_id)
-    world.do(RecordBlob(ref, ("n2",), is_copy=True))
+    world.do(RecordBlob(ref, ("n2",), is_replica=True))
     assert world.state.blob(DIGEST) is None
     assert not world.state.indexes.inputs.digests
 
@@ -185,5 +185,5 @@ def test_a_further_copy_does_not_prolong_the_life_of_an_unused_blob() -> None:
     world, ref = SchedulerWorld(["n1", "n2"]), BlobRef(DIGEST, 7)
     world.do(RecordBlob(ref, ("n1",)))
     world.later(RETENTION_MS)
-    world.do(RecordBlob(ref, ("n2",), is_copy=True))
+    world.do(RecordBlob(ref, ("n2",), is_replica=True))
     assert world.do(ForgetBlobs((DIGEST,))) == Affected(1, None)

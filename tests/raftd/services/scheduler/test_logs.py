@@ -137,7 +137,7 @@ class LogNode:
     def __init__(self, net: LogNetwork, path: Path, name: str) -> None:
         self.own = OutputStore(path / "own", 2048)
         self.own.load()
-        self.copies = ReplicaStore(path / "copies", max_attempts=3)
+        self.copies = ReplicaStore(path / "replicas", max_attempts=3)
         self.copies.load()
         members, caller = FakeMemberDirectory(net), cast("PeerClient", FakePeerClient(net, name))
         member = SimpleNamespace(
