@@ -93,8 +93,8 @@ class PeerBlobs(Protocol):
     def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         """Stream the requested blobs that the node has. Empty chunks are keepalives while it verifies a file."""
 
-    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
-        """Call ``ClusterBlobs.hold`` on a member."""
+    async def pin_replicas(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+        """Call ``ClusterBlobs.pin_replicas`` on a member."""
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
         """Call ``LocalBlobs.renew`` on a member."""
@@ -298,12 +298,14 @@ class ClusterBlobs:
         if record.ref != ref or not (record.holders or self.local.stat(ref.digest)):
             return ()
 
-        async def hold(node: str) -> None:
+        async def pin_replicas(node: str) -> None:
             if failures := await self.hold_on(node, [record]):
                 raise BlobNotFound(failures[ref.digest])
 
         try:
-            return await self._write_quorum([ref], hold, Counter(), self._timeouts.stall_s, record.holders)
+            return await self._write_quorum(
+                [ref], pin_replicas, Counter(), self._timeouts.stall_s, record.holders
+            )
         except NotEnoughReplicas:
             return ()
 
@@ -371,7 +373,7 @@ class ClusterBlobs:
 
     # --- verifying and repairing ----------------------------------------------------------------------------------
 
-    async def hold(self, group: Sequence[BlobRecord]) -> dict[str, str]:
+    async def pin_replicas(self, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Verify this member's replicas of a group, fetch the missing ones, and pin them all.
 
         If the member cannot recover a missing or corrupt replica, it removes itself from the holders. After a read
@@ -433,11 +435,12 @@ class ClusterBlobs:
         return errors | {ref: ReplicaUnreadable(ref.digest) for ref, _ in blobs if ref not in readable}
 
     async def hold_on(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
-        """Run ``hold`` on any member. Raises ``RaftdError`` if it is unreachable or stalls."""
+        """Run ``pin_replicas`` on any member. Raises ``RaftdError`` if it is unreachable or stalls."""
         timeout_s = 2 * self._timeouts.timeout_s  # the member may itself be waiting for a stalled holder
         try:
             return await with_stall_timeout(
-                self.hold(group) if node == self._node else self._peers.hold(node, group), timeout_s
+                self.pin_replicas(group) if node == self._node else self._peers.pin_replicas(node, group),
+                timeout_s,
             )
         except TimeoutError:
             raise PeerUnreachable(f"{node} made no progress for {timeout_s:g} s") from None

@@ -1,6 +1,6 @@
 """Blob repair: the leader finds under-replicated blobs and restores them to a majority of the voters.
 
-No data passes through the leader. Each chosen voter verifies its own replica or fetches one (``ClusterBlobs.hold``).
+No data passes through the leader. Each chosen voter verifies its own replica or fetches one (``ClusterBlobs.pin_replicas``).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class RepairPass:
 
     Args:
         nodes: the nodes whose replicas count toward the target.
-        unverified: maps digests to the holders that count only after a successful ``Hold``. Updated in place.
+        unverified: maps digests to the holders that count only after a successful ``PinReplicas``. Updated in place.
 
     Attributes:
         unreachable: skipped nodes, with the reason. Otherwise a hung node would delay every group.
@@ -97,9 +97,9 @@ class RepairPass:
             under_replicated = filter(self.needs_replicas, records)
             needed = [blob for blob in under_replicated if name not in self._valid_holders(blob)]
             if needed and name not in self.unreachable:
-                await self._request_hold(name, needed)
+                await self._request_pin(name, needed)
 
-    async def _request_hold(self, name: str, group: Sequence[BlobRecord]) -> None:
+    async def _request_pin(self, name: str, group: Sequence[BlobRecord]) -> None:
         try:
             failures = await self._member.blobs.hold_on(name, group)
         except RaftdError as error:

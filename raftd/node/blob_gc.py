@@ -187,7 +187,7 @@ class BlobGarbageCollector:
         async for missing in scan_blobs(self._member.state, is_missing):
             log.warning("refetching %d corrupt, unreadable or missing replicas", len(missing))
             for group in split_groups(missing):
-                await self._member.blobs.hold(group)
+                await self._member.blobs.pin_replicas(group)
 
     async def retry_unreadable(self) -> None:
         """Make this node's unreadable replicas count again if they have become readable. Raises like ``collect``."""

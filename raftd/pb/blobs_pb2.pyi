@@ -586,16 +586,16 @@ class RenewReplicasResponse(_message.Message):
 Global___RenewReplicasResponse: _TypeAlias = RenewReplicasResponse  # noqa: Y015
 
 @_typing.final
-class HoldRequest(_message.Message):
+class PinReplicasRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BLOBS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def blobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldBlob]: ...
+    def blobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___PinnedBlob]: ...
     def __init__(
         self,
         *,
-        blobs: _abc.Iterable[Global___HeldBlob] | None = ...,
+        blobs: _abc.Iterable[Global___PinnedBlob] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -603,10 +603,10 @@ class HoldRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HoldRequest: _TypeAlias = HoldRequest  # noqa: Y015
+Global___PinReplicasRequest: _TypeAlias = PinReplicasRequest  # noqa: Y015
 
 @_typing.final
-class HeldBlob(_message.Message):
+class PinnedBlob(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BLOB_FIELD_NUMBER: _builtins.int
@@ -635,10 +635,10 @@ class HeldBlob(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HeldBlob: _TypeAlias = HeldBlob  # noqa: Y015
+Global___PinnedBlob: _TypeAlias = PinnedBlob  # noqa: Y015
 
 @_typing.final
-class HoldResponse(_message.Message):
+class PinReplicasResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -677,7 +677,7 @@ class HoldResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HoldResponse: _TypeAlias = HoldResponse  # noqa: Y015
+Global___PinReplicasResponse: _TypeAlias = PinReplicasResponse  # noqa: Y015
 
 @_typing.final
 class DropReplicasRequest(_message.Message):

@@ -91,10 +91,10 @@ class BlobsStub(object):
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.RenewReplicasRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.RenewReplicasResponse.FromString,
                 _registered_method=True)
-        self.Hold = channel.unary_stream(
-                '/raftd.v2.Blobs/Hold',
-                request_serializer=raftd_dot_pb_dot_blobs__pb2.HoldRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_blobs__pb2.HoldResponse.FromString,
+        self.PinReplicas = channel.unary_stream(
+                '/raftd.v2.Blobs/PinReplicas',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.PinReplicasRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.PinReplicasResponse.FromString,
                 _registered_method=True)
         self.DropReplicas = channel.unary_unary(
                 '/raftd.v2.Blobs/DropReplicas',
@@ -193,7 +193,7 @@ class BlobsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Hold(self, request, context):
+    def PinReplicas(self, request, context):
         """Members only. Verifies this node's replicas of a group, fetches the missing ones, and pins them all.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -272,10 +272,10 @@ def add_BlobsServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.RenewReplicasRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.RenewReplicasResponse.SerializeToString,
             ),
-            'Hold': grpc.unary_stream_rpc_method_handler(
-                    servicer.Hold,
-                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.HoldRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_blobs__pb2.HoldResponse.SerializeToString,
+            'PinReplicas': grpc.unary_stream_rpc_method_handler(
+                    servicer.PinReplicas,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.PinReplicasRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.PinReplicasResponse.SerializeToString,
             ),
             'DropReplicas': grpc.unary_unary_rpc_method_handler(
                     servicer.DropReplicas,
@@ -598,7 +598,7 @@ class Blobs(object):
             _registered_method=True)
 
     @staticmethod
-    def Hold(request,
+    def PinReplicas(request,
             target,
             options=(),
             channel_credentials=None,
@@ -611,9 +611,9 @@ class Blobs(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v2.Blobs/Hold',
-            raftd_dot_pb_dot_blobs__pb2.HoldRequest.SerializeToString,
-            raftd_dot_pb_dot_blobs__pb2.HoldResponse.FromString,
+            '/raftd.v2.Blobs/PinReplicas',
+            raftd_dot_pb_dot_blobs__pb2.PinReplicasRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.PinReplicasResponse.FromString,
             options,
             channel_credentials,
             insecure,

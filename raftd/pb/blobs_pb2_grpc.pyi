@@ -48,7 +48,7 @@ class BlobsStub:
     """Nodes only. Streams the requested blobs that this node has. Fails if a read error leaves nothing to send."""
     RenewReplicas: _aio.UnaryUnaryMultiCallable[_blobs_pb2.RenewReplicasRequest, _blobs_pb2.RenewReplicasResponse]
     """Nodes only. Extends the GC grace period of replicas that may not be recorded yet. Fails if one is missing."""
-    Hold: _aio.UnaryStreamMultiCallable[_blobs_pb2.HoldRequest, _blobs_pb2.HoldResponse]
+    PinReplicas: _aio.UnaryStreamMultiCallable[_blobs_pb2.PinReplicasRequest, _blobs_pb2.PinReplicasResponse]
     """Members only. Verifies this node's replicas of a group, fetches the missing ones, and pins them all."""
     DropReplicas: _aio.UnaryUnaryMultiCallable[_blobs_pb2.DropReplicasRequest, _blobs_pb2.DropReplicasResponse]
     """Member to leader only. Removes the caller from the holders of blobs that it has lost."""
@@ -155,11 +155,11 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         """Nodes only. Extends the GC grace period of replicas that may not be recorded yet. Fails if one is missing."""
 
     @_abc_1.abstractmethod
-    def Hold(
+    def PinReplicas(
         self,
-        request: _blobs_pb2.HoldRequest,
-        context: _aio.ServicerContext[_blobs_pb2.HoldRequest, _abc.AsyncIterator[_blobs_pb2.HoldResponse]],
-    ) -> _abc.AsyncIterator[_blobs_pb2.HoldResponse]:
+        request: _blobs_pb2.PinReplicasRequest,
+        context: _aio.ServicerContext[_blobs_pb2.PinReplicasRequest, _abc.AsyncIterator[_blobs_pb2.PinReplicasResponse]],
+    ) -> _abc.AsyncIterator[_blobs_pb2.PinReplicasResponse]:
         """Members only. Verifies this node's replicas of a group, fetches the missing ones, and pins them all."""
 
     @_abc_1.abstractmethod

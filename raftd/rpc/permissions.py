@@ -97,7 +97,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Blobs/RenewReplicas": _NODES,
     # Replicate blobs and task output.
     "Scheduler/HandOverLogs": _MEMBERS,
-    "Blobs/Hold": _MEMBERS,
+    "Blobs/PinReplicas": _MEMBERS,
     "Blobs/DropReplicas": _MEMBERS,
     "Blobs/SetUnreadable": _MEMBERS,
     # Replicate the log.

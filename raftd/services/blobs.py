@@ -426,7 +426,7 @@ class BlobsService(MemberService, BlobsServicer):
         if record is None or name not in record.holders:
             raise BlobNotFound(f"{name} has no replica of blob {digest[:12]}")
         if not (was_intact := await blobs.local.is_intact(digest)):
-            if failures := await blobs.hold([record]):
+            if failures := await blobs.pin_replicas([record]):
                 if blobs.local.is_unreadable(digest):
                     raise BlobUnreadable(f"the replica on {name} is unreadable", hint=UNREADABLE_HINT)
                 raise BlobNotFound(f"the replica on {name} is corrupt, and {failures[digest]}")
@@ -434,8 +434,10 @@ class BlobsService(MemberService, BlobsServicer):
         yield pb.VerifyBlobResponse(was_intact=was_intact)
 
     @rpc_handler
-    @_send_keepalives(pb.HoldResponse())
-    async def Hold(self, request: pb.HoldRequest, context: Context) -> AsyncGenerator[pb.HoldResponse, None]:
+    @_send_keepalives(pb.PinReplicasResponse())
+    async def PinReplicas(
+        self, request: pb.PinReplicasRequest, context: Context
+    ) -> AsyncGenerator[pb.PinReplicasResponse, None]:
         """Verify or fetch a group of blobs; see blobs.proto."""
         _check_group(request.blobs)
         failures: dict[str, str] = {}
@@ -443,8 +445,8 @@ class BlobsService(MemberService, BlobsServicer):
             BlobRecord(decode_ref(row.blob), tuple(row.holders), unreadable=tuple(row.unreadable))
             for row in request.blobs
         ):
-            failures |= await self._member.blobs.hold(group)
-        yield pb.HoldResponse(failures=failures)
+            failures |= await self._member.blobs.pin_replicas(group)
+        yield pb.PinReplicasResponse(failures=failures)
 
     @rpc_handler
     async def DropReplicas(
@@ -469,7 +471,7 @@ class BlobsService(MemberService, BlobsServicer):
 
     async def report_replicas(self, report: ReplicaReport) -> None:
         """See ``raftd.blobs.cluster.ReportReplicas``."""
-        # Avoid ``on_leader``: during a ``Hold``, it would forward the requesting node's principal instead of ours.
+        # Avoid ``on_leader``: during a ``PinReplicas``, it would forward the requesting node's principal instead of ours.
         if (leader := self._member.forwarder.leader()) is None:
             await self._execute(report, local_context())
             return

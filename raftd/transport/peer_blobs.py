@@ -25,7 +25,7 @@ STAT = "/raftd.v2.Blobs/Stat"
 RECORD = "/raftd.v2.Blobs/Record"
 GET_REPLICAS = "/raftd.v2.Blobs/GetReplicas"
 RENEW_REPLICAS = "/raftd.v2.Blobs/RenewReplicas"
-HOLD = "/raftd.v2.Blobs/Hold"
+PIN_REPLICAS = "/raftd.v2.Blobs/PinReplicas"
 
 Chunk: TypeAlias = Mapping[BlobRef, bytes]
 """One message's payload: several small blobs, or the next frame of a large one."""
@@ -106,17 +106,17 @@ class GrpcPeerBlobs:
                     progress()
                     yield decode_chunk(pb.Replicas.FromString(data))
 
-    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+    async def pin_replicas(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Have a member verify or fetch a group of blobs. Return the failure messages by digest."""
         blobs = [
-            pb.HeldBlob(blob=encode_ref(blob.ref), holders=blob.holders, unreadable=blob.unreadable)
+            pb.PinnedBlob(blob=encode_ref(blob.ref), holders=blob.holders, unreadable=blob.unreadable)
             for blob in group
         ]
-        request = pb.HoldRequest(blobs=blobs)
+        request = pb.PinReplicasRequest(blobs=blobs)
         failures: dict[str, str] = {}
-        async for data in self._stream(node, HOLD, request.SerializeToString()):
+        async for data in self._stream(node, PIN_REPLICAS, request.SerializeToString()):
             record_progress()
-            failures.update(pb.HoldResponse.FromString(data).failures)
+            failures.update(pb.PinReplicasResponse.FromString(data).failures)
         return failures
 
     async def _stream(self, node: str, method: str, request: bytes) -> AsyncGenerator[bytes, None]:

@@ -46,7 +46,7 @@ SUBMITTER = VIEWER | calls(
 OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")
 OF_NODES = calls(Scheduler="Attach StoreLogs", Admin="Join", Blobs="PutReplicas GetReplicas RenewReplicas")
 OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")} | calls(
-    Scheduler="HandOverLogs", Admin="UpdateKeys", Blobs="Hold DropReplicas SetUnreadable"
+    Scheduler="HandOverLogs", Admin="UpdateKeys", Blobs="PinReplicas DropReplicas SetUnreadable"
 )
 OPERATOR = set(CALLS) - OF_ATTEMPTS - OF_NODES - OF_MEMBERS
 EXPECTED = {

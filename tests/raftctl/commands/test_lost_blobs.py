@@ -48,7 +48,7 @@ def lose_blob(cluster: ThreadedCluster) -> None:
     path.write_bytes(b"x" + DATA[1:])
     record = blobs.directory.record(DIGEST)
     assert record is not None
-    assert cluster.run(blobs.hold([record]))
+    assert cluster.run(blobs.pin_replicas([record]))
 
 
 def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster: ThreadedCluster) -> None:

@@ -173,9 +173,9 @@ class FakePeers:
                 await self._network.before_chunk(node)
                 yield {ref: bytes(len(data)) if corrupts else data for ref, data in chunk.items()}
 
-    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+    async def pin_replicas(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         await self._reach(node)
-        return await self._network.blobs(node, self._directory).hold(group)
+        return await self._network.blobs(node, self._directory).pin_replicas(group)
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
         await self._reach(node)

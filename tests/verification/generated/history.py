@@ -96,7 +96,7 @@ EXCLUDED_RPCS = {
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RenewKey",
         "UpdateKeys", "Join", "CheckDeparture",
     ),
-    "Blobs": ("Get", "GetReplicas", "Verify", "Hold", "RenewReplicas", "DropReplicas", "SetUnreadable"),
+    "Blobs": ("Get", "GetReplicas", "Verify", "PinReplicas", "RenewReplicas", "DropReplicas", "SetUnreadable"),
 }  # fmt: skip
 """RPCs that need other nodes or files. All others are fuzzed, except client-streaming ones."""
 

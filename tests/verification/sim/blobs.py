@@ -199,8 +199,8 @@ class NodeBlobs:
         async with aclosing(self.local.send(await self.local.load_for_peer(digests), "")) as chunks:
             return [chunk async for chunk in chunks]
 
-    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
-        return await self._call(node, lambda peer: peer.blobs.cluster.hold(group))
+    async def pin_replicas(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+        return await self._call(node, lambda peer: peer.blobs.cluster.pin_replicas(group))
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
         try:

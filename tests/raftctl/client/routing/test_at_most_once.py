@@ -53,7 +53,9 @@ REPEATED = {
         ),
         "it reports a fact: that a program runs, where data is stored, or what a client has",
     ),
-    **dict.fromkeys(("Hold", "RenewReplicas", "CheckDeparture"), "it only verifies, keeps and adds copies"),
+    **dict.fromkeys(
+        ("PinReplicas", "RenewReplicas", "CheckDeparture"), "it only verifies, keeps and adds copies"
+    ),
     "EndInterpreters": "an executor that was shut down needs no interpreter again",
     "HandOverLogs": "output that arrives twice is stored once",
     "Join": "a worker that joins again gets the same answer",
