@@ -843,19 +843,19 @@ class BlobStat(Record):
     """A blob's metadata.
 
     Attributes:
-        holders: the nodes that store a replica; empty if the blob is lost.
+        locations: the nodes that store a replica; empty if the blob is lost.
         local: whether the responding node stores a replica.
         names: the names that refer to it.
-        user_count: the number of tasks and names referencing it. Unreferenced blobs are eventually garbage-collected.
+        ref_count: the number of tasks and names referencing it. Unreferenced blobs are eventually garbage-collected.
         task_ids: up to 10 referencing tasks. Only set for lost and unreadable blobs in ``blobs(lacking=True)``.
-        unreadable: the holders that cannot read their replica.
+        unreadable: the locations that cannot read their replica.
     """
 
     blob: BlobRef
-    holders: tuple[str, ...]
+    locations: tuple[str, ...]
     local: bool
     names: tuple[str, ...] = ()
-    user_count: int = 0
+    ref_count: int = 0
     task_ids: tuple[str, ...] = ()
     unreadable: tuple[str, ...] = ()
 

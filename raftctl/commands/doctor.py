@@ -481,10 +481,10 @@ async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
     if view.stale or not (view.status.unreadable_blobs or view.status.lost_blobs):
         return findings
     try:
-        unavailable = [stat for stat in await client.blobs(lacking=True) if stat.holders == stat.unreadable]
+        unavailable = [stat for stat in await client.blobs(lacking=True) if stat.locations == stat.unreadable]
     except RaftdError as error:
         return [*findings, Finding(WARNING, f"cannot list these blobs: {error.message}", error.hint)]
-    unavailable.sort(key=lambda stat: bool(stat.holders))  # lost blobs first
+    unavailable.sort(key=lambda stat: bool(stat.locations))  # lost blobs first
     return [*findings, *map(_describe_unavailable_blob, unavailable[:MAX_LISTED_BLOBS])]
 
 

@@ -135,7 +135,7 @@ def dump_result(result: m.TaskResult | None) -> Data | None:
 def dump_blob(stat: m.BlobStat) -> Data:
     """Serialize a blob's metadata, names and replica locations."""
     blob = dump_fields(stat.blob, mode="", modified_ns="")
-    return {**blob, **dump_fields(stat, blob="", local=""), "lost": not stat.holders}
+    return {**blob, **dump_fields(stat, blob="", local=""), "lost": not stat.locations}
 
 
 def dump_job(job: m.Job) -> Data:

@@ -419,8 +419,8 @@ def render_blobs(stats: Sequence[BlobStat]) -> Table:
         table.add_row(
             stat.blob.digest[:12],
             format_size(stat.blob.size_bytes),
-            str(stat.user_count),
-            " ".join(name + " (unreadable)" * (name in stat.unreadable) for name in stat.holders) or "lost",
+            str(stat.ref_count),
+            " ".join(name + " (unreadable)" * (name in stat.unreadable) for name in stat.locations) or "lost",
             sanitize(" ".join(stat.names)) or "-",
         )
     return table

@@ -275,8 +275,8 @@ class MemberServer:
     def _on_full(self, full: bool) -> None:
         self.member.node.loop.storage_full(full)
 
-    async def _register_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        await self._blob_service.record_holders(ref, holders, task_id)
+    async def _register_blob(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
+        await self._blob_service.record_locations(ref, locations, task_id)
 
     async def _report_replicas(self, report: ReplicaReport) -> None:
         await self._blob_service.report_replicas(report)

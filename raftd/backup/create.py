@@ -1,7 +1,7 @@
 """Online backups, created by a single member.
 
 The state is frozen up front, so the backup is a consistent point-in-time image. Blobs are read locally or fetched from
-their holders. ``raftd.wire.backup_archive`` defines the format.
+their locations. ``raftd.wire.backup_archive`` defines the format.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class BackupCreator:
 
         Raises:
             BlobNotFound: some blobs are lost.
-            BlobUnreadable: some blobs have holders, but none of them sent a replica.
+            BlobUnreadable: some blobs have locations, but none of them sent a replica.
             DiskFull: this node has no space to cache remote blobs.
             RaftdError: no leader responded in time.
         """
@@ -115,7 +115,7 @@ class BackupCreator:
         # A busy cluster garbage-collects blobs during a long backup. Tolerate that, or every retry would fail too.
         absent = list(filter(None, map(self._state().blob, missing)))
         if absent and not allow_missing:
-            lost_count = sum(not record.holders for record in absent)
+            lost_count = sum(not record.locations for record in absent)
             raise (BlobNotFound if lost_count else BlobUnreadable)(
                 f"{len(absent)} inputs or results are unavailable, such as blob {absent[0].ref.digest[:12]}"
                 + (f" ({lost_count} lost)" if lost_count else " (unreadable, or on unreachable nodes)"),

@@ -1,6 +1,6 @@
 """Cluster-wide blob access for members and workers: replication, fetching and repair.
 
-The *directory* is the replicated list of all blobs and their *holders*, the nodes that store a replica. Blobs are
+The *directory* is the replicated list of all blobs and their *locations*, the nodes that store a replica. Blobs are
 transferred in groups; a large blob is a group of one (``raftd.blobs.local``).
 
 An attempt stores a blob in three steps:
@@ -8,10 +8,10 @@ An attempt stores a blob in three steps:
 1. Log the intent (``Task.stored``), which protects all replicas from garbage collection until the attempt finishes.
    This makes no timing assumptions: the node may be partitioned or paused indefinitely after any step.
 2. Write the blob to disk on a quorum.
-3. Log the holders. From then on, the leader re-replicates the blob when a holder leaves the cluster.
+3. Log the locations. From then on, the leader re-replicates the blob when a location leaves the cluster.
 
 Other callers skip step 1. Their replicas are kept alive by renewals during step 2 (``raftd.blobs.quorum_write``), and
-they must record the holders immediately afterwards (``raftd.node.blob_gc``).
+they must record the locations immediately afterwards (``raftd.node.blob_gc``).
 """
 
 from __future__ import annotations
@@ -122,8 +122,8 @@ class BlobDirectory(Protocol):
         """Return whether a node is believed to be reachable. Such nodes are tried first."""
 
 
-RecordHolders: TypeAlias = Callable[[BlobRef, Sequence[str], int], Awaitable[None]]
-"""Logs a blob's holders, or that the given task's running attempt intends to store it.
+RecordLocations: TypeAlias = Callable[[BlobRef, Sequence[str], int], Awaitable[None]]
+"""Logs a blob's locations, or that the given task's running attempt intends to store it.
 
 After a ``RaftdError`` the outcome is unknown, but it is safe to retry.
 """
@@ -160,11 +160,11 @@ class _Upload:
 
 
 class ClusterBlobs:
-    """Writes blobs to a quorum, and reads them from any holder.
+    """Writes blobs to a quorum, and reads them from any location.
 
     Args:
         node: this node's name.
-        report: logs lost and unreadable replicas. None for workers, which are ephemeral and therefore never holders.
+        report: logs lost and unreadable replicas. None for workers, which are ephemeral and therefore never locations.
     """
 
     def __init__(
@@ -173,7 +173,7 @@ class ClusterBlobs:
         local: LocalBlobs,
         peers: PeerBlobs,
         directory: BlobDirectory,
-        record_holders: RecordHolders,
+        record_locations: RecordLocations,
         report: ReportReplicas | None,
         timeouts: TransferTimeouts = DEFAULT_TIMEOUTS,
     ) -> None:
@@ -181,7 +181,7 @@ class ClusterBlobs:
         self.directory = directory
         self._node = node
         self._peers = peers
-        self._record_holders = record_holders
+        self._record_locations = record_locations
         self._report = report
         self._timeouts = timeouts
         self._uploads: dict[_Upload, int] = {}
@@ -195,7 +195,7 @@ class ClusterBlobs:
     # --- storing --------------------------------------------------------------------------------------------------
 
     async def store(self, contents: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
-        """Store blobs. Return their references, in order, and their holders. Raises like ``replicate``."""
+        """Store blobs. Return their references, in order, and their locations. Raises like ``replicate``."""
         blobs = [await self.local.ingest(data) for data in contents]
         return [blob.ref for blob in blobs], await self.replicate(blobs)
 
@@ -219,7 +219,7 @@ class ClusterBlobs:
             return await self._publish(self.local.receive(frames, None, size_bytes), task_id)
 
     async def _publish(self, ingestion: Awaitable[Blob], task_id: int) -> BlobRef:
-        """Ingest a blob, log the intent, replicate the blob and log its holders."""
+        """Ingest a blob, log the intent, replicate the blob and log its locations."""
         try:
             blob = await ingestion
         except DiskFull as error:  # not retryable, unlike a full quorum: the task can run on another node
@@ -227,8 +227,8 @@ class ClusterBlobs:
         upload = _Upload(blob.ref.size_bytes)
         self._uploads[upload] = task_id
         try:
-            await self._record_holders(blob.ref, (), task_id)
-            await self._record_holders(blob.ref, await self.replicate([blob], upload.sent_bytes), task_id)
+            await self._record_locations(blob.ref, (), task_id)
+            await self._record_locations(blob.ref, await self.replicate([blob], upload.sent_bytes), task_id)
         finally:
             del self._uploads[upload]
             if self._report is None:
@@ -249,7 +249,7 @@ class ClusterBlobs:
         """Write blobs to a quorum. Return the nodes that store all of them.
 
         Small blobs are batched while earlier writes are in flight, so those that arrive within a few milliseconds share
-        one RPC and one fsync per holder.
+        one RPC and one fsync per location.
 
         Args:
             sent_bytes: updated with a large blob's per-node progress.
@@ -292,10 +292,10 @@ class ClusterBlobs:
     async def replicate_existing(self, ref: BlobRef) -> tuple[str, ...]:
         """Deduplicate an upload by replicating the cluster's existing copy of the blob to a quorum.
 
-        Return the holders, or an empty tuple if the client must upload the data.
+        Return the locations, or an empty tuple if the client must upload the data.
         """
         record = self.directory.record(ref.digest) or BlobRecord(ref, ())
-        if record.ref != ref or not (record.holders or self.local.stat(ref.digest)):
+        if record.ref != ref or not (record.locations or self.local.stat(ref.digest)):
             return ()
 
         async def pin_replicas(node: str) -> None:
@@ -304,7 +304,7 @@ class ClusterBlobs:
 
         try:
             return await self._write_quorum(
-                [ref], pin_replicas, Counter(), self._timeouts.stall_s, record.holders
+                [ref], pin_replicas, Counter(), self._timeouts.stall_s, record.locations
             )
         except NotEnoughReplicas:
             return ()
@@ -323,15 +323,15 @@ class ClusterBlobs:
         candidates = self._rank_nodes(list(dict.fromkeys((*voters, *next_voters))), preferred)
         write = QuorumWrite(store, partial(self.renew_on, refs=refs), candidates, sent_bytes, self._timeouts)
         with self.local.protect(refs):
-            holders = await write.run(voters, next_voters, stall_s)
+            locations = await write.run(voters, next_voters, stall_s)
         until_s = asyncio.get_running_loop().time() + STALL_COOLDOWN_S
         self._cooldown_until_s.update(dict.fromkeys(write.stalled, until_s))
-        if has_majority(holders, voters):
-            return tuple(sorted(holders))
+        if has_majority(locations, voters):
+            return tuple(sorted(locations))
         if write.full and not has_majority(set(voters) - write.full, voters):
             raise DiskFull(f"too many disks are full: {', '.join(sorted(write.full))}", hint=DISK_FULL_HINT)
-        voter_holders = tuple(sorted(holders.intersection(voters)))
-        raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), voter_holders, write.failures)
+        voter_locations = tuple(sorted(locations.intersection(voters)))
+        raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), voter_locations, write.failures)
 
     def _is_healthy(self, node: str) -> bool:
         """Return whether a node is likely to respond."""
@@ -376,15 +376,17 @@ class ClusterBlobs:
     async def pin_replicas(self, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Verify this member's replicas of a group, fetch the missing ones, and pin them all.
 
-        If the member cannot recover a missing or corrupt replica, it removes itself from the holders. After a read
-        error it remains a holder, but marks its replica as unreadable.
+        If the member cannot recover a missing or corrupt replica, it removes itself from the locations. After a read
+        error it remains a location, but marks its replica as unreadable.
 
         Returns:
             An error message for each digest that failed.
         """
-        # Non-holders often have an intact cached copy, because a task has read the blob there.
+        # Other nodes often have an intact cached copy, because a task has read the blob there.
         live_members = list(filter(self.directory.is_up, self.directory.members()))
-        missing = {record.ref: replace(record, holders=(*record.holders, *live_members)) for record in group}
+        missing = {
+            record.ref: replace(record, locations=(*record.locations, *live_members)) for record in group
+        }
         try:
             for ref in await self.local.pin_intact(list(missing)):
                 del missing[ref]
@@ -399,7 +401,7 @@ class ClusterBlobs:
         lost, unreadable = [], []
         for record in group:
             if not self._has_replica(record):
-                if self._node in record.holders:
+                if self._node in record.locations:
                     lost.append(record.ref.digest)
             elif self.local.stat(record.ref.digest) is None and self._node not in record.unreadable:
                 unreadable.append(record.ref.digest)
@@ -412,8 +414,8 @@ class ClusterBlobs:
             await self._report(SetUnreadable(self._node, tuple(unreadable), True))
 
     def _has_replica(self, record: BlobRecord) -> bool:
-        """Return whether this node has a blob, readable or not. A holder's may be in a pack that failed to load."""
-        digest, may_be_packed = record.ref.digest, self._node in record.holders and is_packable(record.ref)
+        """Return whether this node has a blob, readable or not. A location's may be in a pack that failed to load."""
+        digest, may_be_packed = record.ref.digest, self._node in record.locations and is_packable(record.ref)
         return (may_be_packed and self.local.is_unreadable(digest)) or self.local.contains(digest)
 
     async def reinstate(self, group: Sequence[BlobRecord]) -> None:
@@ -436,7 +438,7 @@ class ClusterBlobs:
 
     async def hold_on(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Run ``pin_replicas`` on any member. Raises ``RaftdError`` if it is unreachable or stalls."""
-        timeout_s = 2 * self._timeouts.timeout_s  # the member may itself be waiting for a stalled holder
+        timeout_s = 2 * self._timeouts.timeout_s  # the member may itself be waiting for a stalled location
         try:
             return await with_stall_timeout(
                 self.pin_replicas(group) if node == self._node else self._peers.pin_replicas(node, group),
@@ -480,7 +482,7 @@ class ClusterBlobs:
             DiskFull: this node has no space to cache a large blob.
             BlobUnreadable: this node cannot read a large blob that it has just cached.
         """
-        # The caller's records may have stale holders.
+        # The caller's records may have stale locations.
         group = [self.directory.record(record.ref.digest) or record for record in group]
         with suppress(BlobNotFound, BlobUnreadable):  # the local file was bad, so fetch it again
             return [await self.local.open(blob) for blob in (await self._load(group))[0]]
@@ -494,22 +496,22 @@ class ClusterBlobs:
         return local + pulled, errors
 
     async def _pull(self, group: Sequence[BlobRecord]) -> tuple[list[Blob], dict[BlobRef, RaftdError]]:
-        """Fetch a group from remote holders. Return the blobs received, and an error for each of the rest.
+        """Fetch a group from remote locations. Return the blobs received, and an error for each of the rest.
 
         Raises:
-            DiskFull: this node has no space for a large blob, so trying another holder would not help.
+            DiskFull: this node has no space for a large blob, so trying another location would not help.
         """
         blobs: list[Blob] = []
         missing: dict[BlobRef, dict[str, RaftdError]] = {record.ref: {} for record in group}
-        holders = dict.fromkeys(node for record in group for node in record.holders if node != self._node)
-        nodes = sorted(holders, key=lambda node: not self._is_healthy(node))
+        locations = dict.fromkeys(node for record in group for node in record.locations if node != self._node)
+        nodes = sorted(locations, key=lambda node: not self._is_healthy(node))
         for node in nodes:
-            records = [record for record in group if record.ref in missing and node in record.holders]
+            records = [record for record in group if record.ref in missing and node in record.locations]
             if not records:
                 continue
             failure: RaftdError = BlobNotFound("no replica")
             try:
-                # If our own link is slow, every holder appears to stall, so give the last one more time.
+                # If our own link is slow, every location appears to stall, so give the last one more time.
                 timeout_s = self._timeouts.timeout_s if node == nodes[-1] else self._timeouts.stall_s
                 blobs += await self._pull_from(node, records, timeout_s)
             except DiskFull:
@@ -537,12 +539,12 @@ class ClusterBlobs:
             except (BlobUnreadable, StorageError) as error:
                 raise BlobUnreadable(error.message) from error
             except RaftdError as error:
-                # Convert remote errors, so that the caller fails over to another holder.
+                # Convert remote errors, so that the caller fails over to another location.
                 raise (PeerUnreachable if error.retryable else BlobNotFound)(error.message) from error
 
         async def receive() -> list[Blob]:
             async with aclosing(pull_chunks()) as chunks:
-                return await self.local.receive_group(chunks, pinned=self._node in group[0].holders)
+                return await self.local.receive_group(chunks, pinned=self._node in group[0].locations)
 
         try:
             return await with_stall_timeout(receive(), timeout_s)
@@ -577,7 +579,7 @@ class ClusterBlobs:
     async def ensure_local(self, digest: str) -> None:
         """Fetch a blob unless it is already local. Concurrent calls for the same blob share one transfer.
 
-        Raises ``BlobNotFound`` if no node has the blob, and ``PeerUnreachable`` if a possible holder is unreachable.
+        Raises ``BlobNotFound`` if no node has the blob, and ``PeerUnreachable`` if a possible location is unreachable.
         Also raises ``BlobUnreadable``, ``BadDigest``, ``DiskFull``, ``StorageError``.
         """
         await self.local.retry_unreadable([digest])
@@ -607,7 +609,7 @@ class ClusterBlobs:
             del self._flights[digest]
 
     async def _locate_and_fetch(self, digest: str) -> None:
-        """Look up a blob's holders and fetch it.
+        """Look up a blob's locations and fetch it.
 
         The local record may be stale, because an attempt can start before this node has applied the entry that records
         its input. The leader is therefore consulted before raising ``BlobNotFound``.
@@ -618,7 +620,7 @@ class ClusterBlobs:
                 return
         if (latest := await self.directory.latest_record(digest)) is None:
             raise BlobNotFound(f"blob {digest[:12]} not found")
-        if not latest.holders:
+        if not latest.locations:
             raise BlobNotFound(f"blob {digest[:12]} is lost: no member has a replica", hint=LOST_BLOB_HINT)
         await self._fetch_replica(latest)
 
@@ -626,8 +628,8 @@ class ClusterBlobs:
         blobs, errors = await self._pull([record])
         if errors:
             raise errors[record.ref]
-        # If this node is a recorded holder, the new copy replaces a lost or corrupt replica and must not be evicted.
-        await self.local.write(blobs, pinned=self._node in record.holders)
+        # If this node is a recorded location, the new copy replaces a lost or corrupt replica and must not be evicted.
+        await self.local.write(blobs, pinned=self._node in record.locations)
 
 
 def _unreadable_error(digest: str, nodes: Iterable[str]) -> BlobUnreadable:

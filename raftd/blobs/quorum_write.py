@@ -20,7 +20,7 @@ class TransferTimeouts:
     Attributes:
         hedge_delay_s: hedge a write of small blobs after it stalls for this long, as it does on a paused node.
         stall_s: the same for a large blob, where an extra transfer would slow down the others. Readers also fail over
-            to the next holder after this long.
+            to the next location after this long.
         timeout_s: give up if no node has made progress for this long.
         renew_interval_s: how often to renew a finished replica while other transfers are in flight. Must be well below
             the grace period for unrecorded replicas in ``raftd.node.blob_gc``.
@@ -72,7 +72,7 @@ class QuorumWrite:
         self.stalled: set[str] = set()
 
     async def run(self, voters: Collection[str], next_voters: Collection[str], stall_s: float) -> set[str]:
-        """Write the blobs and return their holders, which may fall short of a quorum.
+        """Write the blobs and return their locations, which may fall short of a quorum.
 
         Args:
             next_voters: the voters after a pending membership change. Reaching a majority of them is best-effort,
@@ -83,28 +83,28 @@ class QuorumWrite:
         try:
             while True:
                 self._changed.clear()
-                holders = self._poll_holders()
+                locations = self._poll_locations()
                 for nodes in (next_voters, voters):
-                    self._start_transfers(nodes, holders | self._active(stall_s))
-                if has_majority(holders, voters):
-                    if has_majority(holders, next_voters) or self._active(stall_s) <= holders:
+                    self._start_transfers(nodes, locations | self._active(stall_s))
+                if has_majority(locations, voters):
+                    if has_majority(locations, next_voters) or self._active(stall_s) <= locations:
                         break
-                elif self._active(timeout_s) <= holders:
+                elif self._active(timeout_s) <= locations:
                     break
-                await self._stop_surplus(holders, self._active(stall_s), (voters, next_voters))
+                await self._stop_surplus(locations, self._active(stall_s), (voters, next_voters))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(stall_s, timeout_s) / 4):
                         await self._changed.wait()
-            self.stalled = self._transfers.keys() - holders - self._active(min(stall_s, timeout_s))
+            self.stalled = self._transfers.keys() - locations - self._active(min(stall_s, timeout_s))
             self.failures.update(dict.fromkeys(self.stalled, f"no progress for {timeout_s:g} s"))
-            return holders
+            return locations
         finally:
             # A transfer that completes anyway leaves a harmless extra replica.
             await asyncio.gather(*(transfer.stop() for transfer in self._transfers.values()))
             # Break the reference cycle through cancelled transfers' tracebacks, which would keep small blobs alive.
             self._transfers.clear()
 
-    def _poll_holders(self) -> set[str]:
+    def _poll_locations(self) -> set[str]:
         """Reap failed transfers, and return the nodes whose replicas have a valid lease."""
         for node in [node for node, transfer in self._transfers.items() if transfer.task.done()]:
             try:
@@ -126,12 +126,14 @@ class QuorumWrite:
             self._transfers[node].task.add_done_callback(lambda _: self._changed.set())
 
     async def _stop_surplus(
-        self, holders: set[str], active: set[str], groups: Iterable[Collection[str]]
+        self, locations: set[str], active: set[str], groups: Iterable[Collection[str]]
     ) -> None:
         """If a stalled transfer has resumed, cancel the one that is furthest behind, to free bandwidth."""
-        newest_first = [node for node in reversed(self._transfers) if node in active - holders]
+        newest_first = [node for node in reversed(self._transfers) if node in active - locations]
         victim = min(newest_first, key=lambda node: self._sent_bytes[node], default=None)
-        if victim is not None and all(has_majority((holders | active) - {victim}, nodes) for nodes in groups):
+        if victim is not None and all(
+            has_majority((locations | active) - {victim}, nodes) for nodes in groups
+        ):
             await self._transfers.pop(victim).stop()
             del self._sent_bytes[victim]
             self._expires_at_s.pop(victim, None)
@@ -155,6 +157,6 @@ class QuorumWrite:
         self._changed.set()
 
 
-def has_majority(holders: set[str], voters: Collection[str]) -> bool:
-    """Return whether the holders include a majority of these voters."""
-    return len(holders.intersection(voters)) >= quorum_size(voters)
+def has_majority(locations: set[str], voters: Collection[str]) -> bool:
+    """Return whether the locations include a majority of these voters."""
+    return len(locations.intersection(voters)) >= quorum_size(voters)

@@ -70,18 +70,20 @@ class NotEnoughReplicas(Unavailable):
     """Too few nodes acknowledged a durable write. The replicas already written are kept.
 
     Attributes:
-        holders: the nodes that store a replica.
+        locations: the nodes that store a replica.
         failures: an error message for every other node that was tried.
     """
 
-    def __init__(self, digest: str, needed: int, holders: tuple[str, ...], failures: dict[str, str]) -> None:
+    def __init__(
+        self, digest: str, needed: int, locations: tuple[str, ...], failures: dict[str, str]
+    ) -> None:
         reasons = "; ".join(f"{name}: {reason}" for name, reason in sorted(failures.items()))
         super().__init__(
-            f"blob {digest[:12]} has {len(holders)} of {needed} required replicas"
+            f"blob {digest[:12]} has {len(locations)} of {needed} required replicas"
             + (f" ({reasons})" if reasons else ""),
             hint="start or reconnect the missing nodes",
         )
-        self.holders = holders
+        self.locations = locations
         self.failures = failures
 
 

@@ -41,7 +41,7 @@ class RepairPass:
 
     Args:
         nodes: the nodes whose replicas count toward the target.
-        unverified: maps digests to the holders that count only after a successful ``PinReplicas``. Updated in place.
+        unverified: maps digests to the locations that count only after a successful ``PinReplicas``. Updated in place.
 
     Attributes:
         unreachable: skipped nodes, with the reason. Otherwise a hung node would delay every group.
@@ -65,15 +65,15 @@ class RepairPass:
 
     def needs_replicas(self, record: BlobRecord) -> bool:
         """Return whether a blob is below the target count."""
-        return len(self._valid_holders(record)) < self._target_count
+        return len(self._valid_locations(record)) < self._target_count
 
-    def _valid_holders(self, record: BlobRecord) -> set[str]:
+    def _valid_locations(self, record: BlobRecord) -> set[str]:
         unverified = self._unverified.get(record.ref.digest, ())
         return set(record.replicas.readable).intersection(self._nodes).difference(unverified)
 
     async def run(self, records: Iterable[BlobRecord]) -> None:
-        """Replicate blobs and commit their new holders. Raises ``RaftdError`` if a commit fails."""
-        groups = iter(_group_by_holders(records))
+        """Replicate blobs and commit their new locations. Raises ``RaftdError`` if a commit fails."""
+        groups = iter(_group_by_locations(records))
 
         async def worker() -> None:
             for group in groups:
@@ -86,16 +86,16 @@ class RepairPass:
                 raise outcome
 
     async def _replicate(self, group: Sequence[BlobRecord]) -> None:
-        # Try existing holders first, since they only need a local read. Rotate by digest to spread new replicas.
+        # Try existing locations first, since they only need a local read. Rotate by digest to spread new replicas.
         offset = blob_key(group[0].ref.digest) % max(len(self._nodes), 1)
         nodes = sorted(
-            (*self._nodes[offset:], *self._nodes[:offset]), key=lambda name: name not in group[0].holders
+            (*self._nodes[offset:], *self._nodes[:offset]), key=lambda name: name not in group[0].locations
         )
-        # Fall back to the remaining holders, so that any that lost their replica are dropped from the record.
-        for name in dict.fromkeys((*nodes, *group[0].holders)):
+        # Fall back to the remaining locations, so that any that lost their replica are dropped from the record.
+        for name in dict.fromkeys((*nodes, *group[0].locations)):
             records = filter(None, (self._member.state.blob(blob.ref.digest) for blob in group))
             under_replicated = filter(self.needs_replicas, records)
-            needed = [blob for blob in under_replicated if name not in self._valid_holders(blob)]
+            needed = [blob for blob in under_replicated if name not in self._valid_locations(blob)]
             if needed and name not in self.unreachable:
                 await self._request_pin(name, needed)
 
@@ -117,7 +117,7 @@ class RepairPass:
             )
         for blob in stored:
             if names := self._unverified.get(blob.ref.digest):
-                self._unverified[blob.ref.digest] = tuple(holder for holder in names if holder != name)
+                self._unverified[blob.ref.digest] = tuple(location for location in names if location != name)
 
     def reason(self, digest: str) -> str:
         """Return why a blob is still under-replicated."""
@@ -208,8 +208,8 @@ class BlobRepairer:
         return repair
 
 
-def _group_by_holders(records: Iterable[BlobRecord]) -> list[list[BlobRecord]]:
-    by_holders = defaultdict(list)
+def _group_by_locations(records: Iterable[BlobRecord]) -> list[list[BlobRecord]]:
+    by_locations = defaultdict(list)
     for record in records:
-        by_holders[record.holders].append(record)
-    return [group for blobs in by_holders.values() for group in split_groups(blobs)]
+        by_locations[record.locations].append(record)
+    return [group for blobs in by_locations.values() for group in split_groups(blobs)]

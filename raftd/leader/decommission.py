@@ -1,6 +1,6 @@
 """Decommissioning: verifies that a member's data is safe elsewhere, since removal is irreversible.
 
-A recorded holder may have a corrupt replica or a failed disk, so a replica counts only if its node is reachable and has
+A recorded location may have a corrupt replica or a failed disk, so a replica counts only if its node is reachable and has
 verified or received it during this check. Each of the member's blobs needs such replicas on:
 
 - a majority of the future voters, before a reachable member is removed;
@@ -208,7 +208,7 @@ class _Check:
             if self._unverified is None:
                 batches = scan_blobs(member.state, lambda _: True)
                 self._unverified = {
-                    blob.ref.digest: blob.holders async for batch in batches for blob in batch
+                    blob.ref.digest: blob.locations async for batch in batches for blob in batch
                 }
             voters = [
                 peer.name for peer in members if peer.name == self._successor and not peer.voter and is_member
@@ -228,9 +228,9 @@ class _Check:
                 return
 
     async def _recover_unrecorded(self) -> bool:
-        """Probe the member for blobs with no reachable holder, and return whether it has any.
+        """Probe the member for blobs with no reachable location, and return whether it has any.
 
-        A cached copy may be the last one. The probe makes the member its holder, even if it is unreadable.
+        A cached copy may be the last one. The probe makes the member its location, even if it is unreadable.
 
         Raises:
             InvalidChange: the member stopped responding.
@@ -240,16 +240,16 @@ class _Check:
             return False
         repair = RepairPass(self._member, [name], 1, {})
         repair.unreachable = dict(unreachable)
-        batches = scan_blobs(state, lambda record: {name, *unreachable}.issuperset(record.holders))
+        batches = scan_blobs(state, lambda record: {name, *unreachable}.issuperset(record.locations))
         records = [record async for batch in batches for record in batch]
         await repair.run(records)
         digests = [record.ref.digest for record in records]
         if name in repair.unreachable:
             raise self._unsafe_removal_error(digests, repair)
-        return any(name in record.holders for record in filter(None, map(state.blob, digests)))
+        return any(name in record.locations for record in filter(None, map(state.blob, digests)))
 
     def _is_affected(self, record: BlobRecord) -> bool:
-        return self._name in record.holders or (record.last_removed == self._name and not self._is_member())
+        return self._name in record.locations or (record.last_removed == self._name and not self._is_member())
 
     def _is_member(self) -> bool:
         return any(peer.name == self._name for peer in self._member.state.members)

@@ -1,4 +1,4 @@
-"""Member and worker views of the blob directory, the replicated index of blobs and their holders."""
+"""Member and worker views of the blob directory, the replicated index of blobs and their locations."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class RemoteDirectory:
         self._next_voters: Sequence[str] = ()
 
     def record(self, digest: str) -> BlobRecord | None:
-        """Return None. Workers do not cache records, because holders can change."""
+        """Return None. Workers do not cache records, because locations can change."""
         return None
 
     async def latest_record(self, digest: str) -> BlobRecord | None:
@@ -101,10 +101,10 @@ class RemoteDirectory:
         except BlobNotFound:
             return None
 
-    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        """See ``raftd.blobs.cluster.RecordHolders``."""
+    async def enter(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
+        """See ``raftd.blobs.cluster.RecordLocations``."""
         self._next_voters = await self._try_voters(
-            lambda name: self._client.record_holders(name, ref, holders, task_id, REQUEST_TIMEOUT_S)
+            lambda name: self._client.record_locations(name, ref, locations, task_id, REQUEST_TIMEOUT_S)
         )
 
     async def _try_voters(self, request: Callable[[str], Awaitable[T]]) -> T:

@@ -3,7 +3,7 @@
 The leader drops unreferenced blobs from the replicated blob directory, and each node then deletes its own replicas. A
 node that is down catches up after it restarts.
 
-A new blob reaches disk before its holders are committed, and must not be collected in that window:
+A new blob reaches disk before its locations are committed, and must not be collected in that window:
 
 - An attempt registers a blob in the log before storing it (``raftd.blobs.cluster``), so it can take arbitrarily long.
 - Any other new replica is renewed until enough nodes have one (``raftd.blobs.quorum_write``), and the command is
@@ -182,7 +182,7 @@ class BlobGarbageCollector:
             if self._member.local.name in record.unreadable and self._local.is_unreadable(record.ref.digest):
                 return False  # refetching did not help, so leave it to ``retry_unreadable`` and to repair
             stat = self._local.stat(record.ref.digest)  # an unpinned copy could be evicted
-            return self._member.local.name in record.holders and not (stat and stat.pinned)
+            return self._member.local.name in record.locations and not (stat and stat.pinned)
 
         async for missing in scan_blobs(self._member.state, is_missing):
             log.warning("refetching %d corrupt, unreadable or missing replicas", len(missing))
@@ -192,7 +192,7 @@ class BlobGarbageCollector:
     async def retry_unreadable(self) -> None:
         """Make this node's unreadable replicas count again if they have become readable. Raises like ``collect``."""
         state, name = self._member.state, self._member.local.name
-        if any(name in replicas.unreadable for replicas in state.indexes.blobs_by_holders):
+        if any(name in replicas.unreadable for replicas in state.indexes.blobs_by_locations):
             async for records in scan_blobs(state, lambda record: name in record.unreadable):
                 for group in split_groups(records):
                     await self._member.blobs.reinstate(group)

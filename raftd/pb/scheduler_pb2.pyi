@@ -4285,7 +4285,7 @@ class AttemptEnded(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
-    BLOB_HOLDERS_FIELD_NUMBER: _builtins.int
+    BLOB_LOCATIONS_FIELD_NUMBER: _builtins.int
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
     ENDED_AT_MS_FIELD_NUMBER: _builtins.int
     OUTPUT_FILES_FIELD_NUMBER: _builtins.int
@@ -4303,7 +4303,7 @@ class AttemptEnded(_message.Message):
     @_builtins.property
     def result(self) -> Global___TaskResult: ...
     @_builtins.property
-    def blob_holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def blob_locations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the nodes that store the result; empty if already recorded in the log"""
 
     @_builtins.property
@@ -4319,7 +4319,7 @@ class AttemptEnded(_message.Message):
         outcome: Global___AttemptOutcome.ValueType = ...,
         reason: Global___Reason | None = ...,
         result: Global___TaskResult | None = ...,
-        blob_holders: _abc.Iterable[_builtins.str] | None = ...,
+        blob_locations: _abc.Iterable[_builtins.str] | None = ...,
         started_at_ms: _builtins.int = ...,
         ended_at_ms: _builtins.int = ...,
         output_files: _abc.Mapping[_builtins.str, Global___BlobRef] | None = ...,
@@ -4327,7 +4327,7 @@ class AttemptEnded(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["measured", b"measured", "reason", b"reason", "result", b"result", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "blob_holders", b"blob_holders", "ended_at_ms", b"ended_at_ms", "measured", b"measured", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "blob_locations", b"blob_locations", "ended_at_ms", b"ended_at_ms", "measured", b"measured", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

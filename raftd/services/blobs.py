@@ -1,7 +1,7 @@
 """The Blobs service: content-addressed storage, readable through any node.
 
-The replicated *directory* maps each blob to its holders, the nodes that store a replica. A put writes the blob locally,
-replicates it, and records the holders in the directory before it responds. An interrupted put can leave orphaned
+The replicated *directory* maps each blob to its locations, the nodes that store a replica. A put writes the blob locally,
+replicates it, and records the locations in the directory before it responds. An interrupted put can leave orphaned
 replicas, which are garbage-collected later.
 """
 
@@ -112,20 +112,20 @@ class BlobsService(MemberService, BlobsServicer):
         blobs, requests = self._member.blobs, aiter(request_iterator)
         first = _require_header(await anext(requests, None))
         ref = BlobRef(first.header.digest, first.header.size_bytes)
-        holders = await blobs.replicate_existing(ref) if ref.digest and not first.data else ()
-        if not holders:
+        locations = await blobs.replicate_existing(ref) if ref.digest and not first.data else ()
+        if not locations:
             if not first.data:
                 await self._check_upload(ref)
                 yield pb.PutResponse(accepted=True)
             blob = await blobs.local.receive(
                 _read_frames(first, requests), ref.digest or None, ref.size_bytes or None
             )
-            ref, holders = blob.ref, await blobs.replicate([blob])
-        # Holders keep an unrecorded blob only for a grace period (``raftd.node.blob_gc``), so do not wait for a leader
+            ref, locations = blob.ref, await blobs.replicate([blob])
+        # Locations keep an unrecorded blob only for a grace period (``raftd.node.blob_gc``), so do not wait for a leader
         # until the client's deadline.
-        request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders)
+        request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations)
         record = await self._record(request, local_context())
-        yield pb.PutResponse(blob=request.blob, holders=record.holders)
+        yield pb.PutResponse(blob=request.blob, locations=record.locations)
 
     async def _check_upload(self, ref: BlobRef) -> None:
         """Reject a blob that will not fit before the client uploads it."""
@@ -174,40 +174,42 @@ class BlobsService(MemberService, BlobsServicer):
 
     @rpc_handler
     async def Record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
-        """Record a blob's holders; see blobs.proto."""
-        if (request.holders or request.task_id) and not (current_principal().node or was_forwarded(context)):
-            raise InvalidRequest("only nodes may record holders and tasks", hint="store the blob with Put")
+        """Record a blob's locations; see blobs.proto."""
+        if (request.locations or request.task_id) and not (
+            current_principal().node or was_forwarded(context)
+        ):
+            raise InvalidRequest("only nodes may record locations and tasks", hint="store the blob with Put")
         return await self._record(request, context)
 
-    @on_leader(idempotent=True)  # only adds holders
+    @on_leader(idempotent=True)  # only adds locations
     async def _record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
         if current_principal().role is AccessRole.WORKER:
             await self._check_worker(request)
-        reply = await self._execute(RecordBlob(ref, tuple(request.holders), request.task_id), context)
+        reply = await self._execute(RecordBlob(ref, tuple(request.locations), request.task_id), context)
         assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
-        if request.holders and not reply.holders:
+        if request.locations and not reply.locations:
             raise Unavailable(f"all nodes that stored blob {ref.digest[:12]} have left the cluster")
         return pb.RecordBlobResponse(
-            holders=reply.holders, next_voters=self._member.blobs.directory.next_voters()
+            locations=reply.locations, next_voters=self._member.blobs.directory.next_voters()
         )
 
     async def _check_worker(self, request: pb.RecordBlobRequest) -> None:
-        """Raise unless the calling worker is running the task and every holder confirms its replica."""
+        """Raise unless the calling worker is running the task and every location confirms its replica."""
         member, digest = self._member, request.blob.digest
         task = member.state.tasks.get(request.task_id)
         attempt = None if task is None else task.current
         if attempt is None or member.state.nodes[attempt.node].store_id != current_principal().store_id:
             raise Rejected(f"cannot store blobs for t{request.task_id}: it is not running on this worker")
-        for holder in dict.fromkeys(request.holders):
+        for location in dict.fromkeys(request.locations):
             try:
-                await member.blobs.renew_on(holder, [decode_ref(request.blob)])
+                await member.blobs.renew_on(location, [decode_ref(request.blob)])
             except BlobNotFound:
-                raise Unavailable(f"{holder} does not have blob {digest[:12]}") from None
+                raise Unavailable(f"{location} does not have blob {digest[:12]}") from None
 
-    async def record_holders(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        """See ``raftd.blobs.cluster.RecordHolders``."""
-        request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders, task_id=task_id)
+    async def record_locations(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
+        """See ``raftd.blobs.cluster.RecordLocations``."""
+        request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations, task_id=task_id)
         await self._record(request, local_context())
 
     # --- read ---------------------------------------------------------------------------------------------------
@@ -233,7 +235,7 @@ class BlobsService(MemberService, BlobsServicer):
     async def Get(
         self, request: pb.GetBlobRequest, context: Context
     ) -> AsyncGenerator[pb.GetBlobResponse, None]:
-        """Stream a blob from this node or from a holder; see blobs.proto."""
+        """Stream a blob from this node or from a location; see blobs.proto."""
         digest = check_digest(request.digest)
         if not await self._is_known(digest, context):
             async with aclosing(self._proxy_download(request)) as responses:
@@ -262,7 +264,7 @@ class BlobsService(MemberService, BlobsServicer):
         return self._member.blobs.local.stat(digest) is not None
 
     async def _is_known(self, digest: str, context: Context) -> bool:
-        """Return whether this node has the blob or knows its holders. If not, the caller must query the leader.
+        """Return whether this node has the blob or knows its locations. If not, the caller must query the leader.
 
         Raises:
             BlobNotFound: this node is the leader, and the blob is not in the directory.
@@ -294,7 +296,7 @@ class BlobsService(MemberService, BlobsServicer):
 
     @rpc_handler
     async def Stat(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
-        """Return a blob's size and holders; see blobs.proto."""
+        """Return a blob's size and locations; see blobs.proto."""
         if not request.name:
             check_digest(request.digest)
         elif current_principal().role is AccessRole.WORKER:
@@ -332,11 +334,11 @@ class BlobsService(MemberService, BlobsServicer):
         record = row.record
         return pb.StatBlobResponse(
             blob=encode_ref(record.ref),
-            holders=record.holders,
+            locations=record.locations,
             unreadable=record.unreadable,
             local=self._is_local(record.ref.digest),
             names=() if current_principal().role is AccessRole.WORKER else row.names,
-            user_count=row.ref_count,
+            ref_count=row.ref_count,
         )
 
     @rpc_handler
@@ -353,10 +355,10 @@ class BlobsService(MemberService, BlobsServicer):
             limit=min(request.page_size or DEFAULT_PAGE, MAX_PAGE),
             unused=request.unused,
             name_prefix=request.name_prefix,
-            holders=blob_replication.under_replicated(state, voters) if request.lacking else None,
+            locations=blob_replication.under_replicated(state, voters) if request.lacking else None,
         )
         blobs = [self._encode_row(row) for row in page.blobs]
-        unavailable = [blob for blob in blobs if blob.user_count and blob.holders == blob.unreadable]
+        unavailable = [blob for blob in blobs if blob.ref_count and blob.locations == blob.unreadable]
         if request.lacking and unavailable:
             await self._add_tasks(unavailable)
         return pb.ListBlobsResponse(blobs=blobs, next_page_token=page.next_after)
@@ -423,7 +425,7 @@ class BlobsService(MemberService, BlobsServicer):
         """Verify the local replica and repair it if necessary; see blobs.proto."""
         digest, blobs, name = check_digest(request.digest), self._member.blobs, self._member.local.name
         record = await blobs.directory.latest_record(digest)
-        if record is None or name not in record.holders:
+        if record is None or name not in record.locations:
             raise BlobNotFound(f"{name} has no replica of blob {digest[:12]}")
         if not (was_intact := await blobs.local.is_intact(digest)):
             if failures := await blobs.pin_replicas([record]):
@@ -442,7 +444,7 @@ class BlobsService(MemberService, BlobsServicer):
         _check_group(request.blobs)
         failures: dict[str, str] = {}
         for group in split_groups(
-            BlobRecord(decode_ref(row.blob), tuple(row.holders), unreadable=tuple(row.unreadable))
+            BlobRecord(decode_ref(row.blob), tuple(row.locations), unreadable=tuple(row.unreadable))
             for row in request.blobs
         ):
             failures |= await self._member.blobs.pin_replicas(group)
@@ -452,7 +454,7 @@ class BlobsService(MemberService, BlobsServicer):
     async def DropReplicas(
         self, request: pb.DropReplicasRequest, context: Context
     ) -> pb.DropReplicasResponse:
-        """Remove the calling member from the blobs' holders; see blobs.proto."""
+        """Remove the calling member from the blobs' locations; see blobs.proto."""
         _check_group(request.digests)
         name = self._member.members.name_of(current_principal().store_id)
         await self._execute(DropReplicas(name, tuple(map(check_digest, request.digests))), context)

@@ -109,7 +109,7 @@ class GrpcPeerBlobs:
     async def pin_replicas(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Have a member verify or fetch a group of blobs. Return the failure messages by digest."""
         blobs = [
-            pb.PinnedBlob(blob=encode_ref(blob.ref), holders=blob.holders, unreadable=blob.unreadable)
+            pb.PinnedBlob(blob=encode_ref(blob.ref), locations=blob.locations, unreadable=blob.unreadable)
             for blob in group
         ]
         request = pb.PinReplicasRequest(blobs=blobs)
@@ -137,16 +137,16 @@ class GrpcPeerBlobs:
         await self._unary(node, RENEW_REPLICAS, request.SerializeToString(), timeout_s)
 
     async def stat(self, node: str, digest: str, timeout_s: float) -> BlobRecord:
-        """Look up a blob's size and holders through a peer. Raises ``BlobNotFound`` if the leader has no record."""
+        """Look up a blob's size and locations through a peer. Raises ``BlobNotFound`` if the leader has no record."""
         data = await self._unary(node, STAT, pb.StatBlobRequest(digest=digest).SerializeToString(), timeout_s)
         response = pb.StatBlobResponse.FromString(data)
-        return BlobRecord(decode_ref(response.blob), tuple(response.holders))
+        return BlobRecord(decode_ref(response.blob), tuple(response.locations))
 
-    async def record_holders(
-        self, node: str, ref: BlobRef, holders: Sequence[str], task_id: int, timeout_s: float
+    async def record_locations(
+        self, node: str, ref: BlobRef, locations: Sequence[str], task_id: int, timeout_s: float
     ) -> Sequence[str]:
-        """Register a blob's holders, or the task about to upload it, through a peer. Return the next voters."""
-        request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders, task_id=task_id)
+        """Register a blob's locations, or the task about to upload it, through a peer. Return the next voters."""
+        request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations, task_id=task_id)
         data = await self._unary(node, RECORD, request.SerializeToString(), timeout_s)
         return tuple(pb.RecordBlobResponse.FromString(data).next_voters)
 

@@ -88,9 +88,9 @@ def test_blobs_of_removed_nodes_are_copied_to_the_remaining_ones(
     monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
     with NamedClient(made.name) as client:
         ref = client.blob_put(b"a result " * 10_000)
-        holders = client.blob_stat(ref.digest).holders
-        assert len(holders) == 2
-        for name in holders:
+        locations = client.blob_stat(ref.digest).locations
+        assert len(locations) == 2
+        for name in locations:
             made.run("node", "remove", name)
         assert client.blob_get(ref.digest) == b"a result " * 10_000
 

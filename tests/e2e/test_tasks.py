@@ -230,8 +230,8 @@ def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessClust
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a scene.bin", "copy.bin"]
 
     (listed,) = three.json("blob", "list", "scenes/")
-    assert (listed["digest"], listed["names"], listed["user_count"]) == (digest, ["scenes/city-1"], 1)
-    assert len(listed["holders"]) >= 2
+    assert (listed["digest"], listed["names"], listed["ref_count"]) == (digest, ["scenes/city-1"], 1)
+    assert len(listed["locations"]) >= 2
     assert digest not in {blob["digest"] for blob in three.json("blob", "list", "--unused")}
 
     other = three.run("blob", "put", "-", "--name", "scenes/city-1", code=6, stdin="other bytes")
@@ -239,7 +239,7 @@ def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessClust
     refused = three.run("blob", "remove", digest, code=6)
     assert "remove its names" in refused.stderr
 
-    holder = listed["holders"][0]
+    holder = listed["locations"][0]
     copy = three.directory / holder / "data" / "blobs" / "pinned" / digest
     copy.write_bytes(DATA[:-1] + b"x")
     damaged = three.run("blob", "verify", "scenes/city-1", code=7)

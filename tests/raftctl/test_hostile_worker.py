@@ -208,7 +208,7 @@ def test_the_kinds_of_a_worker_do_not_fill_the_state(attacker: HostileWorker) ->
 
 def test_a_result_or_a_file_that_is_not_stored_fails_the_attempt(attacker: HostileWorker) -> None:
     for fields, reason in (
-        ({"result": pb.TaskResult(blob=NOWHERE), "blob_holders": ["n1"]}, "was never stored"),
+        ({"result": pb.TaskResult(blob=NOWHERE), "blob_locations": ["n1"]}, "was never stored"),
         ({"output_files": {"a": NOWHERE}}, "was never stored"),
         ({"output_files": {"../a": NOWHERE}}, "relative path"),
         ({"output_files": {str(number): NOWHERE for number in range(501)}}, "501 files"),
@@ -226,10 +226,10 @@ def test_a_result_has_its_real_size_and_its_real_holders(attacker: HostileWorker
     end = attacker.start()
     ref = attacker.store(b"result", end["task_id"])
     ref.size_bytes = 1 << 40
-    said = pb.AttemptEnded(**end, result=pb.TaskResult(blob=ref), blob_holders=["w1"])
+    said = pb.AttemptEnded(**end, result=pb.TaskResult(blob=ref), blob_locations=["w1"])
     assert attacker.attach(pb.AttachUp(ended=[said])) == ""
     assert attacker.cluster.tasks[end["task_id"]].result.blob.size_bytes == 6
-    assert [one.holders for one in attacker.leader.state.blobs.values() if one.ref.size_bytes == 6] == [
+    assert [one.locations for one in attacker.leader.state.blobs.values() if one.ref.size_bytes == 6] == [
         ("n1", "n2")
     ]
 
@@ -240,7 +240,7 @@ def test_a_worker_records_only_real_copies_for_its_own_attempts(attacker: Hostil
     attacker.call(
         "Blobs/PutReplicas", blobs_pb2.Replicas(replicas=[blobs_pb2.Replica(blob=copied, data=b"copied")])
     )
-    for blob, holders, task_id, reason in (
+    for blob, locations, task_id, reason in (
         (NOWHERE, ["n1"], own, "n1 does not have"),
         (copied, ["n1", "n2"], own, "n2 does not have"),
         (copied, ["w1"], own, "peer w1 not found"),
@@ -250,7 +250,7 @@ def test_a_worker_records_only_real_copies_for_its_own_attempts(attacker: Hostil
     ):
         with pytest.raises(RaftdError, match=reason):
             attacker.call(
-                "Blobs/Record", blobs_pb2.RecordBlobRequest(blob=blob, holders=holders, task_id=task_id)
+                "Blobs/Record", blobs_pb2.RecordBlobRequest(blob=blob, locations=locations, task_id=task_id)
             )
         assert attacker.leader.state.blob(blob.digest) is None
 

@@ -42,12 +42,12 @@ class BackupSource:
         for command in self.late:
             self.world.do(command)
 
-    async def store(self, data: bytes, holders: Iterable[str]) -> str:
+    async def store(self, data: bytes, locations: Iterable[str]) -> str:
         """Store a blob on these nodes, and return its digest."""
         ref = compute_ref(data)
-        for name in holders:
+        for name in locations:
             await store_replica(self.network.nodes[name], data)
-        self.world.do(RecordBlob(ref, tuple(holders)))
+        self.world.do(RecordBlob(ref, tuple(locations)))
         return ref.digest
 
     async def write(self, path: Path, *, allow_missing: bool = False, without_results: bool = False) -> None:

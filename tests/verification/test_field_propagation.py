@@ -121,7 +121,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "request_id digest first_task_id count job_id expires_at_ms has_age retry": STORAGE_STEPS,
         "number": "",
     },
-    model.BlobRecord: {"ref holders used_at_ms is_payload last_removed unreadable": STORAGE_STEPS},
+    model.BlobRecord: {"ref locations used_at_ms is_payload last_removed unreadable": STORAGE_STEPS},
     model.BlobName: {"name digest removed": STORAGE_STEPS},
     model.Invitation: {"name role token_digest ends_ms revoked": STORAGE_STEPS},
     model.Keys: {"trusted new removed_count": STORAGE_STEPS},

@@ -222,16 +222,16 @@ class BlobStore:
         request = pb.VerifyBlobRequest(digest=stat.blob.digest)
         intact: dict[str, bool] = {}
         failure: errors.RaftdError | None = None
-        for holder in stat.holders:
+        for location in stat.locations:
             try:
-                if (address := self._router.nodes.address_of(holder)) is None:
-                    raise errors.NodeUnreachable(f"no known address for {holder}")
+                if (address := self._router.nodes.address_of(location)) is None:
+                    raise errors.NodeUnreachable(f"no known address for {location}")
                 responses = self._router.download(address, lambda s: s.blobs.Verify, request, self._timeout_s)
                 async for response in responses:
-                    intact[holder] = response.was_intact
+                    intact[location] = response.was_intact
             except (errors.BlobNotFound, errors.Unavailable) as error:
                 failure = failure or error
-        if not any(intact.values()) and not (await self.blob_stat(blob)).holders:
+        if not any(intact.values()) and not (await self.blob_stat(blob)).locations:
             raise errors.BlobNotFound(
                 f"blob {stat.blob.digest[:12]} is lost: no replicas remain", "upload the file again"
             )
@@ -242,9 +242,9 @@ class BlobStore:
 
 def _decode_stat(message: pb.StatBlobResponse) -> BlobStat:
     blob = BlobRef(message.blob.digest, message.blob.size_bytes)
-    holders, names, task_ids = tuple(message.holders), tuple(message.names), tuple(message.task_ids)
+    locations, names, task_ids = tuple(message.locations), tuple(message.names), tuple(message.task_ids)
     return BlobStat(
-        blob, holders, message.local, names, message.user_count, task_ids, tuple(message.unreadable)
+        blob, locations, message.local, names, message.ref_count, task_ids, tuple(message.unreadable)
     )
 
 

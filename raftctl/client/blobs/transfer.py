@@ -59,10 +59,10 @@ class Transfers:
             BlobDamaged: every replica received was corrupt.
             Unavailable: no node responded in time.
         """
-        avoid = await self._find_non_holders(digest, timeout_s) if size_bytes > DIRECT_READ_BYTES else None
+        avoid = await self._find_other_nodes(digest, timeout_s) if size_bytes > DIRECT_READ_BYTES else None
         failover = Failover(self._router, timeout_s, avoid=avoid)
         request = pb.GetBlobRequest(digest=digest)
-        non_holders: set[str] = set()
+        other_nodes: set[str] = set()
         not_found: errors.BlobNotFound | None = None
         reporter = ""  # the node that returned `not_found`
         while True:
@@ -81,22 +81,22 @@ class Transfers:
                 if isinstance(error, errors.BlobNotFound):
                     not_found, reporter = error, failover.address
                 if isinstance(error, errors.BlobNotFound | errors.NotLeader):
-                    non_holders.add(failover.address)
+                    other_nodes.add(failover.address)
                 elif not_found is not None:
                     # The failed node may have been removed from the cluster, and would then never respond.
                     await self._router.refresh_members(reporter, failover.remaining_s)
-                if not_found is not None and non_holders.issuperset(self._router.nodes.addresses):
+                if not_found is not None and other_nodes.issuperset(self._router.nodes.addresses):
                     raise not_found from None
                 await failover.on_failure(error)
 
-    async def _find_non_holders(self, digest: str, timeout_s: float) -> dict[str, int]:
+    async def _find_other_nodes(self, digest: str, timeout_s: float) -> dict[str, int]:
         """Return the addresses of the nodes without a replica, as the `avoid` argument of `Failover`."""
         nodes, request = self._router.nodes, pb.StatBlobRequest(digest=digest)
         try:
             stat = await self._router.call(lambda s: s.blobs.Stat, request, min(timeout_s, STAT_TIMEOUT_S))
         except (errors.Unavailable, errors.BlobNotFound):  # replicas are readable without a leader
             return {}
-        return dict.fromkeys(set(nodes.addresses).difference(map(nodes.address_of, stat.holders)), 1)
+        return dict.fromkeys(set(nodes.addresses).difference(map(nodes.address_of, stat.locations)), 1)
 
     async def _write(self, frames: _Frames, file: BinaryIO, failover: Failover, max_bytes: float) -> str:
         """Overwrite the file with the frames. Return their digest, or an empty string if they exceed `max_bytes`."""

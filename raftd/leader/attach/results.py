@@ -96,13 +96,13 @@ class ResultRecorder:
         if not results:
             return ended
         try:
-            refs, holders = await self._member.blobs.store(results.values())
+            refs, locations = await self._member.blobs.store(results.values())
         except RaftdError as error:
             log.warning("failed to store %d results: %s", len(results), error.message)
             return [report for report in ended if report.token not in results]
         stored = dict(zip(results, refs, strict=True))
         return [
-            replace(report, result=stored[report.token], blob_holders=holders)
+            replace(report, result=stored[report.token], blob_locations=locations)
             if report.token in stored
             else report
             for report in ended
@@ -161,7 +161,7 @@ def to_cluster_time(report: AttemptEnded, clock_ms: int, now_ms: int) -> Attempt
 
 def _verify_blobs(report: AttemptEnded, state: State) -> AttemptEnded:
     """Check that a report references only blobs stored by its task, and fail the attempt otherwise."""
-    report = replace(report, blob_holders=())  # the holders of an executor's blobs are already in the log
+    report = replace(report, blob_locations=())  # the locations of an executor's blobs are already in the log
     if not report.output_files and not isinstance(report.result, BlobRef):
         return report
     # Only these blobs are guaranteed to exist until the Vacate is applied.
@@ -204,7 +204,7 @@ def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
         outcome=report.outcome,
         reason=report.reason and report.reason.truncated(),
         result=report.result,
-        blob_holders=report.blob_holders,
+        blob_locations=report.blob_locations,
         started_at_ms=report.started_at_ms,
         ended_at_ms=report.ended_at_ms,
         output_files=report.output_files,
@@ -217,4 +217,4 @@ def vacate_bytes(command: Vacate) -> int:
     result = len(command.result) if isinstance(command.result, bytes) else 0
     reason = encoded_bytes(command.reason) if command.reason else 0
     files = sum(80 + 4 * len(name) for name, _ in command.output_files)
-    return 256 + reason + result + files + sum(4 * len(name) for name in command.blob_holders)
+    return 256 + reason + result + files + sum(4 * len(name) for name in command.blob_locations)

@@ -122,7 +122,7 @@ class _Workload:
         )
         returns = task.returns - task.input_waits - unrelated
         if returns + 1 < MAX_RETURNS and any(_other_nodes(state, classify(task.spec), tried, now_ms)):
-            return replace(report, outcome=AttemptOutcome.NOT_STARTED, result=None, blob_holders=())
+            return replace(report, outcome=AttemptOutcome.NOT_STARTED, result=None, blob_locations=())
         missing_on |= {
             attempt.node for attempt in task.attempts_since_retry if _missing_module(attempt.reason) == module
         }

@@ -48,9 +48,9 @@ def under_replicated(state: State, voters: Collection[str]) -> dict[ReplicaSet, 
     """Return the keys of blobs with too few readable replicas on ``voters``, by replica set. Do not modify them."""
     quorum = quorum_size(remaining_voters(state))
     return {
-        holders: keys
-        for holders, keys in state.indexes.blobs_by_holders.items()
-        if sum(name in voters for name in holders.readable) < quorum
+        locations: keys
+        for locations, keys in state.indexes.blobs_by_locations.items()
+        if sum(name in voters for name in locations.readable) < quorum
     }
 
 

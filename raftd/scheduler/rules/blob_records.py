@@ -71,46 +71,46 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
         )
     if (task := state.tasks.get(command.task_id)) is not None and task.current is not None:
         state.pin_blob(task, ref.digest)
-    if record is None and (command.is_replica or not command.holders):
+    if record is None and (command.is_replica or not command.locations):
         return Recorded(ref.digest, ()) if command.is_replica or command.task_id else _not_found(ref.digest)
-    if not (command.holders or command.task_id) and is_lost(state, ref.digest):
+    if not (command.locations or command.task_id) and is_lost(state, ref.digest):
         return _lost_error(ref.digest)
     if record is not None and command.is_replica:
         # Repair does not count as use, or every member replacement would restart the retention period.
-        record = _with_holders(state, record, command.holders)
+        record = _with_locations(state, record, command.locations)
         state.put_blob(record)
-        return Recorded(ref.digest, record.holders)
-    return Recorded(ref.digest, record_holders(state, ref, command.holders))
+        return Recorded(ref.digest, record.locations)
+    return Recorded(ref.digest, record_locations(state, ref, command.locations))
 
 
-def record_holders(
-    state: State, ref: BlobRef, holders: tuple[str, ...], *, is_payload: bool = False
+def record_locations(
+    state: State, ref: BlobRef, locations: tuple[str, ...], *, is_payload: bool = False
 ) -> tuple[str, ...]:
-    """Add replica holders to a blob's record, ignoring unknown nodes, removed members and temporary workers.
+    """Add replica locations to a blob's record, ignoring unknown nodes, removed members and temporary workers.
 
     Args:
         is_payload: see ``BlobRecord``.
 
     Returns:
-        The sorted names of all holders.
+        The sorted names of all locations.
     """
     old = state.blob(ref.digest)
     is_payload = is_payload and (old is None or old.is_payload)
-    record = _with_holders(state, old or BlobRecord(ref, ()), holders)
+    record = _with_locations(state, old or BlobRecord(ref, ()), locations)
     state.put_blob(replace(record, used_at_ms=state.cluster_time_ms, is_payload=is_payload))
-    return record.holders
+    return record.locations
 
 
-def _with_holders(
+def _with_locations(
     state: State, record: BlobRecord, names: Sequence[str], *, unreadable: bool = False
 ) -> BlobRecord:
     """Return a record in which these nodes hold a readable replica, or an unreadable one."""
-    holders = _durable_holders(state, {*record.holders, *names})
+    locations = _durable_locations(state, {*record.locations, *names})
     marked = {*record.unreadable, *names} if unreadable else set(record.unreadable).difference(names)
-    return replace(record, holders=holders, unreadable=tuple(sorted(marked.intersection(holders))))
+    return replace(record, locations=locations, unreadable=tuple(sorted(marked.intersection(locations))))
 
 
-def _durable_holders(state: State, names: set[str]) -> tuple[str, ...]:
+def _durable_locations(state: State, names: set[str]) -> tuple[str, ...]:
     """Return the sorted subset of ``names`` whose replicas count as durable."""
     members = {member.name for member in state.members}
     nodes = filter(None, map(state.nodes.get, names - members))
@@ -124,8 +124,8 @@ def drop_replicas(ctx: ApplyContext, command: DropReplicas) -> Reply:
     """Unregister a member's replicas and reply with their number. A record outlives its last replica."""
     count = 0
     for digest in command.digests:
-        if (record := find_blob(ctx.state, digest)) is not None and command.name in record.holders:
-            ctx.state.put_blob(_without_holder(record, command.name))
+        if (record := find_blob(ctx.state, digest)) is not None and command.name in record.locations:
+            ctx.state.put_blob(_without_location(record, command.name))
             count += 1
     return Affected(count, None)
 
@@ -136,24 +136,24 @@ def set_unreadable(ctx: ApplyContext, command: SetUnreadable) -> Reply:
     for digest in command.digests:
         if (record := find_blob(ctx.state, digest)) is not None:
             ctx.state.put_blob(
-                _with_holders(ctx.state, record, (command.name,), unreadable=command.unreadable)
+                _with_locations(ctx.state, record, (command.name,), unreadable=command.unreadable)
             )
             count += 1
     return Affected(count, None)
 
 
-def _without_holder(record: BlobRecord, name: str) -> BlobRecord:
+def _without_location(record: BlobRecord, name: str) -> BlobRecord:
     return replace(
         record,
-        holders=tuple([holder for holder in record.holders if holder != name]),
-        unreadable=tuple([holder for holder in record.unreadable if holder != name]),
+        locations=tuple([location for location in record.locations if location != name]),
+        unreadable=tuple([location for location in record.unreadable if location != name]),
     )
 
 
 def is_lost(state: State, digest: str) -> bool:
     """Return whether a recorded blob has no replica left, not even an unreadable one. Storing it again restores it."""
     record = state.blob(digest)
-    return record is not None and not record.holders
+    return record is not None and not record.locations
 
 
 def is_missing_from_backup(state: State, digest: str) -> bool:
@@ -171,9 +171,11 @@ def is_unused(state: State, record: BlobRecord, now_ms: int) -> bool:
 
 
 def is_needed_on(state: State, digest: str, node: str) -> bool:
-    """Return whether a node must keep its replica: it is a recorded holder, or the blob is referenced."""
+    """Return whether a node must keep its replica: it is a recorded location, or the blob is referenced."""
     record = state.blob(digest)
-    return blob_key(digest) in state.indexes.blob_refcounts or (record is not None and node in record.holders)
+    return blob_key(digest) in state.indexes.blob_refcounts or (
+        record is not None and node in record.locations
+    )
 
 
 def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
@@ -199,7 +201,7 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
     record = find_blob(state, command.digest)
     if record is None:
         return _not_found(command.digest)
-    if not record.holders:
+    if not record.locations:
         return _lost_error(command.digest)
     binding = state.blob_names.get(name)
     if binding is not None and binding.digest != command.digest:
@@ -226,7 +228,7 @@ def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
 def validate_files(state: State, files: Sequence[tuple[str, str]]) -> Rejection | None:
     """Check that each input file has at least one replica."""
     for name, digest in files:
-        if (record := find_blob(state, digest)) is None or not record.holders:
+        if (record := find_blob(state, digest)) is None or not record.locations:
             return (_lost_error if record else _not_found)(
                 digest, f" for the input file {without_index(name)[:255]!r}"
             )
@@ -247,9 +249,9 @@ def _lost_error(digest: str, purpose: str = "") -> Rejection:
     )
 
 
-def remove_holder(state: State, name: str) -> None:
+def remove_location(state: State, name: str) -> None:
     """Unregister all of a node's replicas, so that a new node with the same name does not inherit them."""
-    groups = state.indexes.blobs_by_holders
+    groups = state.indexes.blobs_by_locations
     held = [keys for replicas, keys in groups.items() if name in replicas.readable + replicas.unreadable]
     for key in [key for keys in held for key in keys]:
-        state.put_blob(replace(_without_holder(state.blobs[key], name), last_removed=name))
+        state.put_blob(replace(_without_location(state.blobs[key], name), last_removed=name))

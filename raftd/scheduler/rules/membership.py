@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.blob_records import remove_holder
+from raftd.scheduler.rules.blob_records import remove_location
 from raftd.scheduler.rules.guards import MAX_U64
 from raftd.scheduler.rules.nodes import drop_node
 from raftd.scheduler.state.commands import (
@@ -96,7 +96,7 @@ def _apply_changes(
 
 def _retire_member(ctx: ApplyContext, member: MemberRecord) -> None:
     """Stop placing tasks on a removed member. Its attempts may continue until its lease expires."""
-    remove_holder(ctx.state, member.name)
+    remove_location(ctx.state, member.name)
     node = ctx.state.node_by_store(member.store_id)
     if node is None:
         return

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftd.base.measured import Measured
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.scheduler.rules.blob_records import remove_holder
+from raftd.scheduler.rules.blob_records import remove_location
 from raftd.scheduler.rules.guards import MAX_TEXT_CHARS, guard_registration
 from raftd.scheduler.rules.occupy_vacate import end_attempt
 from raftd.scheduler.state.attach import MAX_WAITING
@@ -169,7 +169,7 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
 def drop_node(ctx: ApplyContext, node: Node) -> None:
     """Delete a lost node's record, freeing its name for reuse."""
     ctx.state.delete_node(node)
-    remove_holder(ctx.state, node.name)
+    remove_location(ctx.state, node.name)
 
 
 def revoke_worker(ctx: ApplyContext, node: Node, revocation: Revocation) -> None:

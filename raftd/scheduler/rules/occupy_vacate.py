@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from raftd.base.measured import NOT_MEASURED, Measured, Usage
 from raftd.base.reasons import LOCATION_FIELDS, Reason, ReasonCode, code_of
-from raftd.scheduler.rules.blob_records import is_valid_ref, record_holders
+from raftd.scheduler.rules.blob_records import is_valid_ref, record_locations
 from raftd.scheduler.state.capacity import free_capacity
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.state.model import (
@@ -359,7 +359,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     if measured.usage is not None and task.job_id is not None:
         _add_usage(ctx, task.job_id, measured.usage)
     if isinstance(ended.result, BlobRef):
-        record_holders(state, ended.result, command.blob_holders)
+        record_locations(state, ended.result, command.blob_locations)
     if attempt.node in state.lacking_output and command.started_at_ms and measured.may_have_output:
         state.lacking_output[attempt.node] += 1  # the member may be removed before its next handoff
     slots.remove(attempt.slots, task.id)

@@ -59,7 +59,7 @@ def reset_cluster(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[
     members = tuple(sorted(member.name for member in genesis.members))
     for key, record in list(state.blobs.items()):
         if record.ref.digest in stored_blobs:
-            state.put_blob(replace(record, holders=members, last_removed="", unreadable=()))
+            state.put_blob(replace(record, locations=members, last_removed="", unreadable=()))
         else:
             # A stale record would make clients skip the upload, and admit tasks that need the missing blob.
             state.delete_blob(key)

@@ -8,7 +8,7 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.after_each import resolve_pairwise
-from raftd.scheduler.rules.blob_records import record_holders, validate_files
+from raftd.scheduler.rules.blob_records import record_locations, validate_files
 from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.dependencies import (
     Resolution,
@@ -100,7 +100,7 @@ def _create_tasks(
 ) -> None:
     """Create one task per (spec, request id) pair. All must reference the same blobs."""
     state, (spec, request_id) = ctx.state, batch[0]
-    _record_payload(state, spec, command.payload_holders)
+    _record_payload(state, spec, command.payload_locations)
     if command.schedule is not None:
         add_schedule(ctx, spec, request_id, command.schedule)
         return
@@ -117,7 +117,7 @@ def _create_array(
     ctx: ApplyContext, command: Submit, array: ArraySpec, resolution: Resolution | list[ResolvedTask]
 ) -> Accepted:
     spec, first_task_id = ctx.intern(command.spec), ctx.state.next_task_id
-    _record_payload(ctx.state, spec, command.payload_holders)
+    _record_payload(ctx.state, spec, command.payload_locations)
     if isinstance(resolution, Resolution):
         job_id = add_array(ctx, command.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
         ctx.finished += resolution.finished
@@ -136,10 +136,10 @@ def _create_array(
     return record_request(ctx, command, first_task_id, array.size, job_id)
 
 
-def _record_payload(state: State, spec: TaskSpec, holders: tuple[str, ...]) -> None:
-    """Record the payload's replica holders, if it is a blob."""
+def _record_payload(state: State, spec: TaskSpec, locations: tuple[str, ...]) -> None:
+    """Record the payload's replica locations, if it is a blob."""
     if spec.payload_ref is not None:
-        record_holders(state, spec.payload_ref, holders, is_payload=True)
+        record_locations(state, spec.payload_ref, locations, is_payload=True)
 
 
 def _resolve_submit(
@@ -262,7 +262,7 @@ def _create_graph(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence
     # Intern specs and dependency tuples, so that equal ones share memory.
     records = []
     for offset, (task, resolution) in enumerate(zip(command.tasks, resolutions, strict=True)):
-        _record_payload(state, task.spec, command.payload_holders)
+        _record_payload(state, task.spec, command.payload_locations)
         internal = tuple([Dependency(first_id + edge.position, False, edge.condition) for edge in task.after])
         after = merge_duplicates((*resolution.unmet, *internal))
         records.append(

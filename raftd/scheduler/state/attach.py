@@ -107,7 +107,7 @@ class AttemptEnded(Message):
     The executor resends it on every new connection until the leader acknowledges it in ``AttachDown.recorded``.
 
     Attributes:
-        blob_holders: the nodes that store the result. Empty if they are already in the log, as they are for results
+        blob_locations: the nodes that store the result. Empty if they are already in the log, as they are for results
             that the executor uploaded.
         started_at_ms, ended_at_ms: on the executor's monotonic clock; 0 if the attempt never started.
     """
@@ -118,7 +118,7 @@ class AttemptEnded(Message):
     outcome: AttemptOutcome
     reason: Reason | None
     result: bytes | BlobRef | None
-    blob_holders: tuple[str, ...]
+    blob_locations: tuple[str, ...]
     started_at_ms: int
     ended_at_ms: int
     output_files: tuple[tuple[str, BlobRef], ...] = ()

@@ -97,7 +97,7 @@ class Submit(Record, tag=2):
         digest: the request's content hash (``request_ids.request_digest``).
         created_ms: lower bound on the cluster time at which the client created the request id; 0 if the client did not
             report its age.
-        payload_holders: the nodes that store the payload, if it is a blob.
+        payload_locations: the nodes that store the payload, if it is a blob.
         schedule: for a ``cron`` spec, the initial fire times and the invitation, as determined by the leader.
         variants: coalesced submissions. Each is accepted or rejected independently, and the reply is a ``Merged``.
         replaces: the new schedule replaces any existing one with the same owner and name.
@@ -109,7 +109,7 @@ class Submit(Record, tag=2):
     spec: TaskSpec
     array: ArraySpec | None = None
     after: tuple[Dependency, ...] = ()
-    payload_holders: tuple[str, ...] = ()
+    payload_locations: tuple[str, ...] = ()
     schedule: Schedule | None = None
     variants: tuple[Variant, ...] = ()
     replaces: bool = False
@@ -144,7 +144,7 @@ class SubmitGraph(Record, tag=9):
     """Atomically create a job from a task graph, which must be acyclic.
 
     Attributes:
-        payload_holders: the nodes that store the payload blobs.
+        payload_locations: the nodes that store the payload blobs.
     """
 
     request_id: str
@@ -153,7 +153,7 @@ class SubmitGraph(Record, tag=9):
     name: str
     tasks: tuple[GraphTask, ...]
     max_failures: int = 0
-    payload_holders: tuple[str, ...] = ()
+    payload_locations: tuple[str, ...] = ()
 
 
 class Occupy(Record, tag=3):
@@ -305,7 +305,7 @@ class Vacate(Record, tag=4):
     outcome: AttemptOutcome
     reason: Reason | None = None
     result: bytes | BlobRef | None = None
-    blob_holders: tuple[str, ...] = ()
+    blob_locations: tuple[str, ...] = ()
     started_at_ms: int = 0
     ended_at_ms: int = 0
     output_files: tuple[tuple[str, BlobRef], ...] = ()
@@ -378,22 +378,22 @@ class DeclareDead(Record, tag=23):
 
 
 class RecordBlob(Record, tag=8):
-    """Record that ``holders`` have durably stored a blob.
+    """Record that ``locations`` have durably stored a blob.
 
     Attributes:
         task_id: pin the blob until this task's current attempt finishes (``Task.stored``); 0 for none. An attempt pins
-            a blob, with empty ``holders``, before uploading it.
+            a blob, with empty ``locations``, before uploading it.
         is_replica: the leader added these replicas. They do not resurrect a blob that has been deleted since.
     """
 
     ref: BlobRef
-    holders: tuple[str, ...]
+    locations: tuple[str, ...]
     task_id: int = 0
     is_replica: bool = False
 
 
 class DropReplicas(Record, tag=36):
-    """Remove a member from these blobs' holders: it lost its replicas, and no other member could restore them."""
+    """Remove a member from these blobs' locations: it lost its replicas, and no other member could restore them."""
 
     name: str
     digests: tuple[str, ...]

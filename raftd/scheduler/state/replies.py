@@ -136,11 +136,11 @@ class Recorded(Struct, frozen=True, gc=False):
     """Reply to RecordBlob.
 
     Attributes:
-        holders: sorted names of all nodes with a replica.
+        locations: sorted names of all nodes with a replica.
     """
 
     digest: str
-    holders: tuple[str, ...]
+    locations: tuple[str, ...]
 
 
 class Named(Struct, frozen=True, gc=False):

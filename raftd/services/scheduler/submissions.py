@@ -368,11 +368,11 @@ class SubmissionHandler(MemberService):
         if not payloads:
             return requests, 0
         try:
-            refs, holders = await self._member.blobs.store(payloads)
+            refs, locations = await self._member.blobs.store(payloads)
         except DiskFull as error:
             raise QueueFull(f"cannot store the inputs: {error.message}", hint=error.hint) from None
         stored = dict(zip(payloads, refs, strict=True))
-        rewritten = [_with_stored_payloads(request, stored, holders) for request in requests]
+        rewritten = [_with_stored_payloads(request, stored, locations) for request in requests]
         return rewritten, sum(map(len, payloads))
 
     async def _check_array(self, spec: TaskSpec, array: ArraySpec) -> None:
@@ -471,7 +471,7 @@ def _large_payloads(request: Request) -> list[bytes]:
 
 
 def _with_stored_payloads(
-    request: Request, stored: Mapping[bytes, BlobRef], holders: tuple[str, ...]
+    request: Request, stored: Mapping[bytes, BlobRef], locations: tuple[str, ...]
 ) -> Request:
     """Replace stored payloads with their blob references."""
 
@@ -480,8 +480,8 @@ def _with_stored_payloads(
         return spec if ref is None else replace(spec, payload=b"", payload_ref=ref)
 
     if isinstance(request, commands.Submit):
-        return replace(request, spec=rewrite(request.spec), payload_holders=holders)
+        return replace(request, spec=rewrite(request.spec), payload_locations=locations)
     if isinstance(request, commands.SubmitGraph):
         tasks = tuple([replace(task, spec=rewrite(task.spec)) for task in request.tasks])
-        return replace(request, tasks=tasks, payload_holders=holders)
+        return replace(request, tasks=tasks, payload_locations=locations)
     return request

@@ -380,8 +380,8 @@ class ThreadedCluster:
 
     def put_blob(self, data: bytes) -> str:
         """Store a blob, and return its digest."""
-        (ref,), holders = self.run(self._leader_node.member.blobs.store([data]))
-        self.propose(commands.RecordBlob(ref, holders))
+        (ref,), locations = self.run(self._leader_node.member.blobs.store([data]))
+        self.propose(commands.RecordBlob(ref, locations))
         return ref.digest
 
     def runtime_env(self, task_id: str) -> surroundings.Surroundings:

@@ -220,13 +220,13 @@ async def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_pa
         kept = await worker.blobs.put_file(made, 1)
         known = find_blob(server.member.state, kept.digest)
         assert known is not None
-        assert known.holders == ("n1",), (
+        assert known.locations == ("n1",), (
             "the directory lists this copy, but only copies on members count as replicas"
         )
         ref = await worker.blobs.put(b"result" * 200_000, 1)
         known = find_blob(server.member.state, ref.digest)
         assert known is not None
-        assert known.holders == ("n1",), "the worker's copy does not count as a replica"
+        assert known.locations == ("n1",), "the worker's copy does not count as a replica"
         here = {path.name: path.parent.name for path in (config.data_dir / "blobs").glob("*/*")}
         assert here == dict.fromkeys((put.blob.digest, kept.digest, ref.digest), "cache")
         with pytest.raises(RpcFailed, match="w1 is a worker"):

@@ -144,7 +144,7 @@ class FakeNetwork:
         for path in filter(Path.is_file, (self._path / name).rglob("*")):
             path.write_bytes(path.read_bytes().replace(data, bytes([data[0] ^ 1]) + data[1:]))
 
-    def holders(self, data: bytes) -> set[str]:
+    def locations(self, data: bytes) -> set[str]:
         """Return the nodes that actually store a pinned replica."""
         digest = compute_ref(data).digest
         return {name for name, node in self.nodes.items() if (stat := node.stat(digest)) and stat.pinned}
@@ -212,16 +212,16 @@ class FakeDirectory:
         self.entry_count += 1
         return tuple(self.world.apply(*commands).replies)
 
-    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        await self.propose([RecordBlob(ref, tuple(holders), task_id)])
+    async def enter(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
+        await self.propose([RecordBlob(ref, tuple(locations), task_id)])
 
     async def report(self, report: ReplicaReport) -> None:
         await self.propose([report])
 
-    def set_holders(self, ref: BlobRef, *holders: str) -> None:
+    def set_locations(self, ref: BlobRef, *locations: str) -> None:
         """Record exactly these nodes as a blob's holders."""
         state = self.world.state
-        state.put_blob(BlobRecord(ref, holders, state.cluster_time_ms))
+        state.put_blob(BlobRecord(ref, locations, state.cluster_time_ms))
 
     def record(self, digest: str) -> BlobRecord | None:
         return self.stale_records[digest] if digest in self.stale_records else self.world.state.blob(digest)

@@ -39,11 +39,11 @@ class BlobCluster:
 
     async def store(self, *blobs: bytes, by: str = "n1") -> tuple[str, ...]:
         """Store blobs through one node, and record their holders, as the log does."""
-        refs, holders = await self.blobs[by].store(blobs)
+        refs, locations = await self.blobs[by].store(blobs)
         assert refs == [compute_ref(blob) for blob in blobs]
         for ref in refs:
-            self.directory.set_holders(ref, *holders)
-        return holders
+            self.directory.set_locations(ref, *locations)
+        return locations
 
 
 @any_size
@@ -52,10 +52,10 @@ async def test_the_loss_of_any_minority_loses_no_stored_blob(tmp_path: Path, dat
     for lost in combinations(NAMES, 2):
         cluster.network.cut = set()
         blob = data + "".join(lost).encode()
-        holders = await cluster.store(blob, by=lost[0])
-        assert len(holders) == 3
-        assert lost[0] in holders
-        assert set(holders) == cluster.network.holders(blob)
+        locations = await cluster.store(blob, by=lost[0])
+        assert len(locations) == 3
+        assert lost[0] in locations
+        assert set(locations) == cluster.network.locations(blob)
         cluster.network.cut = set(lost)
         assert (await cluster.blobs["w1"].fetch(compute_ref(blob).digest)).read_bytes() == blob
 
@@ -66,15 +66,15 @@ async def test_the_copy_on_a_worker_does_not_count_and_can_be_evicted(tmp_path: 
     ref = await cluster.blobs["w1"].put(data, 1)
     record = cluster.directory.record(ref.digest)
     assert record is not None
-    assert len(record.holders) == 3
-    assert set(record.holders) == cluster.network.holders(data)
+    assert len(record.locations) == 3
+    assert set(record.locations) == cluster.network.locations(data)
 
 
 async def test_small_and_large_blobs_can_be_stored_together(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     blobs = (b"", bytes(SMALL_BLOB_BYTES + 1), bytes(SMALL_BLOB_BYTES), bytes(PACKED_BLOB_BYTES + 1))
-    holders = await cluster.store(*blobs)
-    assert all(cluster.network.holders(blob) == set(holders) for blob in blobs)
+    locations = await cluster.store(*blobs)
+    assert all(cluster.network.locations(blob) == set(locations) for blob in blobs)
 
 
 @pytest.mark.parametrize(("voter_count", "majority"), [(2, 2), (4, 3)])
@@ -100,7 +100,7 @@ async def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
     await asyncio.gather(*(cluster.store(blob) for blob in BLOBS))
     assert len(cluster.network.pushes) == 2, "one call to each of two other nodes"
     assert len(synced) == 3, "one fsync on each holder"
-    assert all(len(cluster.network.holders(blob)) == 3 for blob in BLOBS)
+    assert all(len(cluster.network.locations(blob)) == 3 for blob in BLOBS)
     found = await cluster.blobs["w1"].read([compute_ref(blob).digest for blob in BLOBS])
     assert sorted(found.values()) == sorted(BLOBS)
     assert len(cluster.network.pulls) == 1
@@ -178,7 +178,7 @@ async def test_without_a_majority_the_error_names_each_failure(tmp_path: Path, d
     cluster.network.cut = {"n2", "n3", "n4"}
     with pytest.raises(NotEnoughReplicas, match="n2: n2 cannot be reached") as raised:
         await cluster.store(data)
-    assert raised.value.holders == ("n1", "n5")
+    assert raised.value.locations == ("n1", "n5")
     assert set(raised.value.failures) == {"n2", "n3", "n4"}
     assert raised.value.retryable
 
@@ -207,11 +207,11 @@ async def test_an_upload_is_skipped_only_if_a_majority_has_verified_the_blob(
 ) -> None:
     cluster, ref = BlobCluster(tmp_path), compute_ref(data)
     assert await cluster.blobs["n1"].replicate_existing(ref) == ()
-    holders = await cluster.store(data)
-    cluster.network.corrupt(holders[0], data)
-    assert await cluster.blobs["n1"].replicate_existing(ref) == holders
-    assert await cluster.network.nodes[holders[0]].is_intact(ref.digest)
-    for name in holders:
+    locations = await cluster.store(data)
+    cluster.network.corrupt(locations[0], data)
+    assert await cluster.blobs["n1"].replicate_existing(ref) == locations
+    assert await cluster.network.nodes[locations[0]].is_intact(ref.digest)
+    for name in locations:
         cluster.network.corrupt(name, data)
     assert await cluster.blobs["n1"].replicate_existing(ref) == ()
 
@@ -223,19 +223,19 @@ async def test_a_damaged_file_does_not_count(tmp_path: Path) -> None:
     (await blobs.local.path(blob.ref.digest)).write_bytes(b"rot")
     with pytest.raises(NotEnoughReplicas) as raised:
         await blobs.replicate([blob])
-    assert raised.value.holders == ()
+    assert raised.value.locations == ()
 
 
 async def test_a_node_that_sends_wrong_bytes_is_replaced_by_another_one(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
-    holders = await cluster.store(b"data", by="n2")
-    reader = next(name for name in NAMES if name not in holders)
-    for liar in holders:
+    locations = await cluster.store(b"data", by="n2")
+    reader = next(name for name in NAMES if name not in locations)
+    for liar in locations:
         cluster.network.corrupting = {liar}
         assert await cluster.blobs[reader].read([compute_ref(b"data").digest]) == {
             compute_ref(b"data").digest: b"data"
         }
-    cluster.network.corrupting = set(holders)
+    cluster.network.corrupting = set(locations)
     assert await cluster.blobs[reader].read([compute_ref(b"data").digest]) == {}
 
 
@@ -243,7 +243,7 @@ async def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:
     """A node keeps a cached copy in a file."""
     cluster = BlobCluster(tmp_path)
     ref = cluster.network.nodes["n2"].disk.put(b"old")
-    cluster.directory.set_holders(ref, "n2")
+    cluster.directory.set_locations(ref, "n2")
     for reader in ("n1", "n2"):
         assert await cluster.blobs[reader].read([ref.digest]) == {ref.digest: b"old"}
 
@@ -252,9 +252,9 @@ async def test_medium_blobs_are_packed(tmp_path: Path, monkeypatch: pytest.Monke
     synced: list[RealFile] = []
     monkeypatch.setattr(RealFile, "sync", lambda file: synced.append(file))  # noqa: PLW0108  # binds `file`
     cluster, data = BlobCluster(tmp_path), bytes(PACKED_BLOB_BYTES)
-    holders = await cluster.store(data)
+    locations = await cluster.store(data)
     assert (len(cluster.network.pushes), len(synced)) == (2, 3)
-    for name in holders:
+    for name in locations:
         cluster.network.start(name)
         local = cluster.network.nodes[name]
         assert await local.load([compute_ref(data).digest]) == [(compute_ref(data), data)]

@@ -27,7 +27,7 @@ async def store_on_peers(
     network, directory = FakeNetwork(path, NAMES), FakeDirectory(NAMES)
     for name in ("n2", "n3", "n4"):
         await store_replica(network.nodes[name], DATA)
-    directory.set_holders(compute_ref(DATA), "n2", "n3", "n4")
+    directory.set_locations(compute_ref(DATA), "n2", "n3", "n4")
     return network, directory, network.blobs("n1", directory, stall_s=stall_s), compute_ref(DATA)
 
 
@@ -121,10 +121,10 @@ async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path) -> None:
     _, directory, blobs, _ = await store_on_peers(tmp_path)
     with pytest.raises(BlobNotFound, match=r"blob .* not found"):
         await blobs.fetch(compute_ref(b"never").digest)
-    directory.set_holders(compute_ref(b"lost"), "n1")
+    directory.set_locations(compute_ref(b"lost"), "n1")
     with pytest.raises(BlobNotFound, match="no other node"):
         await blobs.fetch(compute_ref(b"lost").digest)
-    directory.set_holders(compute_ref(b"gone"), "n2")
+    directory.set_locations(compute_ref(b"gone"), "n2")
     with pytest.raises(BlobNotFound, match="n2: no replica"):
         await blobs.fetch(compute_ref(b"gone").digest)
     with pytest.raises(BadDigest):
@@ -134,7 +134,7 @@ async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path) -> None:
 async def test_a_damaged_local_replica_is_replaced_by_a_copy_from_another_node(tmp_path: Path) -> None:
     network, directory, blobs, ref = await store_on_peers(tmp_path)
     await store_replica(network.nodes["n1"], DATA)
-    directory.set_holders(ref, "n1", "n3")
+    directory.set_locations(ref, "n1", "n3")
     path = await network.nodes["n1"].path(ref.digest)
     path.write_bytes(DATA[:-1] + b"!")
     async with aclosing(await blobs.open(ref.digest)) as frames:

@@ -43,10 +43,10 @@ class Cluster:
         assert record is not None
         return record
 
-    async def store(self, *holders: str) -> None:
-        for name in holders:
+    async def store(self, *locations: str) -> None:
+        for name in locations:
             await store_replica(self.network.nodes[name], self.data)
-        self.directory.set_holders(compute_ref(self.data), *holders)
+        self.directory.set_locations(compute_ref(self.data), *locations)
 
     async def clean(self) -> None:
         """Scrub and collect garbage on all nodes, without any grace period."""
@@ -125,7 +125,7 @@ async def test_blob_is_lost_once_its_last_unreadable_replica_proves_corrupt(
     cluster.network.corrupt("n3", data)
     cluster.network.unreadable = {"n3"}
     await cluster.clean()
-    assert cluster.record.holders == ("n3",)
+    assert cluster.record.locations == ("n3",)
     cluster.network.unreadable.clear()
     await cluster.clean()
     assert blob_health(cluster.directory.world.state, 0).lost_count == 1
@@ -149,7 +149,7 @@ async def test_fetch_is_retryable_if_only_the_local_disk_fails(
 async def test_unrecorded_unreadable_replica_blocks_decommissioning(tmp_path: Path, data: bytes) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n3")
-    cluster.directory.set_holders(compute_ref(data))
+    cluster.directory.set_locations(compute_ref(data))
     cluster.network.unreadable = {"n3"}
     with pytest.raises(InvalidChange, match="unreadable"):
         await Decommissioner(cluster.member("n1").as_member(), interval_s=0).check("n3", "", None)
@@ -198,7 +198,7 @@ async def test_a_member_cannot_leave_while_the_last_replica_is_unreadable_on_it(
     cluster.network.unreadable.clear()
     await cluster.clean()
     assert await departures.check("n3", "", None) == DecommissionProgress(True, 0)
-    assert cluster.network.holders(data) == set(NAMES)
+    assert cluster.network.locations(data) == set(NAMES)
 
 
 def test_a_full_disk_keeps_a_replica_that_failed_during_a_download(tmp_path: Path) -> None:

@@ -94,9 +94,9 @@ async def test_no_copy_is_deleted_while_another_one_is_on_its_way(cluster: SlowC
         member = FakeMember(name, cluster.network, cluster.directory, is_leader=False)
         cleanups.append(asyncio.create_task(BlobGarbageCollector(member.as_member(), lambda: sleep(0)).run()))
     assert (await cluster.blobs["w1"].store([DATA]))[1] == ("n1", "n2")
-    assert cluster.network.holders(DATA) == {"w1", "n1", "n2"}
+    assert cluster.network.locations(DATA) == {"w1", "n1", "n2"}
     await sleep(40)
-    assert cluster.network.holders(DATA) == {"n2"}, "the cleanups do run, and the blob was never recorded"
+    assert cluster.network.locations(DATA) == {"n2"}, "the cleanups do run, and the blob was never recorded"
 
 
 @simulated
@@ -107,18 +107,18 @@ async def test_a_copy_that_cannot_be_renewed_does_not_count(cluster: SlowCluster
     cluster.network.cut.add("n1")
     with pytest.raises(NotEnoughReplicas) as raised:
         await storing
-    assert raised.value.holders == ("n2",)
+    assert raised.value.locations == ("n2",)
 
 
 @simulated
 async def test_a_hold_may_take_long_but_must_not_stall(cluster: SlowCluster) -> None:
     await store_replica(cluster.network.nodes["n2"], DATA)
-    cluster.directory.set_holders(REF, "n2")
+    cluster.directory.set_locations(REF, "n2")
     reading = asyncio.create_task(cluster.blobs["n1"].fetch(REF.digest))
     await sleep(10)
     assert await cluster.blobs["n1"].hold_on("n1", [BlobRecord(REF, ("n2",))]) == {}
     assert (await reading).read_bytes() == DATA
-    assert (cluster.network.pulls, cluster.network.holders(DATA)) == (["n2"], {"n1", "n2"})
+    assert (cluster.network.pulls, cluster.network.locations(DATA)) == (["n2"], {"n1", "n2"})
     cluster.network.paused = {"n3"}
     with pytest.raises(PeerUnreachable):
         await cluster.blobs["n1"].hold_on("n3", [BlobRecord(REF, ("n2",))])

@@ -44,7 +44,7 @@ def busy_world() -> SchedulerWorld:
     world.run(job.task_ids[1], AttemptOutcome.FAILED)
     blob_task = world.submit("render-tile", priority=4)
     world.occupy(blob_task, "n2")
-    world.end(blob_task, result=BlobRef("ab" * 32, 9), holders=("n1", "n2"))
+    world.end(blob_task, result=BlobRef("ab" * 32, 9), locations=("n1", "n2"))
     inline_task = world.submit(priority=-4)
     world.occupy(inline_task, "n2")
     world.end(inline_task, result=b"")

@@ -42,19 +42,19 @@ class RepairCluster:
             lost_after_ms=lost_after_ms,
         )
 
-    async def put(self, data: bytes, *holders: str) -> BlobRef:
+    async def put(self, data: bytes, *locations: str) -> BlobRef:
         data += bytes(self.padding_bytes)
-        for name in holders:
+        for name in locations:
             await store_replica(self.network.nodes[name], data)
         ref = compute_ref(data)
-        self.directory.set_holders(ref, *holders)
+        self.directory.set_locations(ref, *locations)
         return ref
 
-    def holders(self, ref: BlobRef) -> set[str]:
+    def locations(self, ref: BlobRef) -> set[str]:
         """Return the recorded holders that actually store a pinned replica."""
         record = self.directory.record(ref.digest)
         assert record is not None
-        said = set(record.holders)
+        said = set(record.locations)
         pinned = {
             name
             for name, node in self.network.nodes.items()
@@ -88,7 +88,7 @@ async def test_a_larger_cluster_gets_more_replicas(tmp_path: Path) -> None:
         cluster.directory.elect("n1")
         refs = [await cluster.put(b"tile %d" % number, "n1") for number in range(10)]
         cluster.directory.elect(*NAMES)
-        await eventually(lambda: all(len(cluster.holders(ref)) == 3 for ref in refs), 20, "three of each")
+        await eventually(lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), 20, "three of each")
 
 
 async def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
@@ -96,8 +96,10 @@ async def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
         ref = await cluster.put(b"tile", "n3", "n4", "n5")
         cluster.directory.down = {"n4", "n5"}
         await cluster.directory.propose([NodeLost(name, 1) for name in ("n4", "n5")])
-        await eventually(lambda: len(cluster.holders(ref) - {"n4", "n5"}) == 3, 60, "a majority of all five")
-        assert cluster.holders(ref) == set(NAMES), "the copies of n4 and n5 stay recorded"
+        await eventually(
+            lambda: len(cluster.locations(ref) - {"n4", "n5"}) == 3, 60, "a majority of all five"
+        )
+        assert cluster.locations(ref) == set(NAMES), "the copies of n4 and n5 stay recorded"
 
 
 async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
@@ -106,9 +108,9 @@ async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
         ref = await cluster.put(b"tile", "n2")
         for _ in range(100):
             await asyncio.sleep(0)
-        assert cluster.holders(ref) == {"n2"}
+        assert cluster.locations(ref) == {"n2"}
         cluster.member.is_leader = True
-        await eventually(lambda: len(cluster.holders(ref)) == 3, 20, "three of it")
+        await eventually(lambda: len(cluster.locations(ref)) == 3, 20, "three of it")
 
 
 async def test_many_small_blobs_share_the_calls_and_the_entries(tmp_path: Path) -> None:
@@ -116,7 +118,7 @@ async def test_many_small_blobs_share_the_calls_and_the_entries(tmp_path: Path) 
         cluster.member.is_leader, cluster.padding_bytes = False, 0
         refs = [await cluster.put(b"%d" % number, "n2", "n3") for number in range(20)]
         cluster.member.is_leader = True
-        await eventually(lambda: all(len(cluster.holders(ref)) == 3 for ref in refs), 60, "three of each")
+        await eventually(lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), 60, "three of each")
         assert (len(cluster.network.pulls), len(cluster.network.pushes), cluster.directory.entry_count) == (
             1,
             0,
@@ -128,9 +130,9 @@ async def test_too_few_copies_are_recorded_and_reported_and_delay_no_other_repai
     async with running_repair(tmp_path) as cluster:
         cluster.network.cut = {"n3", "n4", "n5"}
         ref = await cluster.put(b"tile", "n2")
-        await eventually(lambda: cluster.holders(ref) == {"n1", "n2"}, 60, "a second copy")
+        await eventually(lambda: cluster.locations(ref) == {"n1", "n2"}, 60, "a second copy")
         other = await cluster.put(b"other", "n2", "n3")
-        await eventually(lambda: len(cluster.holders(other)) == 3, 60, "a third copy")
+        await eventually(lambda: len(cluster.locations(other)) == 3, 60, "a third copy")
         assert blob_health(cluster.member.state, 0) == BlobHealth(
             degraded_count=1, unreadable_count=0, lost_count=0
         )
@@ -139,8 +141,8 @@ async def test_too_few_copies_are_recorded_and_reported_and_delay_no_other_repai
 async def test_a_lost_blob_is_found_in_the_cache_of_another_member(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
         ref = cluster.network.nodes["n4"].disk.put(b"tile" + bytes(cluster.padding_bytes), pinned=False)
-        cluster.directory.set_holders(ref)
-        await eventually(lambda: len(cluster.holders(ref)) == 3, 60, "three copies")
+        cluster.directory.set_locations(ref)
+        await eventually(lambda: len(cluster.locations(ref)) == 3, 60, "three copies")
 
 
 async def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Path) -> None:
@@ -153,5 +155,5 @@ async def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_pat
         environment = await cluster.put(b"environment", *NAMES[2:])
         spec = TaskSpec("noop", files=(("a", environment.digest), ("b", large.digest)))
         cluster.directory.world.accept(submission("request", spec))
-        await eventually(lambda: cluster.holders(environment) == set(NAMES), 10, "a copy on each voter")
-        assert cluster.holders(result) == cluster.holders(large) == set(NAMES[:3])
+        await eventually(lambda: cluster.locations(environment) == set(NAMES), 10, "a copy on each voter")
+        assert cluster.locations(result) == cluster.locations(large) == set(NAMES[:3])

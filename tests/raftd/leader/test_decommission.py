@@ -11,7 +11,7 @@ from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.errors import InvalidChange, NotLeader, PeerUnreachable
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
-from raftd.scheduler.rules.blob_records import remove_holder
+from raftd.scheduler.rules.blob_records import remove_location
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, store_replica
 from tests.support.waiting import eventually
 
@@ -33,10 +33,10 @@ class DecommissionCluster:
         self.member = FakeMember("n1", self.network, self.directory, is_leader=True)
         self.departures = Decommissioner(self.member.as_member(), interval_s=1e-3, idle_timeout_s=0)
 
-    async def put(self, data: bytes, *holders: str) -> None:
-        for name in holders:
+    async def put(self, data: bytes, *locations: str) -> None:
+        for name in locations:
             await store_replica(self.network.nodes[name], data)
-        self.directory.set_holders(compute_ref(data), *holders)
+        self.directory.set_locations(compute_ref(data), *locations)
 
     async def check(self, successor: str = "n4", wait_s: float | None = None) -> DecommissionProgress:
         return await self.departures.check("n3", successor, wait_s)
@@ -45,7 +45,9 @@ class DecommissionCluster:
         """Return the recorded holders other than n3 whose replicas are intact."""
         record = self.directory.record(digest := compute_ref(data).digest)
         assert record is not None
-        return {name for name in record.holders if await self.network.nodes[name].is_intact(digest)} - {"n3"}
+        return {name for name in record.locations if await self.network.nodes[name].is_intact(digest)} - {
+            "n3"
+        }
 
 
 async def test_a_majority_of_the_next_voters_gets_each_blob(tmp_path: Path, data: bytes) -> None:
@@ -106,7 +108,7 @@ async def test_a_silent_member_needs_one_verified_copy_to_leave_and_a_majority_t
     cluster.network.cut, cluster.network.full = {"n3"}, {"n1", "n4"}
     assert await cluster.check() == DONE
     cluster.directory.elect("n1", "n2", "n4")
-    remove_holder(cluster.member.state, "n3")
+    remove_location(cluster.member.state, "n3")
     assert await cluster.check() == DecommissionProgress(True, 1)
     cluster.network.full = set()
     assert await cluster.check() == DONE
@@ -146,9 +148,9 @@ async def test_a_check_outlasts_its_request_and_covers_newer_blobs(tmp_path: Pat
     assert not (await cluster.check(wait_s=0)).is_done
     await eventually(lambda: cluster.network.pulls, 60, "the copy begins")
     await cluster.put(data + b"late", "n2", "n3")
-    _, holders = await cluster.network.blobs("n3", cluster.directory).store([data + b"new"])
-    assert len({"n1", "n2", "n3"} & {*holders}) >= 2
-    assert len({"n1", "n2", "n4"} & {*holders}) >= 2
+    _, locations = await cluster.network.blobs("n3", cluster.directory).store([data + b"new"])
+    assert len({"n1", "n2", "n3"} & {*locations}) >= 2
+    assert len({"n1", "n2", "n4"} & {*locations}) >= 2
     cluster.network.pull_gate.set()
     assert await cluster.check() == DONE
     assert len(await cluster.others_with(data + b"late")) == 2

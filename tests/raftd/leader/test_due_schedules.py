@@ -40,7 +40,7 @@ NOON = ms("2027-01-04T12:00Z")
 def new_schedule(cron: str, date_ms: int = NOON, invitation: str = "", **fields: Any) -> Submit:
     spec = TaskSpec("noop", cron=cron, **fields)
     first = Schedule(date_ms, next(fire_times(cron, spec.zone, date_ms)), invitation)
-    return replace(submission("schedule", spec), schedule=first, payload_holders=("n1",))
+    return replace(submission("schedule", spec), schedule=first, payload_locations=("n1",))
 
 
 class CronWorld(SchedulerWorld):

@@ -68,7 +68,7 @@ async def test_a_large_result_is_stored_before_its_task_ends() -> None:
         assert store.blobs[ref.digest] == bytes(limit + 1)
         record = leader.state.blob(ref.digest)
         assert record is not None
-        assert record.holders == ("n1", "n2")
+        assert record.locations == ("n1", "n2")
         assert leader.state.tasks[small].result == bytes(limit)
         await executor.detach()
 

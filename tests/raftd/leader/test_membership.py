@@ -113,13 +113,13 @@ async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
     )
     node, upkeep = ScriptedLeader(), FakeDecommissioner()
     monkeypatch.setattr(node, "status", lambda: status(50, LEARNER))
-    upkeep.sole_holders.add("n2")
+    upkeep.sole_locations.add("n2")
     member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
     promoting = asyncio.create_task(
         MembershipManager(cast("MemberContext", member), cast("Decommissioner", upkeep)).run()
     )
     await eventually(lambda: node.changes or upkeep.rejected_count > 1, 10, "two tries")
     assert not node.changes
-    upkeep.sole_holders.clear()
+    upkeep.sole_locations.clear()
     await eventually(lambda: node.changes, 10, "the promotion")
     promoting.cancel()

@@ -159,15 +159,15 @@ class WireClient:
 
 
 class FakeDecommissioner:
-    """A ``Decommissioner`` for which every node is ready to leave, except those in ``sole_holders``."""
+    """A ``Decommissioner`` for which every node is ready to leave, except those in ``sole_locations``."""
 
     def __init__(self) -> None:
-        self.sole_holders: set[str] = set()
+        self.sole_locations: set[str] = set()
         self.rejected_count = 0
 
     async def check(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
         """Succeed or raise immediately."""
-        if name in self.sole_holders:
+        if name in self.sole_locations:
             self.rejected_count += 1
             raise InvalidChange(f"only {name} has a blob")
         return DecommissionProgress(True, 0)

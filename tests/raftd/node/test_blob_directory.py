@@ -34,7 +34,7 @@ async def test_a_follower_finds_a_blob_whose_entry_it_has_not_applied_yet() -> N
                 found = await directory.latest_record(REF.digest)
             except Unavailable:
                 return False  # this member does not know the leader yet
-            return found is not None and found.holders == ("n1", "n2")
+            return found is not None and found.locations == ("n1", "n2")
 
         def asked() -> bool | Awaitable[bool]:
             return latest()

@@ -54,7 +54,7 @@ class GcCluster:
         """Store a blob on both nodes and record its holders."""
         for name in NAMES:
             await store_replica(self.network.nodes[name], data)
-        self.directory.set_holders(compute_ref(data), *NAMES)
+        self.directory.set_locations(compute_ref(data), *NAMES)
 
     def end_retention(self) -> None:
         """Advance cluster time until all blobs count as unused."""
@@ -78,12 +78,12 @@ async def test_an_unused_blob_is_deleted_everywhere_also_on_a_node_that_was_down
     await cluster.clean("n1")
     cluster.end_retention()
     await cluster.clean("n2")
-    assert cluster.network.holders(data) == {"n1", "n2"}, "only the leader decides"
+    assert cluster.network.locations(data) == {"n1", "n2"}, "only the leader decides"
     await cluster.clean("n1")
     assert cluster.directory.record(compute_ref(data).digest) is None
-    assert cluster.network.holders(data) == {"n2"}
+    assert cluster.network.locations(data) == {"n2"}
     await cluster.clean("n2")
-    assert not cluster.network.holders(data)
+    assert not cluster.network.locations(data)
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
@@ -91,10 +91,10 @@ async def test_an_unused_blob_is_deleted_everywhere_also_on_a_node_that_was_down
 async def test_a_replica_that_the_directory_does_not_count_is_deleted(tmp_path: Path, data: bytes) -> None:
     cluster = GcCluster(tmp_path)
     await cluster.put(data)
-    cluster.directory.set_holders(compute_ref(data), "n2", "n3")
+    cluster.directory.set_locations(compute_ref(data), "n2", "n3")
     cluster.directory.elect("n1", "n2", "n3")
     await cluster.clean("n1")
-    assert cluster.network.holders(data) == {"n2"}
+    assert cluster.network.locations(data) == {"n2"}
 
 
 @any_size
@@ -102,7 +102,7 @@ async def test_a_new_copy_is_kept_until_the_directory_can_list_it(tmp_path: Path
     cluster = GcCluster(tmp_path, idle_ms=IDLE_MS, grace_s=3600)
     await store_replica(cluster.network.nodes["n2"], data)
     await cluster.clean("n2", 3)
-    assert cluster.network.holders(data) == {"n2"}
+    assert cluster.network.locations(data) == {"n2"}
 
 
 @any_size
@@ -114,23 +114,23 @@ async def test_the_grace_begins_again_when_a_blob_is_stored_again_or_renewed(
         local = cluster.network.nodes["n2"]
         await (store_replica(local, data) if number < 2 else local.renew([compute_ref(data)]))
         await cluster.clean("n2", 1)
-        assert cluster.network.holders(data) == {"n2"}
+        assert cluster.network.locations(data) == {"n2"}
         cluster.now_ms += 1
     await cluster.clean("n2")
-    assert not cluster.network.holders(data)
+    assert not cluster.network.locations(data)
 
 
 async def test_a_recorded_file_is_kept_longer_but_a_check_for_damage_is_no_use(tmp_path: Path) -> None:
     """A node with little data checks each copy more often than once in the time for which it keeps unused ones."""
     cluster = GcCluster(tmp_path, idle_ms=IDLE_MS)
     await store_replica(cluster.network.nodes["n2"], LARGE)
-    cluster.directory.set_holders(compute_ref(LARGE), "n1", "n3")
+    cluster.directory.set_locations(compute_ref(LARGE), "n1", "n3")
     cluster.directory.elect("n1", "n2", "n3")
     for _ in range(IDLE_MS // INTERVAL_MS + 1):
-        assert cluster.network.holders(LARGE) == {"n2"}
+        assert cluster.network.locations(LARGE) == {"n2"}
         await cluster.clean("n2", 1)
         cluster.now_ms += INTERVAL_MS
-    assert not cluster.network.holders(LARGE)
+    assert not cluster.network.locations(LARGE)
 
 
 @any_size
@@ -139,7 +139,7 @@ async def test_a_copy_that_the_leader_has_just_recorded_is_not_deleted(tmp_path:
     await cluster.put(data)
     cluster.members["n2"].state = State()  # n2 has not applied the entry yet
     await cluster.clean("n2")
-    assert cluster.network.holders(data) == {"n1", "n2"}
+    assert cluster.network.locations(data) == {"n1", "n2"}
 
 
 @any_size
@@ -157,7 +157,7 @@ async def test_a_copy_that_is_stored_again_during_a_cleanup_is_not_deleted(
 
     cluster.during_barrier = store_again
     await cluster.clean("n2")
-    assert cluster.network.holders(data) == {"n2"}
+    assert cluster.network.locations(data) == {"n2"}
 
 
 async def test_damaged_and_missing_files_are_replaced(tmp_path: Path) -> None:
@@ -177,7 +177,7 @@ async def test_a_cached_file_does_not_hide_the_loss_of_a_packed_replica(tmp_path
     await cluster.network.nodes["n1"].path(compute_ref(MEDIUM).digest)  # extracts an evictable copy
     (tmp_path / "n1" / "packs" / "0000000001.pack").write_bytes(b"")
     await cluster.clean("n1", 1)
-    assert cluster.network.holders(MEDIUM) == set(NAMES)
+    assert cluster.network.locations(MEDIUM) == set(NAMES)
 
 
 async def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) -> None:
@@ -203,7 +203,7 @@ async def test_members_that_cannot_get_a_copy_back_leave_the_record_and_go_on(
         cluster.network.corrupt("n1", one)
     cluster.network.corrupt("n2", data)
     await cluster.clean("n1", 1)
-    assert cluster.network.holders(other) == {"n1", "n2"}
+    assert cluster.network.locations(other) == {"n1", "n2"}
     assert blob_health(cluster.directory.world.state, 0) == BlobHealth(
         degraded_count=1, unreadable_count=0, lost_count=0
     )

@@ -290,13 +290,13 @@ async def test_a_member_is_not_replaced_while_it_has_the_only_copy_of_a_blob() -
         leader = await cluster.leader()
         old, other = {f"n{store}" for store in cluster.voters} - {leader.name}
         upkeep = leader.decommissioner
-        upkeep.sole_holders.add(old)
+        upkeep.sole_locations.add(old)
         await add(cluster, 7, replaces=old)
         await eventually(lambda: upkeep.rejected_count > 1, 20, "the leader tries to promote n7")
         with pytest.raises(InvalidChange):
             await leader.membership.promote("n7", timeout=10)
         assert standing(leader)[old] is Standing.VOTER
-        upkeep.sole_holders.clear()
+        upkeep.sole_locations.clear()
         await wait_for_voters(cluster, leader.name, other, "n7")
 
 

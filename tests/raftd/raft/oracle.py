@@ -262,11 +262,11 @@ class Oracle:
         if index >= log.first_index and log.term(index) != term:
             self._report(
                 f"LeaderComplete: {leader.id} ({leader.term}) lacks {index}@{term}",
-                [leader.id, *self._holders(index, term)],
+                [leader.id, *self._locations(index, term)],
                 [index],
             )
 
-    def _holders(self, index: int, term: int) -> list[NodeId]:
+    def _locations(self, index: int, term: int) -> list[NodeId]:
         """Return the nodes whose logs have this entry."""
         return [node for node, log in self._logs.items() if len(log) >= index and log[index - 1].term == term]
 
@@ -286,14 +286,14 @@ class Oracle:
                 )
                 self._record_commit(leader, index, term)
             return
-        holders = [
+        locations = [
             peer.id
             for peer in self._peers.values()
             if peer.disk.entries.base_index > index
             or (peer.disk.entries.last_index >= index and peer.disk.entries.term(index) == term)
         ]
-        if not has_quorum(leader.configuration, holders):
-            self._report(f"QuorumsMeet: {index}@{term} is durable only at {holders}")
+        if not has_quorum(leader.configuration, locations):
+            self._report(f"QuorumsMeet: {index}@{term} is durable only at {locations}")
         self.event_counts["old term committed"] += any(
             log.term(i) != term for i in range(max(before + 1, log.first_index), index)
         )
@@ -391,7 +391,7 @@ class Oracle:
             if known != chain:
                 self._report(
                     f"LogMatching: the log up to {entry} at {node} differs from other nodes",
-                    [node, *self._holders(entry.index, entry.term)],
+                    [node, *self._locations(entry.index, entry.term)],
                     [entry.index],
                 )
             log.append(Position(entry.term, chain))

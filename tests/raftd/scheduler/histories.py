@@ -364,7 +364,7 @@ class Historian:
             array = random.choice(_EXTREME_ARRAYS)
         command = submission(request_id, spec, array, self._dependencies(state))
         variants = [self._variant(command) for _ in range(random.choice((0, 0, 0, 1, 3)))]
-        return replace(command, payload_holders=("n1", "n2"), variants=tuple(variants))
+        return replace(command, payload_locations=("n1", "n2"), variants=tuple(variants))
 
     def _variant(self, first: Submit) -> Variant:
         """Return another submission to batch with a command, even if a leader would not merge the two."""
@@ -387,7 +387,7 @@ class Historian:
             command = submission(f"s{random.randrange(9)}", replace(spec, name=random.choice(("", "a", "a"))))
             command = replace(command, replaces=random.random() < 0.4)
             return replace(
-                command, payload_holders=("n1",), schedule=first if random.random() < 0.9 else None
+                command, payload_locations=("n1",), schedule=first if random.random() < 0.9 else None
             )
         task, schedule = random.choice(known)
         if random.random() < 0.2:
@@ -590,20 +590,20 @@ class Historian:
 
     def _record(self, state: State) -> Command:
         digest = self._random.choice(("ab" * 32, "cd" * 32, "", "xy" * 32))
-        holders = self._random.choice(((), ("n1", "n3"), ("nobody",)))
+        locations = self._random.choice(((), ("n1", "n3"), ("nobody",)))
         if self._random.random() < 0.2:
             name = self._name(state)
             return self._random.choice(
                 (
                     DropReplicas(name, (digest,)),
-                    SetUnreadable(name, (digest,), bool(holders)),
-                    SetDeparting(name, bool(holders)),
-                    CountLackingOutput(name, len(digest), len(holders)),
+                    SetUnreadable(name, (digest,), bool(locations)),
+                    SetDeparting(name, bool(locations)),
+                    CountLackingOutput(name, len(digest), len(locations)),
                 )
             )
         ref = BlobRef(digest, self._random.choice((7, 8, _U64)))
         running = [task_id for node in state.nodes.values() for task_id in node.occupants]
-        return RecordBlob(ref, holders, self._random.choice((0, 1, *running)), self._random.random() < 0.2)
+        return RecordBlob(ref, locations, self._random.choice((0, 1, *running)), self._random.random() < 0.2)
 
     def _wait(self, state: State) -> Command:
         name = self._name(state)

@@ -53,7 +53,7 @@ def check(state: State) -> None:
     members_unique(state)
     members_stand(state)
     workers_invited(state)
-    holders_known(state)
+    locations_known(state)
     payloads_kept(state, tasks)
 
 
@@ -562,14 +562,17 @@ def _check_name_index(state: State, tasks: Iterable[Task]) -> None:
 
 def _check_replica_index(state: State) -> None:
     kept = state.indexes
-    holders = sorted((key, names) for names, keys in kept.blobs_by_holders.items() for key in keys)
+    locations = sorted((key, names) for names, keys in kept.blobs_by_locations.items() for key in keys)
     recorded = sorted((key, record.replicas) for key, record in state.blobs.items())
     for blob in state.blobs.values():
         _require(
-            set(blob.unreadable) <= set(blob.holders), "IndexesDerived", "unreadable non-holder: {}", blob
+            set(blob.unreadable) <= set(blob.locations), "IndexesDerived", "unreadable non-holder: {}", blob
         )
     _require(
-        holders == recorded and all(kept.blobs_by_holders.values()), "IndexesDerived", "holders: {}", holders
+        locations == recorded and all(kept.blobs_by_locations.values()),
+        "IndexesDerived",
+        "holders: {}",
+        locations,
     )
 
 
@@ -655,11 +658,11 @@ def workers_invited(state: State) -> None:
         _require(not (node.revocation and stays), "WorkersInvited", "{} is dismissed, but stays", node.name)
 
 
-def holders_known(state: State) -> None:
+def locations_known(state: State) -> None:
     """HoldersKnown: every recorded blob holder is a known node or member."""
     names = {*state.nodes, *(member.name for member in state.members)}
     for record in state.blobs.values():
-        unknown = set(record.holders) - names
+        unknown = set(record.locations) - names
         _require(not unknown, "HoldersKnown", "{} is on {}", record.ref.digest[:12], sorted(unknown))
 
 

@@ -75,10 +75,10 @@ class Log:
         (command,) = commands
         assert isinstance(command, RecordBlob)
         known = self.committed.get(command.ref.digest)
-        holders = tuple(sorted({*command.holders, *(known.holders if known else ())}))
-        self.committed[command.ref.digest] = BlobRecord(command.ref, holders)
+        locations = tuple(sorted({*command.locations, *(known.locations if known else ())}))
+        self.committed[command.ref.digest] = BlobRecord(command.ref, locations)
         self.catch_up()
-        return (Recorded(command.ref.digest, holders),)
+        return (Recorded(command.ref.digest, locations),)
 
     async def read_barrier(self, *, timeout: float) -> int:
         self.catch_up()
@@ -147,7 +147,7 @@ def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> Blob
             local_blobs(store),
             peers,
             log,
-            service.record_holders,
+            service.record_locations,
             service.report_replicas,
             TransferTimeouts(60, 60, 60, 60),
         )
@@ -224,12 +224,12 @@ async def test_a_put_is_on_a_majority_and_in_the_directory(tmp_path: Path, asked
     async with three_nodes(tmp_path) as nodes:
         answer = await put(nodes[asked], requests())
         assert (answer.blob.digest, answer.blob.size_bytes) == (DIGEST, len(DATA))
-        assert len(answer.holders) == 2
-        assert nodes[asked].host.local.name in answer.holders
+        assert len(answer.locations) == 2
+        assert nodes[asked].host.local.name in answer.locations
         for node in nodes:
-            holds = node.host.local.name in answer.holders
+            holds = node.host.local.name in answer.locations
             assert node.files() == ([f"pinned/{DIGEST}"] if holds else [])
-        assert tuple(answer.holders) == nodes[0].log.committed[DIGEST].holders
+        assert tuple(answer.locations) == nodes[0].log.committed[DIGEST].locations
 
 
 @pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
@@ -242,10 +242,10 @@ async def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
     async with three_nodes(tmp_path) as nodes:
         ref = await nodes[asked].cluster.put_file(file, 1)
         assert (ref.digest, ref.size_bytes) == (digest_of(data), len(data))
-        holders = nodes[0].log.committed[ref.digest].holders
-        assert len(holders) == 2
+        locations = nodes[0].log.committed[ref.digest].locations
+        assert len(locations) == 2
         for node in nodes:
-            assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in holders)
+            assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in locations)
         assert await nodes[asked].cluster.put_file(file, 1) == ref, "repeating the request changes nothing"
 
 
@@ -272,8 +272,8 @@ async def test_any_node_returns_a_blob(tmp_path: Path) -> None:
         answer = await put(nodes[1], requests(digest=DIGEST, size_bytes=len(DATA)))
         for node in nodes:
             told = await stat(node)
-            assert tuple(told.holders) == tuple(answer.holders)
-            assert told.local == (node.host.local.name in answer.holders)
+            assert tuple(told.locations) == tuple(answer.locations)
+            assert told.local == (node.host.local.name in answer.locations)
             assert await get(node) == (len(DATA), DATA)
 
 
@@ -282,7 +282,7 @@ async def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) ->
     async with three_nodes(tmp_path) as (n1, _, n3):
         data = b"x" * size
         answer = await put(n1, requests(data, digest=digest_of(data)))
-        assert (answer.blob.size_bytes, len(answer.holders)) == (size, 2)
+        assert (answer.blob.size_bytes, len(answer.locations)) == (size, 2)
         announced, data = await get(n3, answer.blob.digest)
         assert (announced, len(data)) == (size, size)
 
@@ -390,11 +390,11 @@ async def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) ->
     async with three_nodes(tmp_path) as (n1, n2, n3):
         for follower in (n2, n3):
             follower.log.lags = True
-        holders = (await put(n1, requests())).holders
-        other = n3 if "n2" in holders else n2
+        locations = (await put(n1, requests())).locations
+        other = n3 if "n2" in locations else n2
         assert other.log.record(DIGEST) is None
         assert await get(other) == (len(DATA), DATA)
-        assert tuple((await stat(other)).holders) == tuple(holders)
+        assert tuple((await stat(other)).locations) == tuple(locations)
         assert not (await stat(other)).local
 
 
@@ -423,27 +423,29 @@ async def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as (n1, n2, n3), node_channel(n3.host.local, n2.host.address) as channel:
         record = partial(BlobsStub(channel).Record, metadata=rpc_metadata(n3.host.local, n2.host.remote))
         blob = scheduler_pb2.BlobRef(digest=DIGEST, size_bytes=len(DATA))
-        await record(pb.RecordBlobRequest(blob=blob, holders=["n1"]))
-        answer = await record(pb.RecordBlobRequest(blob=blob, holders=["n3"]))
-        assert list(answer.holders) == ["n1", "n3"]
-        assert n1.log.committed[DIGEST].holders == ("n1", "n3")
+        await record(pb.RecordBlobRequest(blob=blob, locations=["n1"]))
+        answer = await record(pb.RecordBlobRequest(blob=blob, locations=["n3"]))
+        assert list(answer.locations) == ["n1", "n3"]
+        assert n1.log.committed[DIGEST].locations == ("n1", "n3")
 
 
 async def test_a_client_can_keep_a_blob_but_cannot_name_holders(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
         stored, record = await put(n1, requests()), BlobsStub(channel).Record
         for request in (
-            pb.RecordBlobRequest(blob=stored.blob, holders=["n3"]),
+            pb.RecordBlobRequest(blob=stored.blob, locations=["n3"]),
             pb.RecordBlobRequest(blob=stored.blob, task_id=1),
         ):
             assert (await rpc_failure(record(request)))[0] == Code.INVALID_ARGUMENT
-        assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).holders) == list(stored.holders)
+        assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).locations) == list(
+            stored.locations
+        )
 
 
 async def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as nodes:
         answer = await put(nodes[0], requests())
-        victim = next(node for node in nodes[1:] if node.host.local.name in answer.holders)
+        victim = next(node for node in nodes[1:] if node.host.local.name in answer.locations)
         (victim.path / "pinned" / DIGEST).write_bytes(DATA[:-1] + b"?")
         assert await get(victim) == (len(DATA), DATA)
 

@@ -14,7 +14,7 @@ MUTANTS = (
     Mutant(
         "delete blobs of an attempt whose holders are recorded late",
         "what an attempt stores is kept until the attempt has ended",
-        (Edit(CLUSTER, "await self._record_holders(blob.ref, (), task_id)", "pass"),),
+        (Edit(CLUSTER, "await self._record_locations(blob.ref, (), task_id)", "pass"),),
         checks=DEFAULT_CHECKS,
         tests=("tests/verification/sim/test_late_reports.py",),
         focus="late reports",
@@ -61,7 +61,7 @@ MUTANTS = (
     Mutant(
         "believe recorded holders when a member leaves",
         "a copy counts only if it was verified during the change",
-        (Edit(DECOMMISSION, "blob.ref.digest: blob.holders async", "blob.ref.digest: () async"),),
+        (Edit(DECOMMISSION, "blob.ref.digest: blob.locations async", "blob.ref.digest: () async"),),
         checks=(TESTS,),
         tests=("tests/raftd/leader/test_decommission.py",),
     ),

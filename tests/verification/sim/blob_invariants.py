@@ -51,7 +51,7 @@ class BlobInvariants:
             self._check_handoff(name, voters)
         self._voters, self.records = voters, list(state.blobs.values())
         lost = state.indexes.blob_refcounts.keys() - {
-            blob_key(record.ref.digest) for record in self.records if record.holders
+            blob_key(record.ref.digest) for record in self.records if record.locations
         }
         lost -= {blob_key(digest) for _, digest in self._destroyed_at_s}
         for node in state.nodes.values() if lost else ():
@@ -65,13 +65,13 @@ class BlobInvariants:
             self._world.checker.fail(
                 "BlobsKept", f"a task refers to blob {min(lost):064x}, and no node has it"
             )
-        self.check_holders()
+        self.check_locations()
 
-    def check_holders(self) -> None:
+    def check_locations(self) -> None:
         """Check that every holder still has its replica."""
         for record in self.records:
             digest = record.ref.digest
-            for name in record.holders:
+            for name in record.locations:
                 local = self._world.by_name(name).blob_disk.local
                 is_missing = local.stat(digest) is None and not local.is_unreadable(digest)
                 if is_missing and (name, digest) not in self._destroyed_at_s:
@@ -87,7 +87,7 @@ class BlobInvariants:
         was_reachable = set(world.plan.faults) <= set(REPLICA_FAULTS) and not world.by_name(leaving).lost
         for record in self.records:
             digest = record.ref.digest
-            if leaving not in record.holders:
+            if leaving not in record.locations:
                 continue
             # A replica destroyed during the membership change may already have been verified.
             exempt = {name for name in voters if self._destroyed_at_s.get((name, digest), -1) >= requested_s}
@@ -104,11 +104,11 @@ class BlobInvariants:
         """Return whether every blob is intact on a majority of the voters, or has no live replica or holder."""
         live_voters = {name for name in self._voters if not self._world.by_name(name).lost}
         for record in self.records:
-            holders, intact = (
-                live_voters.intersection(record.holders),
+            locations, intact = (
+                live_voters.intersection(record.locations),
                 self._intact_nodes(record.ref.digest, live_voters),
             )
-            if (holders or intact) and len(intact.intersection(record.replicas.readable)) <= len(
+            if (locations or intact) and len(intact.intersection(record.replicas.readable)) <= len(
                 self._voters
             ) // 2:
                 return False

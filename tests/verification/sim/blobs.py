@@ -157,10 +157,10 @@ class NodeBlobs:
 
     # Stand-ins for ``raftd.services.blobs.BlobsService``.
 
-    async def _record_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        reply = await self._propose(RecordBlob(ref, tuple(holders), task_id))
+    async def _record_blob(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
+        reply = await self._propose(RecordBlob(ref, tuple(locations), task_id))
         assert isinstance(reply, Recorded), reply
-        if holders and not reply.holders:
+        if locations and not reply.locations:
             raise Unavailable("the holders have left the cluster")
 
     async def _report_replicas(self, report: ReplicaReport) -> None:

@@ -412,9 +412,9 @@ class Client:
         """
         if not host.node.is_leader or request.digest[0] >= 256 * self._world.plan.blobs:
             return request
-        (ref,), holders = await host.blobs.cluster.store([request.spec.payload + request.digest[1:2]])
+        (ref,), locations = await host.blobs.cluster.store([request.spec.payload + request.digest[1:2]])
         return replace(
-            request, spec=replace(request.spec, payload=b"", payload_ref=ref), payload_holders=holders
+            request, spec=replace(request.spec, payload=b"", payload_ref=ref), payload_locations=locations
         )
 
     def _with_creation_time(

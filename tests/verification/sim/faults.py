@@ -288,10 +288,10 @@ class FaultInjector:
     def _corrupt_blob(self) -> None:
         """Flip a bit in one replica of a blob, or occasionally in all of them."""
         world, random = self._world, self._random
-        if not (records := [record for record in world.blob_invariants.records if record.holders]):
+        if not (records := [record for record in world.blob_invariants.records if record.locations]):
             return
         record = random.choice(records)
-        for name in record.holders if random.random() < 0.15 else [random.choice(record.holders)]:
+        for name in record.locations if random.random() < 0.15 else [random.choice(record.locations)]:
             disk = world.by_name(name).blob_disk
             if disk.is_intact(record.ref.digest):
                 disk.corrupt(record.ref.digest)

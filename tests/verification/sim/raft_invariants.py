@@ -205,9 +205,9 @@ class InvariantChecker:
         local = self._durable[host.store_id]
         for index in range(first, min(len(host.chain), local.last_index + 1)):
             term = local.terms[index]
-            holders = {store for store, durable in self._durable.items() if durable.has(index, term)}
+            locations = {store for store, durable in self._durable.items() if durable.has(index, term)}
             configuration = host.raw.state.configuration
-            if len(configuration.voters) > 1 and is_quorum(configuration, holders):
+            if len(configuration.voters) > 1 and is_quorum(configuration, locations):
                 self._trace.count("figure 8")
                 return
 
@@ -345,13 +345,13 @@ class InvariantChecker:
         self._commit_terms.append(host.raw.state.term)
         term = host.raw.state.log.term(index) or 0
         self.commit_index = index
-        holders = {store for store, durable in self._durable.items() if durable.has(index, term)}
+        locations = {store for store, durable in self._durable.items() if durable.has(index, term)}
         # The same event may have applied a membership change, so accept either the old or the new quorum.
         configurations = (host.raw.state.configuration, host.seen_configuration)
-        if not any(is_quorum(configuration, holders) for configuration in configurations):
+        if not any(is_quorum(configuration, locations) for configuration in configurations):
             self.fail(
                 "QuorumsMeet",
-                f"{host.name} commits entry {index}, which only the disks of {sorted(holders)} have",
+                f"{host.name} commits entry {index}, which only the disks of {sorted(locations)} have",
             )
         for peer in self._hosts.values():
             state = peer.raw.state

@@ -390,4 +390,4 @@ def _assigned_ids(reply: Accepted) -> tuple[int, int, int | None]:
 def _content(command: Submission) -> Submission:
     """Return the submission without its digest, creation time and payload location."""
     content = replace(command, digest=b"", created_ms=0)
-    return replace(content, payload_holders=()) if isinstance(content, Submit) else content
+    return replace(content, payload_locations=()) if isinstance(content, Submit) else content

@@ -70,9 +70,9 @@ class SlowToRecord(ThreeTaskWorld):
 def test_copies_are_kept_however_late_their_holders_are_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     record_blob = NodeBlobs._record_blob
 
-    async def record_late(blobs: NodeBlobs, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        await sleep(5 * GRACE_S if holders and task_id else 0)
-        await record_blob(blobs, ref, holders, task_id)
+    async def record_late(blobs: NodeBlobs, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
+        await sleep(5 * GRACE_S if locations and task_id else 0)
+        await record_blob(blobs, ref, locations, task_id)
 
     monkeypatch.setattr(NodeBlobs, "_record_blob", record_late)
     SlowToRecord(Plan(seed=1, faults=(), fault_s=0, blobs=1.0)).run().check()

@@ -20,10 +20,12 @@ class ReadOutage(Scenario):
     """Queues tasks whose payload is a blob, and makes all of its replicas unreadable."""
 
     async def play(self) -> None:
-        [ref], holders = await self.hosts[0].blobs.cluster.store([bytes(6_000)])
+        [ref], locations = await self.hosts[0].blobs.cluster.store([bytes(6_000)])
         spec, array = TaskSpec("sleep", ("500",), payload_ref=ref), ArraySpec(1, COUNT)
         self._set_unreadable(True)
-        await self.propose(Submit("r1", request_digest(spec, array), 0, spec, array, payload_holders=holders))
+        await self.propose(
+            Submit("r1", request_digest(spec, array), 0, spec, array, payload_locations=locations)
+        )
         ids = range(1, COUNT + 1)
         await sleep(OUTAGE_S)
         self._set_unreadable(False)

@@ -123,7 +123,7 @@ class SimulatedWorld:
         """Run all phases and return the result."""
         checker = self.checker
         self.loop.after_event = checker.after_event
-        self.loop.after_thread = self.blob_invariants.check_holders
+        self.loop.after_thread = self.blob_invariants.check_locations
         self.loop.callback_failed = lambda error: checker.fail("NodeKeepsRunning", repr(error), error)
         try:
             self.loop.run_until_complete(self._run_phases())

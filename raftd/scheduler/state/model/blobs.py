@@ -7,7 +7,7 @@ from raftd.spec.records import BlobRef
 
 
 class ReplicaSet(NamedTuple):
-    """A blob's holders, split by whether they can read their replica."""
+    """A blob's locations, split by whether they can read their replica."""
 
     readable: tuple[str, ...]
     unreadable: tuple[str, ...]
@@ -22,15 +22,15 @@ class BlobRecord(Record):
     """A blob's replica locations and last use.
 
     Attributes:
-        holders: sorted names of the nodes with a durable replica. A blob with none is *lost*.
+        locations: sorted names of the nodes with a durable replica. A blob with none is *lost*.
         used_at_ms: when it was last stored, or when its last reference was dropped.
         is_payload: it is only an offloaded task payload, unknown to clients, and is deleted with its last reference.
-        last_removed: the holder most recently removed from the cluster. Its data directory may still contain a replica.
-        unreadable: the holders that have reported a read error, sorted. They do not count toward the replica quorum.
+        last_removed: the location most recently removed from the cluster. Its data directory may still contain a replica.
+        unreadable: the locations that have reported a read error, sorted. They do not count toward the replica quorum.
     """
 
     ref: BlobRef
-    holders: tuple[str, ...]
+    locations: tuple[str, ...]
     used_at_ms: int = 0
     is_payload: bool = False
     last_removed: str = ""
@@ -38,11 +38,11 @@ class BlobRecord(Record):
 
     @property
     def replicas(self) -> ReplicaSet:
-        """The readable and the unreadable holders."""
+        """The readable and the unreadable locations."""
         if not self.unreadable:
-            return ReplicaSet(self.holders, ())
+            return ReplicaSet(self.locations, ())
         return ReplicaSet(
-            tuple([name for name in self.holders if name not in self.unreadable]), self.unreadable
+            tuple([name for name in self.locations if name not in self.unreadable]), self.unreadable
         )
 
 

@@ -56,7 +56,7 @@ class AttemptRead:
         self._index = index
         self._task = task
         self._nodes = nodes
-        self._holders: set[str] = set()
+        self._locations: set[str] = set()
         self._unreachable: set[str] = set()
         self._unreadable: set[str] = set()
         self._removed: set[str] = set()
@@ -91,7 +91,7 @@ class AttemptRead:
         """Merge a node's chunks, and return the update for the client, if any. Nothing else is relayed."""
         if self.is_done:
             return None
-        self._holders.add(node)
+        self._locations.add(node)
         if update.HasField("error"):
             self._unreadable.add(node)
         chunks = []
@@ -104,7 +104,7 @@ class AttemptRead:
 
     def on_failure(self, node: str, *, is_removed: bool) -> None:
         """Record that a node failed before it had sent its whole copy. A removed node is not worth waiting for."""
-        self._holders.discard(node)
+        self._locations.discard(node)
         (self._removed if is_removed else self._unreachable).add(node)
 
     @property
@@ -138,7 +138,7 @@ class AttemptRead:
         attempt = self.attempt
         if self._is_complete:
             return None
-        if attempt.measured.stdout_bytes is None and self._holders - self._unreadable:
+        if attempt.measured.stdout_bytes is None and self._locations - self._unreadable:
             return None  # without lengths, a copy that was read to its end is the best there is
         task = task_name(self._task.id)
         output = f"the output of attempt {attempt.number} of {task}"

@@ -253,13 +253,13 @@ async def test_ends_of_any_size_are_answered() -> None:
             make_end(
                 FencingToken(7, number),
                 reason=Reason("c" * 20_000, text="r" * 20_000),
-                holders=("h" * 9_000,) * 200,
+                locations=("h" * 9_000,) * 200,
             )
             for number in range(600)
         )
         huge = make_end(first.token, result=b"x" * (5 << 20), task_id=first.task_id)
         blob = BlobRef("z" * 100_000, 1 << 63)
-        odd = make_end(second.token, result=blob, task_id=second.task_id, holders=("n1",))
+        odd = make_end(second.token, result=blob, task_id=second.task_id, locations=("n1",))
         failed = make_end(
             third.token, outcome=AttemptOutcome.FAILED, result=b"x" * 9_000, task_id=third.task_id
         )
@@ -299,10 +299,10 @@ def make_end(
     reason: Reason | None = None,
     result: bytes | BlobRef | None = None,
     task_id: int = 10**18 - 1,
-    holders: Sequence[str] = (),
+    locations: Sequence[str] = (),
 ) -> AttemptEnded:
     return AttemptEnded(
-        task_id, 1, token, outcome, reason, result, tuple(holders), (1 << 64) - 1, (1 << 64) - 1
+        task_id, 1, token, outcome, reason, result, tuple(locations), (1 << 64) - 1, (1 << 64) - 1
     )
 
 

@@ -48,7 +48,7 @@ class Pipeline(SchedulerWorld):
         for task_id in task_ids:
             self.occupy(task_id)
             ref = BlobRef(f"{task_id:03}".ljust(64, "0"), 1)
-            self.end(task_id, holders=("n1", "n2", "n3"), output_files=(("out", ref),))
+            self.end(task_id, locations=("n1", "n2", "n3"), output_files=(("out", ref),))
 
     def fail(self, *task_ids: int) -> None:
         for task_id in task_ids:

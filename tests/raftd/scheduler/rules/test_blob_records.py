@@ -171,10 +171,10 @@ def test_what_an_attempt_stores_is_kept_until_the_attempt_has_ended(outcome: Att
 def test_a_further_copy_does_not_keep_a_payload_after_its_task() -> None:
     world, ref = SchedulerWorld(["n1", "n2"]), BlobRef(DIGEST, 5_000)
     submit = submission("r", TaskSpec("noop", payload_ref=ref))
-    task_id = world.accept(replace(submit, payload_holders=("n1",))).first_task_id
+    task_id = world.accept(replace(submit, payload_locations=("n1",))).first_task_id
     assert list(world.state.indexes.inputs.digests) == [DIGEST]
     world.do(RecordBlob(ref, ("n2",), is_replica=True))
-    assert [one.holders for one in world.state.blobs.values()] == [("n1", "n2")]
+    assert [one.locations for one in world.state.blobs.values()] == [("n1", "n2")]
     world.run(task_id)
     world.do(RecordBlob(ref, ("n2",), is_replica=True))
     assert world.state.blob(DIGEST) is None

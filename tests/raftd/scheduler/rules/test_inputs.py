@@ -26,7 +26,7 @@ REF = BlobRef("ab" * 32, 50_000)
 def submit(world: SchedulerWorld, spec: TaskSpec, array: ArraySpec | None = None) -> Accepted | Rejection:
     """Submit a task or an array whose payload may be a blob on n1 and n2."""
     command = submission(world.new_request_id(), spec, array)
-    reply = world.do(replace(command, payload_holders=("n1", "n2")))
+    reply = world.do(replace(command, payload_locations=("n1", "n2")))
     assert isinstance(reply, Accepted | Rejection)
     return reply
 
@@ -48,7 +48,7 @@ def test_a_payload_is_kept_until_its_task_has_succeeded() -> None:
     task_id = accepted(submit(world, TaskSpec("noop", retries=1, payload_ref=REF)))
     record = world.state.blob(REF.digest)
     assert record is not None
-    assert record.holders == ("n1", "n2")
+    assert record.locations == ("n1", "n2")
     world.occupy(task_id)
     assert build_assignment(world.task(task_id)).payload_ref == REF
     world.end(task_id, AttemptOutcome.FAILED)

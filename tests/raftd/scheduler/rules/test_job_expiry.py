@@ -40,7 +40,7 @@ def test_a_long_job_keeps_its_first_results(shape: str) -> None:
     else:
         world.submit_array(2)
     world.occupy(1)
-    world.end(1, result=BlobRef("a" * 64, 1), holders=("n1", "n2", "n3"))
+    world.end(1, result=BlobRef("a" * 64, 1), locations=("n1", "n2", "n3"))
     assert tasks_after(world, 3 * KEPT_MS) == [1, 2]
     assert world.state.indexes.blob_refcounts
     world.run(2)

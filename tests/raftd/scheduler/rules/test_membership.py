@@ -77,10 +77,10 @@ def record(world: SchedulerWorld, names: tuple[str, ...]) -> None:
     assert isinstance(world.do(RecordBlob(BLOB, names)), Recorded)
 
 
-def holders(world: SchedulerWorld) -> tuple[str, ...]:
+def locations(world: SchedulerWorld) -> tuple[str, ...]:
     found = find_blob(world.state, BLOB.digest)
     assert found is not None
-    return found.holders
+    return found.locations
 
 
 def role(world: SchedulerWorld, name: str) -> NodeRole:
@@ -170,16 +170,16 @@ def test_a_new_node_with_a_reused_name_holds_no_blobs() -> None:
     world = members.world
     record(world, ("n1", "n2"))
     members.change(removal(2), voters=FOUNDERS - {2})
-    assert holders(world) == ("n1",)
+    assert locations(world) == ("n1",)
     record(world, ("n1", "n2"))
-    assert holders(world) == ("n1",), "a late record does not bring it back"
+    assert locations(world) == ("n1",), "a late record does not bring it back"
 
 
 def test_a_removed_member_that_never_registered_holds_no_blobs() -> None:
     members = MembershipWorld("n1")
     record(members.world, ("n1", "n2"))
     members.change(removal(2), voters=FOUNDERS - {2})
-    assert holders(members.world) == ("n1",)
+    assert locations(members.world) == ("n1",)
 
 
 def test_the_role_of_a_node_follows_its_membership() -> None:
@@ -222,7 +222,7 @@ def test_a_member_can_take_its_name_from_a_lost_worker() -> None:
     world.lose("n6")
     assert isinstance(world.do(registration("n6")), Registered)
     assert world.state.nodes["n6"].store_id == 6
-    assert holders(world) == ()
+    assert locations(world) == ()
     assert world.expect_rejection(replace(registration("n6", 2), store_id=99)) == "wrong_identity"
 
 

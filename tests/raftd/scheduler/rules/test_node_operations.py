@@ -134,7 +134,7 @@ def test_a_lost_worker_is_forgotten_with_the_blobs_that_it_held() -> None:
     assert "w7" not in world.state.nodes
     record = world.state.blob("ab" * 32)
     assert record is not None
-    assert record.holders == ("n1",)
+    assert record.locations == ("n1",)
     # A node with another data directory can use the name now.
     world.do(worker("w7", 78))
     assert world.state.nodes["w7"].store_id == 78

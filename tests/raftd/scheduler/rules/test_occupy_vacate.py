@@ -224,11 +224,11 @@ def test_a_blob_result_is_recorded_with_its_holders() -> None:
     task_id = world.submit("render-tile")
     world.occupy(task_id)
     ref = BlobRef(DIGEST, 6_000)
-    world.end(task_id, result=ref, holders=("n3", "n1", "stranger"))
+    world.end(task_id, result=ref, locations=("n3", "n1", "stranger"))
     assert world.task(task_id).result == ref
     record = find_blob(world.state, DIGEST)
     assert record is not None
-    assert record.holders == ("n1", "n3")
+    assert record.locations == ("n1", "n3")
     assert world.do(RecordBlob(ref, ("n2", "n3"))) == Recorded(DIGEST, ("n1", "n2", "n3"))
     assert world.expect_rejection(RecordBlob(BlobRef(DIGEST, 6_001), ("n2",))) == "invalid_request"
 
@@ -272,11 +272,11 @@ def test_an_error_result_in_a_blob_is_recorded_with_its_holders() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.end(task_id, AttemptOutcome.FAILED, result=BlobRef("ab" * 32, 9), holders=("n1",))
+    world.end(task_id, AttemptOutcome.FAILED, result=BlobRef("ab" * 32, 9), locations=("n1",))
     assert world.task(task_id).result == BlobRef("ab" * 32, 9)
     record = world.state.blob("ab" * 32)
     assert record is not None
-    assert record.holders == ("n1",)
+    assert record.locations == ("n1",)
 
 
 def test_a_failed_task_without_an_error_result_has_failed() -> None:

@@ -97,7 +97,7 @@ def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:
     restore(world, (kept.digest,))
     record = world.state.blob(kept.digest)
     assert record is not None
-    assert record.holders == ("n1", "n2")
+    assert record.locations == ("n1", "n2")
     assert [is_missing_from_backup(world.state, ref.digest) for ref in (kept, lost)] == [False, True]
     # A client sends this command to ask whether it must send the bytes again.
     assert world.expect_rejection(RecordBlob(lost, ())) == "blob_not_found"

@@ -83,7 +83,7 @@ def test_a_temporary_worker_is_removed_an_hour_after_it_was_last_lost() -> None:
 def test_a_temporary_worker_never_counts_as_the_holder_of_a_blob() -> None:
     world = with_worker(worker(temporary=True))
     world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
-    assert [record.holders for _, record in world.state.blobs.items()] == [("n1",)]
+    assert [record.locations for _, record in world.state.blobs.items()] == [("n1",)]
 
 
 def test_a_task_that_is_too_long_for_a_worker_does_not_block_shorter_ones_and_says_why() -> None:

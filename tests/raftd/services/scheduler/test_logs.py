@@ -199,8 +199,8 @@ async def replicating(node: LogNode) -> AsyncIterator[None]:
 def test_output_is_copied_to_a_majority_and_each_voter_gets_the_same_amount(size: int) -> None:
     voters = [f"n{number}" for number in range(1, size + 1)]
     chosen = {name: choose_targets(name, voters) for name in voters}
-    assert all(len({name, *holders}) == size // 2 + 1 for name, holders in chosen.items())
-    assert len(set(Counter(holder for holders in chosen.values() for holder in holders).values())) <= 1
+    assert all(len({name, *locations}) == size // 2 + 1 for name, locations in chosen.items())
+    assert len(set(Counter(holder for locations in chosen.values() for holder in locations).values())) <= 1
     assert len(set(choose_targets("w1", voters))) == size // 2 + 1, "a worker has no vote"
 
 
