@@ -59,8 +59,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is unhealthy: {{ $labels.cause }}; fix its disk or installation"
 
-      - alert: RaftdTooFewCopies
-        expr: max by (job) (raftd_lacking_blobs{state="too_few_copies"}) > 0
+      - alert: RaftdBlobsUnderReplicated
+        expr: max by (job) (raftd_degraded_blobs{state="under_replicated"}) > 0
         for: 10m
         labels:
           severity: warning
@@ -68,7 +68,7 @@ groups:
           summary: "{{ $value }} blobs in {{ $labels.job }} are under-replicated"
 
       - alert: RaftdBlobsUnreadable
-        expr: max by (job) (raftd_lacking_blobs{state="unreadable"}) > 0
+        expr: max by (job) (raftd_degraded_blobs{state="unreadable"}) > 0
         for: 1m
         labels:
           severity: critical
@@ -76,7 +76,7 @@ groups:
           summary: "{{ $value }} blobs in {{ $labels.job }} are unreadable"
 
       - alert: RaftdBlobsLost
-        expr: max by (job) (raftd_lacking_blobs{state="lost"}) > 0
+        expr: max by (job) (raftd_degraded_blobs{state="lost"}) > 0
         for: 1m
         labels:
           severity: critical

@@ -137,8 +137,12 @@ class Administration:
         """
         request = admin.CheckDepartureRequest(name=name, successor=successor)
         response = await self._sender.call(lambda s: s.admin.CheckDeparture, request, None)
-        output_count = response.lacking_output_count if response.HasField("lacking_output_count") else None
-        return response.is_done, response.lacking_count, output_count
+        output_count = (
+            response.under_replicated_output_count
+            if response.HasField("under_replicated_output_count")
+            else None
+        )
+        return response.is_done, response.under_replicated_count, output_count
 
     async def transfer_leadership(self, target: str = "", *, timeout: Duration | None = None) -> n.Leadership:
         """Transfer leadership to another voter, wait for it to take over, and return the new leader and term.

@@ -751,7 +751,7 @@ class Status(Record):
         schedules: the schedules due next, out of `scheduled` in total.
         needs_memory: whether any running or runnable task requests memory.
         needs_gpus: likewise for GPUs.
-        blobs_with_too_few_copies: the number of blobs stored on less than a majority of voters, excluding lost ones.
+        under_replicated_blobs: the number of blobs stored on less than a majority of voters, excluding lost ones.
         lost_blobs: the number of blobs with no replica.
         unreadable_blobs: the number of blobs with only unreadable replicas. Tasks that need them wait.
     """
@@ -780,7 +780,7 @@ class Status(Record):
     needs_memory: bool = False
     needs_gpus: bool = False
     paused: int = 0
-    blobs_with_too_few_copies: int = 0
+    under_replicated_blobs: int = 0
     lost_blobs: int = 0
     unreadable_blobs: int = 0
 
@@ -847,7 +847,7 @@ class BlobStat(Record):
         local: whether the responding node stores a replica.
         names: the names that refer to it.
         ref_count: the number of tasks and names referencing it. Unreferenced blobs are eventually garbage-collected.
-        task_ids: up to 10 referencing tasks. Only set for lost and unreadable blobs in ``blobs(lacking=True)``.
+        task_ids: up to 10 referencing tasks. Only set for lost and unreadable blobs in ``blobs(under_replicated=True)``.
         unreadable: the locations that cannot read their replica.
     """
 

@@ -58,9 +58,9 @@ async def wait_for_repairs(fetch_view: Callable[[], Awaitable[ClusterView]]) -> 
     async def poll() -> str:
         nonlocal view
         view = await fetch_view()
-        return view.lacking_blobs if view.status.blobs_with_too_few_copies else ""
+        return view.under_replicated_blobs if view.status.under_replicated_blobs else ""
 
-    if view.status.blobs_with_too_few_copies and not view.stale:
+    if view.status.under_replicated_blobs and not view.stale:
         with suppress(WaitTimedOut):  # the caller reports these blobs
             await Poller(REPAIR_TIMEOUT_S).until(poll, interval_s=REPAIR_TIMEOUT_S / 20)
     return view

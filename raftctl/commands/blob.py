@@ -115,7 +115,7 @@ async def list_(
     client: AsyncClient,
     prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Filter by name prefix.")] = "",
     unused: Annotated[bool, typer.Option("--unused", help="Only unreferenced blobs.")] = False,
-    lacking: Annotated[
+    under_replicated: Annotated[
         bool, typer.Option("--under-replicated", help="Only under-replicated or lost blobs.")
     ] = False,
 ) -> None:
@@ -125,7 +125,7 @@ async def list_(
       raftctl blob list
       raftctl blob list data
     """
-    stats = await client.blobs(unused=unused, name_prefix=prefix, lacking=lacking)
+    stats = await client.blobs(unused=unused, name_prefix=prefix, under_replicated=under_replicated)
     _print_stats(options, sorted(stats, key=lambda info: (not info.names, info.names, info.blob.digest)))
 
 

@@ -145,7 +145,7 @@ class Runbook(StrEnum):
     DISK_FULL = "disk-full"
     UNHEALTHY = "unhealthy"
     DISK_LOST = "disk-lost"
-    FEW_COPIES = "few-copies"
+    UNDER_REPLICATED = "few-copies"
     BLOB_UNREADABLE = "blob-unreadable"
     BLOB_LOST = "blob-lost"
     MAJORITY_LOST = "two-disks-lost"
@@ -467,9 +467,11 @@ def _check_clocks(view: ClusterView) -> Iterator[Finding]:
 async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
     """Report under-replicated, unreadable and lost blobs. Only operators may list them individually."""
     findings = []
-    if count := view.status.blobs_with_too_few_copies:
+    if count := view.status.under_replicated_blobs:
         hint = f"start or replace down members, free disk space, then {prog()} blob list --under-replicated"
-        findings.append(Finding(ERROR, pluralize(count, "under-replicated blob"), hint, Runbook.FEW_COPIES))
+        findings.append(
+            Finding(ERROR, pluralize(count, "under-replicated blob"), hint, Runbook.UNDER_REPLICATED)
+        )
     if count := view.status.unreadable_blobs:
         hint = "fix the nodes' disks or mounts; the waiting tasks then start automatically"
         findings.append(
@@ -481,7 +483,9 @@ async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
     if view.stale or not (view.status.unreadable_blobs or view.status.lost_blobs):
         return findings
     try:
-        unavailable = [stat for stat in await client.blobs(lacking=True) if stat.locations == stat.unreadable]
+        unavailable = [
+            stat for stat in await client.blobs(under_replicated=True) if stat.locations == stat.unreadable
+        ]
     except RaftdError as error:
         return [*findings, Finding(WARNING, f"cannot list these blobs: {error.message}", error.hint)]
     unavailable.sort(key=lambda stat: bool(stat.locations))  # lost blobs first

@@ -29,7 +29,7 @@ from raftd.node.blob_directory import REQUEST_TIMEOUT_S, scan_blobs
 from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import list_members
 from raftd.scheduler.reads.blob_replication import quorum_size, remaining_voters
-from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
+from raftd.scheduler.state.commands import CountUnderReplicatedOutput, SetDeparting
 from raftd.scheduler.state.model import BlobRecord
 
 log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class DecommissionProgress:
     """Whether a check has finished, and how many blobs still need verified replicas elsewhere."""
 
     is_done: bool
-    lacking_count: int
+    under_replicated_count: int
 
 
 class Decommissioner:
@@ -149,7 +149,7 @@ class _Check:
         loop = asyncio.get_running_loop()
         await self._replicate_blobs()
         for _ in range(2):  # the second round covers attempts that finished during the first
-            started_s, is_repeated = loop.time(), self._name in self._member.state.lacking_output
+            started_s, is_repeated = loop.time(), self._name in self._member.state.under_replicated_output
             await self._hand_off_output()
             if loop.time() - started_s > SLOW_HANDOFF_S:
                 await self._replicate_blobs()
@@ -162,7 +162,7 @@ class _Check:
         leaving = next((peer for peer in members if peer.name == name and not peer.leaving), None)
         if leaving is None or name in unreachable:
             return
-        old_count = member.state.lacking_output.get(name)
+        old_count = member.state.under_replicated_output.get(name)
         voters = [peer for peer in self._voters if peer not in unreachable]
         try:
             count = await member.client.hand_off_output(
@@ -172,7 +172,7 @@ class _Check:
             log.warning("output handoff from %s failed: %s", name, error.message)
             return
         if count != old_count:
-            command = CountLackingOutput(name, count, old_count or 0)
+            command = CountUnderReplicatedOutput(name, count, old_count or 0)
             await member.node.propose([command], timeout=REQUEST_TIMEOUT_S)
 
     async def _replicate_blobs(self) -> None:

@@ -183,7 +183,7 @@ class MemberMetrics:
             nodes = {health: by_health[health] for health in ("up", "lost", "unreachable", "stopped")}
             replication = blob_health(state, self.member.cluster_clock.now_ms())
             blobs = {
-                "too_few_copies": replication.degraded_count,
+                "under_replicated": replication.degraded_count,
                 "unreadable": replication.unreadable_count,
                 "lost": replication.lost_count,
             }
@@ -195,7 +195,9 @@ class MemberMetrics:
             queued,
         )
         yield gauges("raftd_nodes", "Executor nodes, by health.", "health", nodes)
-        yield gauges("raftd_lacking_blobs", "Blobs without replicas on a majority of voters.", "state", blobs)
+        yield gauges(
+            "raftd_degraded_blobs", "Blobs without replicas on a majority of voters.", "state", blobs
+        )
         yield self._finished_tasks(state)
         yield histograms(
             "raftd_task_start_delay_seconds",

@@ -60,8 +60,8 @@ class OutputHandoff:
                     # If a sync has moved the output meanwhile, its files may have been gone. The next run resends it.
                     if key not in unsynced or self._logs.get(key) is unsynced[key]:
                         is_stored[key] = key not in incomplete
-        lacking_count = unread_count + sum(needs_replica(output.key) for output in pending)
-        yield pb.HandOverLogsResponse(lacking_count=lacking_count)
+        under_replicated_count = unread_count + sum(needs_replica(output.key) for output in pending)
+        yield pb.HandOverLogsResponse(under_replicated_count=under_replicated_count)
 
     async def _send(self, voter: RemoteNode, batch: bytes) -> set[AttemptKey]:
         """Send a batch, and return the attempts whose pieces the voter could not store."""

@@ -719,27 +719,27 @@ class CheckDepartureResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IS_DONE_FIELD_NUMBER: _builtins.int
-    LACKING_COUNT_FIELD_NUMBER: _builtins.int
-    LACKING_OUTPUT_COUNT_FIELD_NUMBER: _builtins.int
+    UNDER_REPLICATED_COUNT_FIELD_NUMBER: _builtins.int
+    UNDER_REPLICATED_OUTPUT_COUNT_FIELD_NUMBER: _builtins.int
     is_done: _builtins.bool
-    lacking_count: _builtins.int
+    under_replicated_count: _builtins.int
     """its blobs with too few verified replicas elsewhere"""
-    lacking_output_count: _builtins.int
+    under_replicated_output_count: _builtins.int
     """Upper bound on the attempts whose output it could not hand off. Unset if there was no handoff."""
     def __init__(
         self,
         *,
         is_done: _builtins.bool = ...,
-        lacking_count: _builtins.int = ...,
-        lacking_output_count: _builtins.int | None = ...,
+        under_replicated_count: _builtins.int = ...,
+        under_replicated_output_count: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_lacking_output_count", b"_lacking_output_count", "lacking_output_count", b"lacking_output_count"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_under_replicated_output_count", b"_under_replicated_output_count", "under_replicated_output_count", b"under_replicated_output_count"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lacking_output_count", b"_lacking_output_count", "is_done", b"is_done", "lacking_count", b"lacking_count", "lacking_output_count", b"lacking_output_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_under_replicated_output_count", b"_under_replicated_output_count", "is_done", b"is_done", "under_replicated_count", b"under_replicated_count", "under_replicated_output_count", b"under_replicated_output_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__lacking_output_count: _TypeAlias = _typing.Literal["lacking_output_count"]  # noqa: Y015
-    _WhichOneofArgType__lacking_output_count: _TypeAlias = _typing.Literal["_lacking_output_count", b"_lacking_output_count"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__lacking_output_count) -> _WhichOneofReturnType__lacking_output_count | None: ...
+    _WhichOneofReturnType__under_replicated_output_count: _TypeAlias = _typing.Literal["under_replicated_output_count"]  # noqa: Y015
+    _WhichOneofArgType__under_replicated_output_count: _TypeAlias = _typing.Literal["_under_replicated_output_count", b"_under_replicated_output_count"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__under_replicated_output_count) -> _WhichOneofReturnType__under_replicated_output_count | None: ...
 
 Global___CheckDepartureResponse: _TypeAlias = CheckDepartureResponse  # noqa: Y015
 

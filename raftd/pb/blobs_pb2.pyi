@@ -190,7 +190,7 @@ class StatBlobResponse(_message.Message):
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """up to 10 referencing tasks; only with `lacking`, for lost or unreadable blobs"""
+        """up to 10 referencing tasks; only with `under_replicated`, for lost or unreadable blobs"""
 
     @_builtins.property
     def unreadable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -223,7 +223,7 @@ class ListBlobsRequest(_message.Message):
     NAME_PREFIX_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    LACKING_FIELD_NUMBER: _builtins.int
+    UNDER_REPLICATED_FIELD_NUMBER: _builtins.int
     unused: _builtins.bool
     """only blobs that no task or name references"""
     name_prefix: _builtins.str
@@ -232,7 +232,7 @@ class ListBlobsRequest(_message.Message):
     """0 = 100"""
     page_token: _builtins.str
     """from the previous page"""
-    lacking: _builtins.bool
+    under_replicated: _builtins.bool
     """only lost, unreadable or under-replicated blobs"""
     def __init__(
         self,
@@ -241,11 +241,11 @@ class ListBlobsRequest(_message.Message):
         name_prefix: _builtins.str = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
-        lacking: _builtins.bool = ...,
+        under_replicated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacking", b"lacking", "name_prefix", b"name_prefix", "page_size", b"page_size", "page_token", b"page_token", "unused", b"unused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name_prefix", b"name_prefix", "page_size", b"page_size", "page_token", b"page_token", "under_replicated", b"under_replicated", "unused", b"unused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

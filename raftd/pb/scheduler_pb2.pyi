@@ -3316,7 +3316,7 @@ class StatusResponse(_message.Message):
     NEEDS_MEMORY_FIELD_NUMBER: _builtins.int
     NEEDS_GPUS_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
-    BLOBS_WITH_TOO_FEW_COPIES_FIELD_NUMBER: _builtins.int
+    UNDER_REPLICATED_BLOBS_FIELD_NUMBER: _builtins.int
     LOST_BLOBS_FIELD_NUMBER: _builtins.int
     UNREADABLE_BLOBS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
@@ -3338,7 +3338,7 @@ class StatusResponse(_message.Message):
     """likewise for GPUs"""
     paused: _builtins.int
     """how many of the pending tasks are paused"""
-    blobs_with_too_few_copies: _builtins.int
+    under_replicated_blobs: _builtins.int
     """under-replicated: on fewer than a majority of voters, but readable"""
     lost_blobs: _builtins.int
     """no replica left"""
@@ -3397,13 +3397,13 @@ class StatusResponse(_message.Message):
         needs_memory: _builtins.bool = ...,
         needs_gpus: _builtins.bool = ...,
         paused: _builtins.int = ...,
-        blobs_with_too_few_copies: _builtins.int = ...,
+        under_replicated_blobs: _builtins.int = ...,
         lost_blobs: _builtins.int = ...,
         unreadable_blobs: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quorum", b"quorum", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blobs_with_too_few_copies", b"blobs_with_too_few_copies", "cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "lost_blobs", b"lost_blobs", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "paused", b"paused", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term", "unreadable_blobs", b"unreadable_blobs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "lost_blobs", b"lost_blobs", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "paused", b"paused", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term", "under_replicated_blobs", b"under_replicated_blobs", "unreadable_blobs", b"unreadable_blobs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3987,17 +3987,17 @@ Global___HandOverLogsRequest: _TypeAlias = HandOverLogsRequest  # noqa: Y015
 class HandOverLogsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    LACKING_COUNT_FIELD_NUMBER: _builtins.int
-    lacking_count: _builtins.int
+    UNDER_REPLICATED_COUNT_FIELD_NUMBER: _builtins.int
+    under_replicated_count: _builtins.int
     """number of attempts whose output is under-replicated"""
     def __init__(
         self,
         *,
-        lacking_count: _builtins.int = ...,
+        under_replicated_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacking_count", b"lacking_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["under_replicated_count", b"under_replicated_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -355,11 +355,11 @@ class BlobsService(MemberService, BlobsServicer):
             limit=min(request.page_size or DEFAULT_PAGE, MAX_PAGE),
             unused=request.unused,
             name_prefix=request.name_prefix,
-            locations=blob_replication.under_replicated(state, voters) if request.lacking else None,
+            locations=blob_replication.under_replicated(state, voters) if request.under_replicated else None,
         )
         blobs = [self._encode_row(row) for row in page.blobs]
         unavailable = [blob for blob in blobs if blob.ref_count and blob.locations == blob.unreadable]
-        if request.lacking and unavailable:
+        if request.under_replicated and unavailable:
             await self._add_tasks(unavailable)
         return pb.ListBlobsResponse(blobs=blobs, next_page_token=page.next_after)
 

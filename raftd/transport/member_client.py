@@ -120,7 +120,7 @@ class GrpcMemberClient:
             ):
                 record_progress()
                 final_response = data
-            return scheduler_pb2.HandOverLogsResponse.FromString(final_response).lacking_count
+            return scheduler_pb2.HandOverLogsResponse.FromString(final_response).under_replicated_count
 
         try:
             return await with_stall_timeout(consume(), HANDOFF_STALL_S)

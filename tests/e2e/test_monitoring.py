@@ -15,7 +15,7 @@ def test_a_cluster_serves_metrics_and_writes_its_logs_as_json(cluster: ClusterFa
     assert 'raftd_tasks_ended_total{kind="noop",state="succeeded"} 1.0' in member
     assert "raftd_task_start_delay_seconds_count 1.0" in member
     assert 'raftd_node_info{node="w1",role="worker"' in worker
-    assert 'raftd_lacking_blobs{state="lost"} 0.0' in member
+    assert 'raftd_degraded_blobs{state="lost"} 0.0' in member
     # Each histogram has the metrics `_bucket`, `_count` and `_sum`.
     known = {name for _, name, _ in re.findall(r"^(# TYPE )(\S+) (.*)", member, re.MULTILINE)}
     named = {re.sub("_(bucket|count|sum)$", "", name) for name in referenced_metrics()}

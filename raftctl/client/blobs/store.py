@@ -154,18 +154,21 @@ class BlobStore:
         self._uploads.keep_until_closed(ref)
 
     async def blobs(
-        self, *, unused: bool = False, name_prefix: str = "", lacking: bool = False
+        self, *, unused: bool = False, name_prefix: str = "", under_replicated: bool = False
     ) -> list[BlobStat]:
         """List the cluster's blobs.
 
         Args:
             unused: only blobs that no task or name references.
             name_prefix: only blobs with a name that starts with this prefix.
-            lacking: only lost or under-replicated blobs.
+            under_replicated: only lost or under-replicated blobs.
         """
         stats: list[BlobStat] = []
         request = pb.ListBlobsRequest(
-            unused=unused, name_prefix=name_prefix, lacking=lacking, page_size=1000 if lacking else 0
+            unused=unused,
+            name_prefix=name_prefix,
+            under_replicated=under_replicated,
+            page_size=1000 if under_replicated else 0,
         )
         while True:
             page = await self._router.call(lambda s: s.blobs.List, request, self._timeout_s)

@@ -70,17 +70,17 @@ class ClusterView(Record):
             or bool(self.silent)
             or bool(find_truncated_nodes(self.infos.values()))
             or bool(self.different_states)
-            or bool(self.lacking_blobs)
+            or bool(self.under_replicated_blobs)
         )
 
     @property
-    def lacking_blobs(self) -> str:
+    def under_replicated_blobs(self) -> str:
         """A summary such as ``1 blob lost, 3 blobs under-replicated``; empty if all blobs are fully replicated."""
         status = self.status
         counts = {
             "lost": status.lost_blobs,
             "unreadable": status.unreadable_blobs,
-            "under-replicated": status.blobs_with_too_few_copies,
+            "under-replicated": status.under_replicated_blobs,
         }
         return ", ".join(f"{pluralize(count, 'blob')} {label}" for label, count in counts.items() if count)
 

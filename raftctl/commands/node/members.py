@@ -203,8 +203,8 @@ async def remove(
         "cluster": client.cluster,
         "removed": [name],
         "data_dir": kept_dir and str(kept_dir),
-        "lacking_blobs": deficit.blob_count,
-        "lacking_outputs": deficit.output_count,
+        "under_replicated_blobs": deficit.blob_count,
+        "under_replicated_outputs": deficit.output_count,
         "voters": _voter_names(members),
     }
     suffix = "" if local or is_worker else "; stop it now, and never start it again"
@@ -306,8 +306,8 @@ async def _add_member(
         "index": result.index,
         "replaced": name if keeps_name else old or None,
         "data_dir": kept_dir and str(kept_dir),
-        "lacking_blobs": deficit.blob_count,
-        "lacking_outputs": deficit.output_count,
+        "under_replicated_blobs": deficit.blob_count,
+        "under_replicated_outputs": deficit.output_count,
         "voters": _voter_names(result.members),
         "elapsed_ms": round(elapsed_s * 1000),
     }

@@ -10,7 +10,7 @@ from raftd.scheduler.rules.blob_records import remove_location
 from raftd.scheduler.rules.guards import MAX_U64
 from raftd.scheduler.rules.nodes import drop_node
 from raftd.scheduler.state.commands import (
-    CountLackingOutput,
+    CountUnderReplicatedOutput,
     MembershipChange,
     MembershipChangeKind,
     SetDeparting,
@@ -126,13 +126,13 @@ def set_departing(ctx: ApplyContext, command: SetDeparting) -> Reply:
     return Affected(sum(member.name == command.name for member in state.members), None)
 
 
-def count_lacking_output(ctx: ApplyContext, command: CountLackingOutput) -> Reply:
+def count_under_replicated_output(ctx: ApplyContext, command: CountUnderReplicatedOutput) -> Reply:
     """Record how many task outputs a member failed to hand off. Reply with 0 unless it is being decommissioned."""
     state, name = ctx.state, command.name
     if not any(member.name == name and member.departing for member in state.members):
         return Affected(0, None)
-    count = command.count + max(state.lacking_output.get(name, 0) - command.count_before, 0)
-    state.lacking_output[name] = min(max(count, 0), MAX_U64 // 2)  # headroom for later increments
+    count = command.count + max(state.under_replicated_output.get(name, 0) - command.count_before, 0)
+    state.under_replicated_output[name] = min(max(count, 0), MAX_U64 // 2)  # headroom for later increments
     return Affected(1, None)
 
 
@@ -140,4 +140,4 @@ def _clear_handoffs(state: State) -> None:
     """Discard handoff results for members whose decommissioning was aborted or whose name has been reused."""
     for member in state.members:
         if not member.departing and member.standing is not Standing.LEAVING:
-            state.lacking_output.pop(member.name, None)
+            state.under_replicated_output.pop(member.name, None)

@@ -360,8 +360,8 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         _add_usage(ctx, task.job_id, measured.usage)
     if isinstance(ended.result, BlobRef):
         record_locations(state, ended.result, command.blob_locations)
-    if attempt.node in state.lacking_output and command.started_at_ms and measured.may_have_output:
-        state.lacking_output[attempt.node] += 1  # the member may be removed before its next handoff
+    if attempt.node in state.under_replicated_output and command.started_at_ms and measured.may_have_output:
+        state.under_replicated_output[attempt.node] += 1  # the member may be removed before its next handoff
     slots.remove(attempt.slots, task.id)
     return Vacated(task.id, ended.state)
 

@@ -47,7 +47,7 @@ def reset_cluster(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[
     state.genesis = genesis
     state.format = FORMAT  # an older version would derive a different state from the same backup
     state.removed_stores = frozenset()
-    state.lacking_output = {}
+    state.under_replicated_output = {}
     state.invitations = ()
     for task, schedule in state.schedules():  # otherwise the leader would cancel invited users' schedules
         state.replace_task(task, replace(task, schedule=replace(schedule, invitation="")))

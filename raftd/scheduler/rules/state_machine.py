@@ -29,7 +29,7 @@ from raftd.scheduler.rules.key_rotation import change_keys
 from raftd.scheduler.rules.membership import (
     add_initial_members,
     change_members,
-    count_lacking_output,
+    count_under_replicated_output,
     set_departing,
 )
 from raftd.scheduler.rules.nodes import (
@@ -56,7 +56,7 @@ from raftd.scheduler.state.commands import (
     ChangeKeys,
     CompareStates,
     ContinueRetries,
-    CountLackingOutput,
+    CountUnderReplicatedOutput,
     DeclareDead,
     DropReplicas,
     Expire,
@@ -137,7 +137,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     DropReplicas: drop_replicas,
     SetUnreadable: set_unreadable,
     SetDeparting: set_departing,
-    CountLackingOutput: count_lacking_output,
+    CountUnderReplicatedOutput: count_under_replicated_output,
     ForgetBlobs: forget_blobs,
     NameBlob: name_blob,
     RemoveBlobName: remove_blob_name,

@@ -414,8 +414,8 @@ class SetDeparting(Record, tag=37):
     departing: bool
 
 
-class CountLackingOutput(Record, tag=38):
-    """Record an output handoff in ``State.lacking_output``. A no-op unless the member is being decommissioned.
+class CountUnderReplicatedOutput(Record, tag=38):
+    """Record an output handoff in ``State.under_replicated_output``. A no-op unless the member is being decommissioned.
 
     Attributes:
         count: the number of outputs that could not be handed off.
@@ -572,7 +572,7 @@ Command: TypeAlias = (
     | DropReplicas
     | SetUnreadable
     | SetDeparting
-    | CountLackingOutput
+    | CountUnderReplicatedOutput
     | ForgetBlobs
     | NameBlob
     | RemoveBlobName

@@ -54,7 +54,7 @@ class Head(Record):
     format: int
     keys: Keys
     revoked_owners: tuple[str, ...]
-    lacking_output: tuple[tuple[str, int], ...]
+    under_replicated_output: tuple[tuple[str, int], ...]
     retries: tuple[PendingRetry, ...]
 
 

@@ -124,7 +124,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     commands.ChangeKeys: None,
     commands.CompareStates: None,
     commands.ContinueRetries: None,
-    commands.CountLackingOutput: None,
+    commands.CountUnderReplicatedOutput: None,
     commands.Expire: None,
     commands.Fire: None,
     commands.MarkStopping: None,

@@ -221,8 +221,8 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         progress = await self._member.membership.check_decommission(request.name, request.successor, wait_s)
         return pb.CheckDepartureResponse(
             is_done=progress.is_done,
-            lacking_count=progress.lacking_count,
-            lacking_output_count=self._member.state.lacking_output.get(request.name),
+            under_replicated_count=progress.under_replicated_count,
+            under_replicated_output_count=self._member.state.under_replicated_output.get(request.name),
         )
 
     @rpc_handler

@@ -85,7 +85,7 @@ class ClusterView(MemberService):
             scheduled=len(state.indexes.schedules),
             needs_memory=any(request and request.memory_mib for request in requests),
             needs_gpus=any(request and request.milli_gpus for request in requests),
-            blobs_with_too_few_copies=blobs.degraded_count,
+            under_replicated_blobs=blobs.degraded_count,
             unreadable_blobs=blobs.unreadable_count,
             lost_blobs=blobs.lost_count,
         )

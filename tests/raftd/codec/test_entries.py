@@ -27,7 +27,7 @@ from raftd.scheduler.state.commands import (
     Command,
     CompareStates,
     ContinueRetries,
-    CountLackingOutput,
+    CountUnderReplicatedOutput,
     DeclareDead,
     DropReplicas,
     Expire,
@@ -181,7 +181,7 @@ COMMANDS: list[Command] = [
     DropReplicas("n1", ("ab" * 32,)),
     SetUnreadable("n1", ("ab" * 32,), True),
     SetDeparting("n1", True),
-    CountLackingOutput("n1", 2, 1),
+    CountUnderReplicatedOutput("n1", 2, 1),
     SetPaused(True, job_id=3, by="anna"),
 ]
 

@@ -187,4 +187,4 @@ async def test_the_blobs_are_checked_again_after_a_long_hand_over_even_if_it_fai
     monkeypatch.setattr(cluster.member, "hand_off_output", hand_over)
     assert await cluster.check() == DONE
     assert "n4" in await cluster.others_with(data)
-    assert "n3" not in cluster.member.state.lacking_output
+    assert "n3" not in cluster.member.state.under_replicated_output

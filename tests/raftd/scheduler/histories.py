@@ -30,7 +30,7 @@ from raftd.scheduler.state.commands import (
     Command,
     CompareStates,
     ContinueRetries,
-    CountLackingOutput,
+    CountUnderReplicatedOutput,
     DropReplicas,
     Expire,
     Fire,
@@ -598,7 +598,7 @@ class Historian:
                     DropReplicas(name, (digest,)),
                     SetUnreadable(name, (digest,), bool(locations)),
                     SetDeparting(name, bool(locations)),
-                    CountLackingOutput(name, len(digest), len(locations)),
+                    CountUnderReplicatedOutput(name, len(digest), len(locations)),
                 )
             )
         ref = BlobRef(digest, self._random.choice((7, 8, _U64)))

@@ -215,7 +215,7 @@ class MixedNemesis(Nemesis):
 
             def is_healthy() -> bool:
                 status = client.status(recent_count=0)
-                under_replicated = status.blobs_with_too_few_copies or status.lost_blobs
+                under_replicated = status.under_replicated_blobs or status.lost_blobs
                 return status.quorum.up == status.quorum.voters == len(NODES) and not (
                     status.read.stale or under_replicated
                 )

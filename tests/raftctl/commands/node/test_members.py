@@ -149,7 +149,7 @@ def test_output_survives_the_replacement_of_all_members(shell: Shell, cluster: T
     cluster.end("t1")
     address = cluster.start_node("n4").address
     for words in (("remove", "n3"), ("replace", "n1", "n4", "--at", address), ("remove", "n2")):
-        assert shell("node", *words, "-o", "json").value["lacking_outputs"] == 0
+        assert shell("node", *words, "-o", "json").value["under_replicated_outputs"] == 0
         cluster.stop(words[1])
     assert shell("logs", "t1", "--address", address).out == "printed\n"
 

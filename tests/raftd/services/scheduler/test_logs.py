@@ -23,7 +23,7 @@ from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import status_code, trailing_metadata
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting, Vacate
+from raftd.scheduler.state.commands import CountUnderReplicatedOutput, SetDeparting, Vacate
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler.logs import LogsHandler
 from raftd.services.scheduler.output_reads import handler
@@ -161,7 +161,7 @@ class LogNode:
     async def hand_off(self, *voters: str) -> int:
         """Hand off all output to two of these voters. Return the number of under-replicated outputs."""
         request = pb.HandOverLogsRequest(voters=voters, wanted_count=2, is_repeated=True)
-        return [answer async for answer in self.control.hand_off(request)][-1].lacking_count
+        return [answer async for answer in self.control.hand_off(request)][-1].under_replicated_count
 
     def has_replica(self, task_id: int) -> bool:
         """Return whether this node has a replica of a task's output."""
@@ -392,14 +392,14 @@ async def test_the_oldest_output_is_reported_if_not_all_fits(tmp_path: Path) -> 
 def test_an_attempt_that_ends_during_a_hand_over_counts_until_the_next_one() -> None:
     world = SchedulerWorld(["n1"])
     world.occupy(task_id := world.submit(), "n1")
-    world.apply(SetDeparting("n1", True), CountLackingOutput("n1", 5, 0))
+    world.apply(SetDeparting("n1", True), CountUnderReplicatedOutput("n1", 5, 0))
     world.end(task_id, started_at_ms=world.now_ms)
-    world.do(CountLackingOutput("n1", 0, 5))
-    assert world.state.thaw(world.state.freeze()).lacking_output == {"n1": 1}
-    world.do(CountLackingOutput("n1", 0, 1))
-    assert world.state.lacking_output == {"n1": 0}
-    world.apply(SetDeparting("n1", False), CountLackingOutput("n1", 5, 0))
-    assert not world.state.lacking_output
+    world.do(CountUnderReplicatedOutput("n1", 0, 5))
+    assert world.state.thaw(world.state.freeze()).under_replicated_output == {"n1": 1}
+    world.do(CountUnderReplicatedOutput("n1", 0, 1))
+    assert world.state.under_replicated_output == {"n1": 0}
+    world.apply(SetDeparting("n1", False), CountUnderReplicatedOutput("n1", 5, 0))
+    assert not world.state.under_replicated_output
 
 
 async def test_each_node_is_asked_once_and_a_frozen_one_delays_no_other(tmp_path: Path) -> None:
