@@ -109,7 +109,7 @@ class Administration:
         Args:
             name: the member's name.
             force: skip the replica check. Blobs stored only on this member are lost.
-            timeout: includes replication time. Use `check_departure` to replicate without a time limit.
+            timeout: includes replication time. Use `decommission` to replicate without a time limit.
 
         Raises:
             InvalidChange: some of its blobs would be under-replicated.
@@ -118,7 +118,7 @@ class Administration:
         request = admin.RemoveMemberRequest(name=name, force=force)
         return (await self._sender.call_once(lambda s: s.admin.RemoveMember, request, timeout)).index
 
-    async def check_departure(self, name: str, successor: str = "") -> tuple[bool, int, int | None]:
+    async def decommission(self, name: str, successor: str = "") -> tuple[bool, int, int | None]:
         """Have the other voters verify or fetch the blobs of a decommissioning or removed member.
 
         Returns within a second; poll until the check is done. Delete a removed member's data directory only if no blob
@@ -135,8 +135,8 @@ class Administration:
         Raises:
             InvalidChange: it is still a member, and removing it would leave blobs under-replicated.
         """
-        request = admin.CheckDepartureRequest(name=name, successor=successor)
-        response = await self._sender.call(lambda s: s.admin.CheckDeparture, request, None)
+        request = admin.DecommissionRequest(name=name, successor=successor)
+        response = await self._sender.call(lambda s: s.admin.Decommission, request, None)
         output_count = (
             response.under_replicated_output_count
             if response.HasField("under_replicated_output_count")

@@ -88,7 +88,7 @@ class BlockingAdministration(_SyncWrapper[Administration]):
     add_member = _blocking(Administration.add_member)
     promote_member = _blocking(Administration.promote_member)
     remove_member = _blocking(Administration.remove_member)
-    check_departure = _blocking(Administration.check_departure)
+    decommission = _blocking(Administration.decommission)
     transfer_leadership = _blocking(Administration.transfer_leadership)
     why_no_leader = _blocking(Administration.why_no_leader)
     node_info = _blocking(Administration.node_info)

@@ -318,7 +318,7 @@ async def _poll_decommission(
     client: AsyncClient, poller: Poller, name: str, successor: str
 ) -> tuple[str, ReplicaDeficit]:
     """Return a progress message ("" when done) and the current replica deficit."""
-    is_done, count, output_count = await client.admin.check_departure(name, successor)
+    is_done, count, output_count = await client.admin.decommission(name, successor)
     deficit = ReplicaDeficit(count, output_count)
     if is_done:
         return "", deficit

@@ -7,7 +7,7 @@ verified or received it during this check. Each of the member's blobs needs such
 - one future voter, before an unreachable member is removed, which restores the cluster sooner;
 - a majority of the voters, before a removed member's data directory is deleted.
 
-During the check the member is marked *departing* in the log, so that new blobs also reach a majority of the future
+During the check the member is marked *decommissioning* in the log, so that new blobs also reach a majority of the future
 voters (``raftd.blobs.quorum_write``). Otherwise the check would never converge on a busy cluster.
 
 A reachable member then hands off its task output (``raftd.output.handoff``). A failed handoff does not block removal.
@@ -29,7 +29,7 @@ from raftd.node.blob_directory import REQUEST_TIMEOUT_S, scan_blobs
 from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import list_members
 from raftd.scheduler.reads.blob_replication import quorum_size, remaining_voters
-from raftd.scheduler.state.commands import CountUnderReplicatedOutput, SetDeparting
+from raftd.scheduler.state.commands import CountUnderReplicatedOutput, SetDecommissioning
 from raftd.scheduler.state.model import BlobRecord
 
 log = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class Decommissioner:
         self._checks: dict[tuple[str, str], _Check] = {}
 
     async def check(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
-        """Verify and replicate the blobs of a departing or removed member.
+        """Verify and replicate the blobs of a decommissioning or removed member.
 
         Args:
             successor: the learner that is promoted in the same change, or empty.
@@ -84,7 +84,7 @@ class Decommissioner:
         return await check.wait(wait_s)
 
     async def run(self) -> None:
-        """Cancel abandoned checks and clear stale departing marks, including earlier leaders', until cancelled."""
+        """Cancel abandoned checks and clear stale decommissioning marks, including earlier leaders', until cancelled."""
         node = self._member.node
         try:
             while True:
@@ -94,10 +94,10 @@ class Decommissioner:
                         self._checks.pop(key).cancel()
                 names = {name for name, _ in self._checks}
                 members = self._member.state.members
-                stale = [peer.name for peer in members if peer.departing and peer.name not in names]
+                stale = [peer.name for peer in members if peer.decommissioning and peer.name not in names]
                 if stale and node.is_leader:
                     with suppress(RaftdError):  # retried by the next round or the next leader
-                        commands = [SetDeparting(name, False) for name in stale]
+                        commands = [SetDecommissioning(name, False) for name in stale]
                         await node.propose(commands, timeout=REQUEST_TIMEOUT_S)
         finally:
             for check in self._checks.values():
@@ -203,7 +203,9 @@ class _Check:
         member, name = self._member, self._name
         while True:
             # This doubles as a write barrier for blob records that are still in flight.
-            await member.node.propose([SetDeparting(name, True)], timeout=REQUEST_TIMEOUT_S, can_wait=True)
+            await member.node.propose(
+                [SetDecommissioning(name, True)], timeout=REQUEST_TIMEOUT_S, can_wait=True
+            )
             members, is_member = member.state.members, self._is_member()
             if self._unverified is None:
                 batches = scan_blobs(member.state, lambda _: True)

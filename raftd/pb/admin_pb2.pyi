@@ -692,7 +692,7 @@ class RemoveMemberResponse(_message.Message):
 Global___RemoveMemberResponse: _TypeAlias = RemoveMemberResponse  # noqa: Y015
 
 @_typing.final
-class CheckDepartureRequest(_message.Message):
+class DecommissionRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -712,10 +712,10 @@ class CheckDepartureRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckDepartureRequest: _TypeAlias = CheckDepartureRequest  # noqa: Y015
+Global___DecommissionRequest: _TypeAlias = DecommissionRequest  # noqa: Y015
 
 @_typing.final
-class CheckDepartureResponse(_message.Message):
+class DecommissionResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IS_DONE_FIELD_NUMBER: _builtins.int
@@ -741,7 +741,7 @@ class CheckDepartureResponse(_message.Message):
     _WhichOneofArgType__under_replicated_output_count: _TypeAlias = _typing.Literal["_under_replicated_output_count", b"_under_replicated_output_count"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__under_replicated_output_count) -> _WhichOneofReturnType__under_replicated_output_count | None: ...
 
-Global___CheckDepartureResponse: _TypeAlias = CheckDepartureResponse  # noqa: Y015
+Global___DecommissionResponse: _TypeAlias = DecommissionResponse  # noqa: Y015
 
 @_typing.final
 class TransferLeadershipRequest(_message.Message):

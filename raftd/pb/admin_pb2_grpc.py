@@ -74,10 +74,10 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberResponse.FromString,
                 _registered_method=True)
-        self.CheckDeparture = channel.unary_unary(
-                '/raftd.v2.Admin/CheckDeparture',
-                request_serializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureResponse.FromString,
+        self.Decommission = channel.unary_unary(
+                '/raftd.v2.Admin/Decommission',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.DecommissionRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.DecommissionResponse.FromString,
                 _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
                 '/raftd.v2.Admin/TransferLeadership',
@@ -220,8 +220,8 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def CheckDeparture(self, request, context):
-        """Decommissions a departing or departed member by verifying and re-replicating its blobs. Responds within a second;
+    def Decommission(self, request, context):
+        """Decommissions a leaving or removed member by verifying and re-replicating its blobs. Responds within a second;
         the work continues as long as the client keeps polling. Fails if the member must not be removed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -381,10 +381,10 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberResponse.SerializeToString,
             ),
-            'CheckDeparture': grpc.unary_unary_rpc_method_handler(
-                    servicer.CheckDeparture,
-                    request_deserializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureResponse.SerializeToString,
+            'Decommission': grpc.unary_unary_rpc_method_handler(
+                    servicer.Decommission,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.DecommissionRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.DecommissionResponse.SerializeToString,
             ),
             'TransferLeadership': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeadership,
@@ -694,7 +694,7 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
-    def CheckDeparture(request,
+    def Decommission(request,
             target,
             options=(),
             channel_credentials=None,
@@ -707,9 +707,9 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Admin/CheckDeparture',
-            raftd_dot_pb_dot_admin__pb2.CheckDepartureRequest.SerializeToString,
-            raftd_dot_pb_dot_admin__pb2.CheckDepartureResponse.FromString,
+            '/raftd.v2.Admin/Decommission',
+            raftd_dot_pb_dot_admin__pb2.DecommissionRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.DecommissionResponse.FromString,
             options,
             channel_credentials,
             insecure,

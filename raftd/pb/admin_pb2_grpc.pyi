@@ -33,8 +33,8 @@ class AdminStub:
     """
     PromoteMember: _aio.UnaryUnaryMultiCallable[_admin_pb2.PromoteMemberRequest, _admin_pb2.PromoteMemberResponse]
     RemoveMember: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveMemberRequest, _admin_pb2.RemoveMemberResponse]
-    CheckDeparture: _aio.UnaryUnaryMultiCallable[_admin_pb2.CheckDepartureRequest, _admin_pb2.CheckDepartureResponse]
-    """Decommissions a departing or departed member by verifying and re-replicating its blobs. Responds within a second;
+    Decommission: _aio.UnaryUnaryMultiCallable[_admin_pb2.DecommissionRequest, _admin_pb2.DecommissionResponse]
+    """Decommissions a leaving or removed member by verifying and re-replicating its blobs. Responds within a second;
     the work continues as long as the client keeps polling. Fails if the member must not be removed.
     """
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_admin_pb2.TransferLeadershipRequest, _admin_pb2.TransferLeadershipResponse]
@@ -140,12 +140,12 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_admin_pb2.RemoveMemberResponse]: ...
 
     @_abc_1.abstractmethod
-    def CheckDeparture(
+    def Decommission(
         self,
-        request: _admin_pb2.CheckDepartureRequest,
-        context: _aio.ServicerContext[_admin_pb2.CheckDepartureRequest, _abc.Awaitable[_admin_pb2.CheckDepartureResponse]],
-    ) -> _abc.Awaitable[_admin_pb2.CheckDepartureResponse]:
-        """Decommissions a departing or departed member by verifying and re-replicating its blobs. Responds within a second;
+        request: _admin_pb2.DecommissionRequest,
+        context: _aio.ServicerContext[_admin_pb2.DecommissionRequest, _abc.Awaitable[_admin_pb2.DecommissionResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.DecommissionResponse]:
+        """Decommissions a leaving or removed member by verifying and re-replicating its blobs. Responds within a second;
         the work continues as long as the client keeps polling. Fails if the member must not be removed.
         """
 

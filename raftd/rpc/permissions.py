@@ -72,7 +72,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Admin/AddMember": _OPERATORS,
     "Admin/PromoteMember": _OPERATORS,
     "Admin/RemoveMember": _OPERATORS,
-    "Admin/CheckDeparture": _OPERATORS,
+    "Admin/Decommission": _OPERATORS,
     "Admin/TransferLeadership": _OPERATORS,
     "Admin/TakeSnapshot": _OPERATORS,
     "Admin/Backup": _OPERATORS,

@@ -125,7 +125,9 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     model.BlobName: {"name digest removed": STORAGE_STEPS},
     model.Invitation: {"name role token_digest ends_ms revoked": STORAGE_STEPS},
     model.Keys: {"trusted new removed_count": STORAGE_STEPS},
-    members.MemberRecord: {"name store_id address standing promote replaces by departing": STORAGE_STEPS},
+    members.MemberRecord: {
+        "name store_id address standing promote replaces by decommissioning": STORAGE_STEPS
+    },
     members.Genesis: {"cluster_id epoch members": f"log {STORAGE_STEPS}"},
     members.Member: {"name store_id address voter": f"log {STORAGE_STEPS}"},
 }

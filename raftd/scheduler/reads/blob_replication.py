@@ -26,11 +26,12 @@ def remaining_voters(state: State) -> list[str]:
 
 def next_voters(state: State) -> list[str]:
     """Return the voter names as they will be once any ongoing decommissioning completes."""
-    departing = {member.store_id for member in state.members if member.departing}
+    decommissioning = {member.store_id for member in state.members if member.decommissioning}
     return [
         member.name
         for member in state.members
-        if not member.departing and (member.standing is Standing.VOTER or member.replaces in departing)
+        if not member.decommissioning
+        and (member.standing is Standing.VOTER or member.replaces in decommissioning)
     ]
 
 

@@ -13,7 +13,7 @@ from raftd.scheduler.state.commands import (
     CountUnderReplicatedOutput,
     MembershipChange,
     MembershipChangeKind,
-    SetDeparting,
+    SetDecommissioning,
 )
 from raftd.scheduler.state.members import Genesis, MemberRecord, Standing
 from raftd.scheduler.state.model import Eligibility, Health, NodeRole
@@ -115,11 +115,11 @@ def _update_role(ctx: ApplyContext, member: MemberRecord) -> None:
         ctx.change_node(NodeChange.UPDATED, replace(node, role=member.role))
 
 
-def set_departing(ctx: ApplyContext, command: SetDeparting) -> Reply:
+def set_decommissioning(ctx: ApplyContext, command: SetDecommissioning) -> Reply:
     """Set or clear a member's decommissioning flag. Reply with 1 if the member exists, else 0."""
     state = ctx.state
     state.members = tuple(
-        replace(member, departing=command.departing) if member.name == command.name else member
+        replace(member, decommissioning=command.decommissioning) if member.name == command.name else member
         for member in state.members
     )
     _clear_handoffs(state)
@@ -129,7 +129,7 @@ def set_departing(ctx: ApplyContext, command: SetDeparting) -> Reply:
 def count_under_replicated_output(ctx: ApplyContext, command: CountUnderReplicatedOutput) -> Reply:
     """Record how many task outputs a member failed to hand off. Reply with 0 unless it is being decommissioned."""
     state, name = ctx.state, command.name
-    if not any(member.name == name and member.departing for member in state.members):
+    if not any(member.name == name and member.decommissioning for member in state.members):
         return Affected(0, None)
     count = command.count + max(state.under_replicated_output.get(name, 0) - command.count_before, 0)
     state.under_replicated_output[name] = min(max(count, 0), MAX_U64 // 2)  # headroom for later increments
@@ -139,5 +139,5 @@ def count_under_replicated_output(ctx: ApplyContext, command: CountUnderReplicat
 def _clear_handoffs(state: State) -> None:
     """Discard handoff results for members whose decommissioning was aborted or whose name has been reused."""
     for member in state.members:
-        if not member.departing and member.standing is not Standing.LEAVING:
+        if not member.decommissioning and member.standing is not Standing.LEAVING:
             state.under_replicated_output.pop(member.name, None)

@@ -30,7 +30,7 @@ from raftd.scheduler.rules.membership import (
     add_initial_members,
     change_members,
     count_under_replicated_output,
-    set_departing,
+    set_decommissioning,
 )
 from raftd.scheduler.rules.nodes import (
     declare_dead,
@@ -77,7 +77,7 @@ from raftd.scheduler.state.commands import (
     RemoveBlobName,
     Retry,
     RevokeInvitation,
-    SetDeparting,
+    SetDecommissioning,
     SetEligibility,
     SetLabels,
     SetPaused,
@@ -136,7 +136,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     RecordBlob: record_blob,
     DropReplicas: drop_replicas,
     SetUnreadable: set_unreadable,
-    SetDeparting: set_departing,
+    SetDecommissioning: set_decommissioning,
     CountUnderReplicatedOutput: count_under_replicated_output,
     ForgetBlobs: forget_blobs,
     NameBlob: name_blob,

@@ -407,11 +407,11 @@ class SetUnreadable(Record, tag=40):
     unreadable: bool
 
 
-class SetDeparting(Record, tag=37):
-    """Set ``MemberRecord.departing``. A no-op for an unknown member."""
+class SetDecommissioning(Record, tag=37):
+    """Set ``MemberRecord.decommissioning``. A no-op for an unknown member."""
 
     name: str
-    departing: bool
+    decommissioning: bool
 
 
 class CountUnderReplicatedOutput(Record, tag=38):
@@ -571,7 +571,7 @@ Command: TypeAlias = (
     | RecordBlob
     | DropReplicas
     | SetUnreadable
-    | SetDeparting
+    | SetDecommissioning
     | CountUnderReplicatedOutput
     | ForgetBlobs
     | NameBlob

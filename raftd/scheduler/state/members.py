@@ -46,7 +46,7 @@ class MemberRecord(Record):
         promote: whether to promote this learner once it has caught up.
         replaces: the id of the member to remove when this store becomes a voter; 0 for none.
         by: who added the member or, if it is leaving, who removed it (``commands.Cancel``).
-        departing: whether it is being decommissioned (``raftd.leader.decommission``).
+        decommissioning: whether it is being decommissioned (``raftd.leader.decommission``).
     """
 
     name: str
@@ -56,7 +56,7 @@ class MemberRecord(Record):
     promote: bool = False
     replaces: int = 0
     by: str = ""
-    departing: bool = False
+    decommissioning: bool = False
 
     @property
     def voter(self) -> bool:

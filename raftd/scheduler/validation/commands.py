@@ -132,7 +132,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     commands.Occupy: None,
     commands.OccupyNew: None,
     commands.RecordBackup: None,
-    commands.SetDeparting: None,
+    commands.SetDecommissioning: None,
     commands.UseFormat: None,
 }
 """Every command type's validator, or None if it needs none."""

@@ -211,15 +211,15 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
 
     @rpc_handler
     @on_leader(idempotent=True)
-    async def CheckDeparture(
-        self, request: pb.CheckDepartureRequest, context: Context
-    ) -> pb.CheckDepartureResponse:
+    async def Decommission(
+        self, request: pb.DecommissionRequest, context: Context
+    ) -> pb.DecommissionResponse:
         """Verify and re-replicate the blobs of a decommissioning or removed member; see admin.proto."""
         if max(len(request.name), len(request.successor)) > MAX_NAME_CHARS:
             raise InvalidRequest(f"node name exceeds {MAX_NAME_CHARS} characters")
         wait_s = min(1.0, remaining_s(context) / 2)
         progress = await self._member.membership.check_decommission(request.name, request.successor, wait_s)
-        return pb.CheckDepartureResponse(
+        return pb.DecommissionResponse(
             is_done=progress.is_done,
             under_replicated_count=progress.under_replicated_count,
             under_replicated_output_count=self._member.state.under_replicated_output.get(request.name),

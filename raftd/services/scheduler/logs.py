@@ -74,7 +74,7 @@ class LogsHandler(MemberService):
         """Select the attempts whose output to accept from a member that is being decommissioned."""
         await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         member = self._member.state.member(sender)
-        if member is None or not member.departing:
+        if member is None or not member.decommissioning:
             raise Refused(f"output handoff from store {hex_id(sender)}, which is not being decommissioned")
         # The outcome of the sender's own attempts may not be committed yet.
         return {

@@ -12,7 +12,7 @@ from raftd.base.filesystem import RealFile
 from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES, NotEnoughReplicas, compute_ref
 from raftd.errors import DiskFull
-from raftd.scheduler.state.commands import SetDeparting
+from raftd.scheduler.state.commands import SetDecommissioning
 from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork
 from tests.support.waiting import eventually
 
@@ -196,7 +196,7 @@ async def test_a_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> N
 async def test_a_store_does_not_need_the_next_voters(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.directory.elect("n1", "n2", "n3", n6="n1")
-    await cluster.directory.propose([SetDeparting("n1", True)])
+    await cluster.directory.propose([SetDecommissioning("n1", True)])
     cluster.network.cut = {"n3", "n6"}
     assert await cluster.store(data) == ("n1", "n2")
 

@@ -52,7 +52,7 @@ from raftd.scheduler.state.commands import (
     RemoveBlobName,
     Retry,
     RevokeInvitation,
-    SetDeparting,
+    SetDecommissioning,
     SetEligibility,
     SetLabels,
     SetPaused,
@@ -180,7 +180,7 @@ COMMANDS: list[Command] = [
     ),
     DropReplicas("n1", ("ab" * 32,)),
     SetUnreadable("n1", ("ab" * 32,), True),
-    SetDeparting("n1", True),
+    SetDecommissioning("n1", True),
     CountUnderReplicatedOutput("n1", 2, 1),
     SetPaused(True, job_id=3, by="anna"),
 ]

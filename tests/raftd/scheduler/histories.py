@@ -50,7 +50,7 @@ from raftd.scheduler.state.commands import (
     RecordBlob,
     RegisterNode,
     RevokeInvitation,
-    SetDeparting,
+    SetDecommissioning,
     SetEligibility,
     SetLabels,
     SetPaused,
@@ -597,7 +597,7 @@ class Historian:
                 (
                     DropReplicas(name, (digest,)),
                     SetUnreadable(name, (digest,), bool(locations)),
-                    SetDeparting(name, bool(locations)),
+                    SetDecommissioning(name, bool(locations)),
                     CountUnderReplicatedOutput(name, len(digest), len(locations)),
                 )
             )

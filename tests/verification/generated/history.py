@@ -94,7 +94,7 @@ EXCLUDED_RPCS = {
     ),
     "Admin": (
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RenewKey",
-        "UpdateKeys", "Join", "CheckDeparture",
+        "UpdateKeys", "Join", "Decommission",
     ),
     "Blobs": ("Get", "GetReplicas", "Verify", "PinReplicas", "RenewReplicas", "DropReplicas", "SetUnreadable"),
 }  # fmt: skip

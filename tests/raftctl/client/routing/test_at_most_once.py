@@ -54,7 +54,7 @@ REPEATED = {
         "it reports a fact: that a program runs, where data is stored, or what a client has",
     ),
     **dict.fromkeys(
-        ("PinReplicas", "RenewReplicas", "CheckDeparture"), "it only verifies, keeps and adds copies"
+        ("PinReplicas", "RenewReplicas", "Decommission"), "it only verifies, keeps and adds copies"
     ),
     "EndInterpreters": "an executor that was shut down needs no interpreter again",
     "HandOverLogs": "output that arrives twice is stored once",

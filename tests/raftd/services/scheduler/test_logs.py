@@ -23,7 +23,7 @@ from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import status_code, trailing_metadata
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.commands import CountUnderReplicatedOutput, SetDeparting, Vacate
+from raftd.scheduler.state.commands import CountUnderReplicatedOutput, SetDecommissioning, Vacate
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler.logs import LogsHandler
 from raftd.services.scheduler.output_reads import handler
@@ -332,7 +332,7 @@ async def test_only_a_departing_member_hands_over_and_it_sends_nothing_twice(tmp
     await net.nodes["n1"].copier.flush()
     net.remove("n1")
     assert await leaving.hand_off(*voters) == 2
-    net.catch_up = lambda: net.world.do(SetDeparting("n2", True))
+    net.catch_up = lambda: net.world.do(SetDecommissioning("n2", True))
     net.down |= {"n4", "n3"}
     assert await leaving.hand_off(*voters) == 2
     net.down.remove("n4")
@@ -351,7 +351,7 @@ async def test_a_departing_member_cannot_invent_output_that_is_still_to_come(tmp
         output = net.nodes["n2"].own.begin(task_id, 1)
         output.write("stderr", b"forged\n")
         output.end()
-    net.world.do(SetDeparting("n2", True))
+    net.world.do(SetDecommissioning("n2", True))
     await net.nodes["n2"].hand_off("n1", "n3")
     assert not list(net.nodes["n1"].copies.outputs())
 
@@ -364,7 +364,7 @@ async def test_handoff_replaces_a_short_copy(tmp_path: Path) -> None:
     net = LogNetwork(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"complete\n")
     await net.nodes["n1"].copies.store(stderr_batch(task_id, b"comp"))
-    net.world.do(SetDeparting("n2", True))
+    net.world.do(SetDecommissioning("n2", True))
     assert await net.nodes["n2"].hand_off("n1", "n3") == 0
     assert net.nodes["n1"].copies.open(task_id, 1).read("stderr", 0) == (0, b"complete\n")
 
@@ -384,7 +384,7 @@ async def test_complete_replica_cannot_be_rewritten(tmp_path: Path) -> None:
 async def test_the_oldest_output_is_reported_if_not_all_fits(tmp_path: Path) -> None:
     net = LogNetwork(tmp_path, "n1", "n2", "n3")
     tasks = [net.run("n2", b"why\n") for _ in range(4)]
-    net.world.do(SetDeparting("n2", True))
+    net.world.do(SetDecommissioning("n2", True))
     assert await net.nodes["n2"].hand_off("n1", "n3") == 1
     assert list(filter(net.nodes["n1"].has_replica, tasks)) == tasks[1:]
 
@@ -392,13 +392,13 @@ async def test_the_oldest_output_is_reported_if_not_all_fits(tmp_path: Path) -> 
 def test_an_attempt_that_ends_during_a_hand_over_counts_until_the_next_one() -> None:
     world = SchedulerWorld(["n1"])
     world.occupy(task_id := world.submit(), "n1")
-    world.apply(SetDeparting("n1", True), CountUnderReplicatedOutput("n1", 5, 0))
+    world.apply(SetDecommissioning("n1", True), CountUnderReplicatedOutput("n1", 5, 0))
     world.end(task_id, started_at_ms=world.now_ms)
     world.do(CountUnderReplicatedOutput("n1", 0, 5))
     assert world.state.thaw(world.state.freeze()).under_replicated_output == {"n1": 1}
     world.do(CountUnderReplicatedOutput("n1", 0, 1))
     assert world.state.under_replicated_output == {"n1": 0}
-    world.apply(SetDeparting("n1", False), CountUnderReplicatedOutput("n1", 5, 0))
+    world.apply(SetDecommissioning("n1", False), CountUnderReplicatedOutput("n1", 5, 0))
     assert not world.state.under_replicated_output
 
 
@@ -482,7 +482,7 @@ async def test_member_with_a_full_disk_hands_off_its_output(
     net = LogNetwork(tmp_path, "n1", "n2", "n3")
     fill_disk(net.nodes["n2"], monkeypatch)
     task_id = net.run("n2", b"why\n")
-    net.world.do(SetDeparting("n2", True))
+    net.world.do(SetDecommissioning("n2", True))
     assert await net.nodes["n2"].hand_off("n1", "n3") == 0
     net.remove("n2")
     assert await net.nodes["n1"].read(task_id) == b"why\n"
