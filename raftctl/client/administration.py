@@ -317,7 +317,7 @@ class Administration:
         request = admin.DeclareDeadRequest(node=node)
         await self._sender.call_once(lambda s: s.admin.DeclareDead, request, timeout, f"{prog()} node list")
 
-    async def forget_node(self, node: str, *, force: bool = False, timeout: Duration | None = None) -> None:
+    async def delete_node(self, node: str, *, force: bool = False, timeout: Duration | None = None) -> None:
         """Delete the record of a lost node that is not a member.
 
         Args:
@@ -328,8 +328,8 @@ class Administration:
             NodeNotFound: no node has this name.
             Rejected: the node is up, or is a member.
         """
-        request = admin.ForgetNodeRequest(node=node, force=force)
-        await self._sender.call_once(lambda s: s.admin.ForgetNode, request, timeout, f"{prog()} node list")
+        request = admin.DeleteNodeRequest(node=node, force=force)
+        await self._sender.call_once(lambda s: s.admin.DeleteNode, request, timeout, f"{prog()} node list")
 
     async def settings(self, *, timeout: Duration | None = None) -> tuple[n.Setting, ...]:
         """Return the replicated settings: limits, retention, leases."""

@@ -101,7 +101,7 @@ class BlockingAdministration(_SyncWrapper[Administration]):
     set_eligibility = _blocking(Administration.set_eligibility)
     set_labels = _blocking(Administration.set_labels)
     declare_node_dead = _blocking(Administration.declare_node_dead)
-    forget_node = _blocking(Administration.forget_node)
+    delete_node = _blocking(Administration.delete_node)
     settings = _blocking(Administration.settings)
     set_settings = _blocking(Administration.set_settings)
     invite = _blocking(Administration.invite)

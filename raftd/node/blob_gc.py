@@ -25,7 +25,7 @@ from raftd.node.blob_directory import REQUEST_TIMEOUT_S, scan_blobs
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads.blob_replication import live_voters, under_replicated
 from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
-from raftd.scheduler.state.commands import ForgetBlobs
+from raftd.scheduler.state.commands import DeleteBlobs
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import FencingToken
 
@@ -131,7 +131,7 @@ class BlobGarbageCollector:
         """Remove unreferenced blobs from the blob directory."""
         state, count = self._member.state, 0
         async for unused in scan_blobs(state, lambda record: is_unused(state, record, state.cluster_time_ms)):
-            command = ForgetBlobs(tuple(record.ref.digest for record in unused))
+            command = DeleteBlobs(tuple(record.ref.digest for record in unused))
             await self._member.node.propose([command], timeout=REQUEST_TIMEOUT_S)
             count += len(unused)
         if count:

@@ -40,8 +40,8 @@ from raftd.scheduler.rules.submit_batching import submission_count
 from raftd.scheduler.state.commands import (
     Batch,
     Command,
+    DeleteNode,
     Expire,
-    ForgetNode,
     Header,
     MarkStopping,
     MembershipChange,
@@ -88,7 +88,7 @@ INTERNAL_COMMANDS = frozenset(
     (
         Vacate,
         RegisterNode,
-        ForgetNode,
+        DeleteNode,
         SetWaiting,
         Occupy,
         OccupyNew,

@@ -1117,7 +1117,7 @@ class DeclareDeadResponse(_message.Message):
 Global___DeclareDeadResponse: _TypeAlias = DeclareDeadResponse  # noqa: Y015
 
 @_typing.final
-class ForgetNodeRequest(_message.Message):
+class DeleteNodeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_FIELD_NUMBER: _builtins.int
@@ -1137,10 +1137,10 @@ class ForgetNodeRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForgetNodeRequest: _TypeAlias = ForgetNodeRequest  # noqa: Y015
+Global___DeleteNodeRequest: _TypeAlias = DeleteNodeRequest  # noqa: Y015
 
 @_typing.final
-class ForgetNodeResponse(_message.Message):
+class DeleteNodeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
@@ -1156,7 +1156,7 @@ class ForgetNodeResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForgetNodeResponse: _TypeAlias = ForgetNodeResponse  # noqa: Y015
+Global___DeleteNodeResponse: _TypeAlias = DeleteNodeResponse  # noqa: Y015
 
 @_typing.final
 class Setting(_message.Message):

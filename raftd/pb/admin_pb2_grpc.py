@@ -114,10 +114,10 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.DeclareDeadRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.DeclareDeadResponse.FromString,
                 _registered_method=True)
-        self.ForgetNode = channel.unary_unary(
-                '/raftd.v2.Admin/ForgetNode',
-                request_serializer=raftd_dot_pb_dot_admin__pb2.ForgetNodeRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_admin__pb2.ForgetNodeResponse.FromString,
+        self.DeleteNode = channel.unary_unary(
+                '/raftd.v2.Admin/DeleteNode',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.DeleteNodeRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.DeleteNodeResponse.FromString,
                 _registered_method=True)
         self.GetSettings = channel.unary_unary(
                 '/raftd.v2.Admin/GetSettings',
@@ -276,7 +276,7 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ForgetNode(self, request, context):
+    def DeleteNode(self, request, context):
         """Deletes the record of a lost worker that will not return.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -421,10 +421,10 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.DeclareDeadRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.DeclareDeadResponse.SerializeToString,
             ),
-            'ForgetNode': grpc.unary_unary_rpc_method_handler(
-                    servicer.ForgetNode,
-                    request_deserializer=raftd_dot_pb_dot_admin__pb2.ForgetNodeRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_admin__pb2.ForgetNodeResponse.SerializeToString,
+            'DeleteNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteNode,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.DeleteNodeRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.DeleteNodeResponse.SerializeToString,
             ),
             'GetSettings': grpc.unary_unary_rpc_method_handler(
                     servicer.GetSettings,
@@ -910,7 +910,7 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
-    def ForgetNode(request,
+    def DeleteNode(request,
             target,
             options=(),
             channel_credentials=None,
@@ -923,9 +923,9 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Admin/ForgetNode',
-            raftd_dot_pb_dot_admin__pb2.ForgetNodeRequest.SerializeToString,
-            raftd_dot_pb_dot_admin__pb2.ForgetNodeResponse.FromString,
+            '/raftd.v2.Admin/DeleteNode',
+            raftd_dot_pb_dot_admin__pb2.DeleteNodeRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.DeleteNodeResponse.FromString,
             options,
             channel_credentials,
             insecure,

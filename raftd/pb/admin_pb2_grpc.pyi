@@ -51,7 +51,7 @@ class AdminStub:
     SetLabels: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetLabelsRequest, _admin_pb2.SetLabelsResponse]
     DeclareDead: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeclareDeadRequest, _admin_pb2.DeclareDeadResponse]
     """Requeues an unreachable node's tasks immediately. The caller must be sure that nothing still runs there."""
-    ForgetNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.ForgetNodeRequest, _admin_pb2.ForgetNodeResponse]
+    DeleteNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteNodeRequest, _admin_pb2.DeleteNodeResponse]
     """Deletes the record of a lost worker that will not return."""
     GetSettings: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetSettingsRequest, _admin_pb2.GetSettingsResponse]
     """Cluster-wide settings. SetSettings is atomic."""
@@ -206,11 +206,11 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """Requeues an unreachable node's tasks immediately. The caller must be sure that nothing still runs there."""
 
     @_abc_1.abstractmethod
-    def ForgetNode(
+    def DeleteNode(
         self,
-        request: _admin_pb2.ForgetNodeRequest,
-        context: _aio.ServicerContext[_admin_pb2.ForgetNodeRequest, _abc.Awaitable[_admin_pb2.ForgetNodeResponse]],
-    ) -> _abc.Awaitable[_admin_pb2.ForgetNodeResponse]:
+        request: _admin_pb2.DeleteNodeRequest,
+        context: _aio.ServicerContext[_admin_pb2.DeleteNodeRequest, _abc.Awaitable[_admin_pb2.DeleteNodeResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.DeleteNodeResponse]:
         """Deletes the record of a lost worker that will not return."""
 
     @_abc_1.abstractmethod

@@ -80,7 +80,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Admin/SetEligibility": _OPERATORS,
     "Admin/SetLabels": _OPERATORS,
     "Admin/DeclareDead": _OPERATORS,
-    "Admin/ForgetNode": _OPERATORS,
+    "Admin/DeleteNode": _OPERATORS,
     "Admin/GetSettings": _OPERATORS,
     "Admin/SetSettings": _OPERATORS,
     "Admin/Invite": _OPERATORS,

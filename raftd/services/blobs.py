@@ -48,8 +48,8 @@ from raftd.scheduler.reads import blob_replication, queries
 from raftd.scheduler.rules.blob_records import is_missing_from_backup
 from raftd.scheduler.state.commands import (
     Command,
+    DeleteBlobs,
     DropReplicas,
-    ForgetBlobs,
     NameBlob,
     RecordBlob,
     RemoveBlobName,
@@ -400,9 +400,9 @@ class BlobsService(MemberService, BlobsServicer):
                     hint="remove its names, or wait for the tasks to finish and purge the failed ones",
                 )
         # Use a single entry: after a leader change between two entries, the whole request would be retried.
-        removals: list[Command] = [*map(RemoveBlobName, request.names), ForgetBlobs(digests, at_once=True)]
+        removals: list[Command] = [*map(RemoveBlobName, request.names), DeleteBlobs(digests, immediate=True)]
         names = filter(None, map(self._member.state.blob_names.get, request.names))
-        cleanup = ForgetBlobs(tuple(name.digest for name in names if not name.removed), at_once=True)
+        cleanup = DeleteBlobs(tuple(name.digest for name in names if not name.removed), immediate=True)
         *replies, _ = await self._member.node.propose([*removals, cleanup], timeout=remaining_s(context))
         return pb.RemoveBlobsResponse(removed_count=sum(map(_removed_count, replies)))
 

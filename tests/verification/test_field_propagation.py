@@ -99,7 +99,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORAGE_STEPS} {CLIENT_STEPS}",
         "changed_index owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "min_queue_deadline_ms forgotten uncreated returned size_bytes": STORAGE_STEPS,
+        "min_queue_deadline_ms evicted_count uncreated returned size_bytes": STORAGE_STEPS,
         "uncreated_cancelled retried priority": STORAGE_STEPS,
     },
     model.LargeArray: {
@@ -109,7 +109,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
         "operator_labels drain_deadline_ms prefetched out_of_memory_at_ms waiting added_slots ended_at_ms "
-        "invitation revocation temporary ends_at_ms stopped forget_at_ms down_at_ms": STORAGE_STEPS,
+        "invitation revocation temporary ends_at_ms stopped evict_at_ms down_at_ms": STORAGE_STEPS,
     },
     Settings: {
         "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
@@ -139,10 +139,10 @@ MOVED: dict[type[Struct], str] = {
     "after output_files stored schedule revivable attempts_before_retry input_waits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "extra_slots seal gpus measured",
-    Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
+    Job: "id first_task_id total pending running succeeded failed cancelled evicted_count stopping finished_at_ms "
     "changed_index uncreated returned usage uncreated_cancelled retried",
     model.Node: "name store_id incarnation role health eligibility executing changed_index prefetched "
-    "waiting added_slots ended_at_ms invitation revocation stopped forget_at_ms down_at_ms",
+    "waiting added_slots ended_at_ms invitation revocation stopped evict_at_ms down_at_ms",
 }
 
 # Small values that are tested only as parts of the records in `ROUTES`.

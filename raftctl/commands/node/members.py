@@ -222,7 +222,7 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
     invitations = await client.admin.invitations(timeout=poller.remaining_s)
     invitation = next((entry.name for entry in invitations if name in entry.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that never registered
-        await client.admin.forget_node(name, force=True, timeout=poller.remaining_s)
+        await client.admin.delete_node(name, force=True, timeout=poller.remaining_s)
     output.notify(
         options,
         f"note: {name} is locked out; its tasks restart elsewhere when their leases expire. Its join file "

@@ -27,7 +27,7 @@ from raftd.node.member_context import MemberContext
 from raftd.scheduler.rules.guards import MAX_KINDS, MAX_NAME_CHARS
 from raftd.scheduler.rules.nodes import still_leaving_error
 from raftd.scheduler.state.attach import Hello
-from raftd.scheduler.state.commands import Command, ForgetNode, RegisterNode
+from raftd.scheduler.state.commands import Command, DeleteNode, RegisterNode
 from raftd.scheduler.state.model import Health, Node, NodeRole
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.validation.commands import validate_command
@@ -179,7 +179,7 @@ class AdmissionControl:
         previous = self._member.state.nodes.get(session.hello.name)
         if previous is not None and previous.store_id != session.hello.store_id and not command.temporary:
             # Take over a lost node's name. If that node has since returned, both commands are rejected.
-            commands = (ForgetNode(previous.name), *commands)
+            commands = (DeleteNode(previous.name), *commands)
         *_, reply = await self._member.node.propose(commands, timeout=COMMIT_TIMEOUT_S)
         if isinstance(reply, Rejection):
             raise reply.to_error()

@@ -33,9 +33,9 @@ from raftd.scheduler.state.commands import (
     Cancel,
     Command,
     ContinueRetries,
+    DeleteNode,
     Expire,
     Fire,
-    ForgetNode,
     MarkStopping,
     NodeLost,
     Occupy,
@@ -123,7 +123,7 @@ class InFlight:
                     self.firing.add(command.task_id)
                 case NodeLost():
                     self.lost.add((command.name, command.incarnation))
-                case ForgetNode():
+                case DeleteNode():
                     self.deleting.add(command.name)
                 case UseFormat():
                     self.format = command.format
@@ -155,7 +155,7 @@ class InFlight:
                     self.firing.discard(command.task_id)
                 case NodeLost():
                     self.lost.discard((command.name, command.incarnation))
-                case ForgetNode():
+                case DeleteNode():
                     self.deleting.discard(command.name)
                 case UseFormat():
                     self.format = 0
@@ -287,7 +287,7 @@ def _plan_node_losses(view: PlanningView, observations: Observations) -> list[Co
 def _plan_node_deletions(view: PlanningView, now_ms: int, limit: int) -> Sequence[Command]:
     """Delete lost temporary workers whose TTL has expired."""
     due = takewhile(lambda key: key[0] <= now_ms, view.state.indexes.evictable)
-    return [ForgetNode(name) for _, name in due if name not in view.in_flight.deleting][: max(limit, 0)]
+    return [DeleteNode(name) for _, name in due if name not in view.in_flight.deleting][: max(limit, 0)]
 
 
 def _plan_timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]:

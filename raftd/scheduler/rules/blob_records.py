@@ -1,7 +1,7 @@
 """The replicated blob directory: replica locations, blob names and garbage collection.
 
 The data itself lives in ``raftd.blobs``. A blob is retained while a task or name references it, plus
-``Settings.blob_retention_ms``. The leader then proposes ``ForgetBlobs``, and the nodes delete their replicas.
+``Settings.blob_retention_ms``. The leader then proposes ``DeleteBlobs``, and the nodes delete their replicas.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import (
+    DeleteBlobs,
     DropReplicas,
-    ForgetBlobs,
     NameBlob,
     RecordBlob,
     RemoveBlobName,
@@ -178,7 +178,7 @@ def is_needed_on(state: State, digest: str, node: str) -> bool:
     )
 
 
-def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
+def delete_blobs(ctx: ApplyContext, command: DeleteBlobs) -> Reply:
     """Delete the records of unused blobs and reply with their number. The nodes then delete the data."""
     state = ctx.state
     count = 0
@@ -186,7 +186,7 @@ def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
         record = find_blob(state, digest)
         if record is None or blob_key(digest) in state.indexes.blob_refcounts:
             continue
-        if command.at_once or is_unused(state, record, ctx.now_ms):
+        if command.immediate or is_unused(state, record, ctx.now_ms):
             state.delete_blob(blob_key(digest))
             count += 1
     return Affected(count, None)

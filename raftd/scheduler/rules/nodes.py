@@ -19,7 +19,7 @@ from raftd.scheduler.rules.occupy_vacate import end_attempt
 from raftd.scheduler.state.attach import MAX_WAITING
 from raftd.scheduler.state.commands import (
     DeclareDead,
-    ForgetNode,
+    DeleteNode,
     NodeLost,
     RegisterNode,
     SetEligibility,
@@ -123,7 +123,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     slots.retain_only(kept, ctx.now_ms)
     updated = slots.to_record(ctx.index)
     if node.temporary and not kept:
-        updated = replace(updated, forget_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
+        updated = replace(updated, evict_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, updated)
     reason = Reason.of(ReasonCode.NODE_LOST, node=node.name)
     ended_count = _end_attempts(ctx, node, reason, command.heard_ms, kept)
@@ -228,7 +228,7 @@ def set_waiting(ctx: ApplyContext, command: SetWaiting) -> Reply:
     return NodeUpdated(node.name, len(waiting))
 
 
-def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
+def delete_node(ctx: ApplyContext, command: DeleteNode) -> Reply:
     """Delete a lost worker's record. It may register again as a new node, unless ``force`` bans its store."""
     node = ctx.state.nodes.get(command.name)
     if node is None:

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftd.scheduler.rules.blob_records import (
+    delete_blobs,
     drop_replicas,
-    forget_blobs,
     name_blob,
     record_blob,
     remove_blob_name,
@@ -34,7 +34,7 @@ from raftd.scheduler.rules.membership import (
 )
 from raftd.scheduler.rules.nodes import (
     declare_dead,
-    forget_node,
+    delete_node,
     node_lost,
     register_node,
     set_eligibility,
@@ -58,11 +58,11 @@ from raftd.scheduler.state.commands import (
     ContinueRetries,
     CountUnderReplicatedOutput,
     DeclareDead,
+    DeleteBlobs,
+    DeleteNode,
     DropReplicas,
     Expire,
     Fire,
-    ForgetBlobs,
-    ForgetNode,
     Invite,
     MarkStopping,
     MembershipChange,
@@ -129,7 +129,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     MarkStopping: mark_stopping,
     NodeLost: node_lost,
     DeclareDead: declare_dead,
-    ForgetNode: forget_node,
+    DeleteNode: delete_node,
     SetEligibility: set_eligibility,
     SetLabels: set_labels,
     SetSettings: set_settings,
@@ -138,7 +138,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     SetUnreadable: set_unreadable,
     SetDecommissioning: set_decommissioning,
     CountUnderReplicatedOutput: count_under_replicated_output,
-    ForgetBlobs: forget_blobs,
+    DeleteBlobs: delete_blobs,
     NameBlob: name_blob,
     RemoveBlobName: remove_blob_name,
     SetWaiting: set_waiting,

@@ -124,7 +124,7 @@ def add_job(
         succeeded=0,
         failed=0,
         cancelled=0,
-        forgotten=0,
+        evicted_count=0,
         stopping=False,
         submitted_at_ms=ctx.now_ms,
         finished_at_ms=0,

@@ -284,7 +284,7 @@ class SetSettings(Record, tag=16):
     by: str = ""
 
 
-class ForgetNode(Record, tag=17):
+class DeleteNode(Record, tag=17):
     """Delete a permanently lost worker.
 
     Attributes:
@@ -427,15 +427,15 @@ class CountUnderReplicatedOutput(Record, tag=38):
     count_before: int
 
 
-class ForgetBlobs(Record, tag=19):
+class DeleteBlobs(Record, tag=19):
     """Delete blobs, skipping any that a task or name still references.
 
     Attributes:
-        at_once: ignore ``Settings.blob_retention_ms``.
+        immediate: ignore ``Settings.blob_retention_ms``.
     """
 
     digests: tuple[str, ...]
-    at_once: bool = False
+    immediate: bool = False
 
 
 class NameBlob(Record, tag=20):
@@ -564,7 +564,7 @@ Command: TypeAlias = (
     | Purge
     | NodeLost
     | DeclareDead
-    | ForgetNode
+    | DeleteNode
     | SetEligibility
     | SetLabels
     | SetSettings
@@ -573,7 +573,7 @@ Command: TypeAlias = (
     | SetUnreadable
     | SetDecommissioning
     | CountUnderReplicatedOutput
-    | ForgetBlobs
+    | DeleteBlobs
     | NameBlob
     | RemoveBlobName
     | SetWaiting

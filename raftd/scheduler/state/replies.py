@@ -104,7 +104,7 @@ class Vacated(Struct, frozen=True, gc=False):
 
 
 class Affected(Struct, frozen=True, gc=False):
-    """Generic reply to commands like Cancel, SetPriority and ForgetBlobs.
+    """Generic reply to commands like Cancel, SetPriority and DeleteBlobs.
 
     Attributes:
         count: the number of modified records. For Cancel, this includes tasks that are still stopping.
@@ -180,7 +180,7 @@ class NodeUpdated(Struct, frozen=True, gc=False):
 
 
 class NodeDeleted(Struct, frozen=True, gc=False):
-    """Reply to ForgetNode."""
+    """Reply to DeleteNode."""
 
     name: str
 

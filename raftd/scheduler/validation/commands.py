@@ -113,8 +113,8 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     # These refer to existing records, so only the state can decide.
     commands.DeclareDead: None,
     commands.DropReplicas: None,
-    commands.ForgetBlobs: None,
-    commands.ForgetNode: None,
+    commands.DeleteBlobs: None,
+    commands.DeleteNode: None,
     commands.RemoveBlobName: None,
     commands.SetEligibility: None,
     commands.SetUnreadable: None,

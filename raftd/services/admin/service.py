@@ -25,7 +25,7 @@ from raftd.scheduler.rules.guards import MAX_NAME_CHARS
 from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.state.commands import (
     DeclareDead,
-    ForgetNode,
+    DeleteNode,
     RecordBackup,
     SetEligibility,
     SetLabels,
@@ -274,10 +274,10 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
 
     @rpc_handler
     @on_leader()
-    async def ForgetNode(self, request: pb.ForgetNodeRequest, context: Context) -> pb.ForgetNodeResponse:
+    async def DeleteNode(self, request: pb.DeleteNodeRequest, context: Context) -> pb.DeleteNodeResponse:
         """Delete the record of a worker that is permanently gone; see admin.proto."""
-        await self._execute(ForgetNode(request.node, current_principal().user, request.force), context)
-        return pb.ForgetNodeResponse(index=self._member.state.applied_index)
+        await self._execute(DeleteNode(request.node, current_principal().user, request.force), context)
+        return pb.DeleteNodeResponse(index=self._member.state.applied_index)
 
     @rpc_handler
     @on_leader()

@@ -18,7 +18,7 @@ from blake3 import blake3
 from raftctl.client.parts import PickledCall, pickle_call
 from raftctl.client.sync_client import Client
 from raftd.errors import BlobNotFound
-from raftd.scheduler.state.commands import ForgetBlobs
+from raftd.scheduler.state.commands import DeleteBlobs
 from raftd.spec.file_names import INLINE_BYTES
 from raftd.spec.limits import MAX_FILES
 from raftd.tasks.pickles import stamp
@@ -214,7 +214,7 @@ def test_a_call_whose_blobs_were_deleted_while_it_waited_is_sent_again(
     earlier = node.calls["Submit"]
     future = client.call(pick, TABLE, 3)
     wait_until(lambda: node.calls["Submit"] > earlier, DEADLINE_S, "the call waits for room in the queue")
-    cluster.propose(ForgetBlobs(tuple(cluster.blobs), at_once=True))
+    cluster.propose(DeleteBlobs(tuple(cluster.blobs), immediate=True))
     client._connection.blobs._stored_at_s.clear()  # as if much time had passed
     del node.always["Submit"]
     assert future.result(DEADLINE_S) == 3

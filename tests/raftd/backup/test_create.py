@@ -11,7 +11,7 @@ from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import BlobUnreadable, DiskFull
 from raftd.scheduler.rules.retries import explain_skip
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, RecordBlob
+from raftd.scheduler.state.commands import DeleteBlobs, NameBlob, RecordBlob
 from raftd.scheduler.state.model import Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.spec.arrays import ArraySpec
@@ -56,7 +56,7 @@ async def test_blobs_come_from_the_nodes_that_had_them_when_it_began(tmp_path: P
     pieces = source.backups.create()
     # The state in the backup is older than this change.
     written = await anext(pieces)
-    source.world.do(ForgetBlobs(tuple(digests), at_once=True))
+    source.world.do(DeleteBlobs(tuple(digests), immediate=True))
     assert source.world.state.blob(digests[0]) is None
     path.write_bytes(written + b"".join([piece async for piece in pieces]))
     assert read_blobs(path) == dict(zip(digests, (SMALL, LARGE), strict=True))
@@ -82,7 +82,7 @@ async def test_it_does_not_fail_if_the_cluster_deletes_a_blob_meanwhile(tmp_path
     pieces = source.backups.create()
     written = await anext(pieces)  # this is the state, and the beginning of one of the blobs
     [deleted] = [one for one in digests if f"{backup_archive.BLOBS}/{one}".encode() not in written]
-    source.world.do(ForgetBlobs((deleted,), at_once=True))
+    source.world.do(DeleteBlobs((deleted,), immediate=True))
     source.network.nodes["n2"].disk.delete(deleted)
     path.write_bytes(written + b"".join([piece async for piece in pieces]))
     found = check_backup(path)

@@ -14,7 +14,7 @@ from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.scheduler.reads.blob_replication import blob_health
 from raftd.scheduler.rules.blob_records import is_lost
-from raftd.scheduler.state.commands import ForgetBlobs
+from raftd.scheduler.state.commands import DeleteBlobs
 from raftd.scheduler.state.model import BlobRecord
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, local_blobs, store_replica
 from tests.support.read_errors import fail_stat
@@ -162,7 +162,7 @@ async def test_an_unreadable_replica_of_a_removed_blob_is_deleted(tmp_path: Path
     await cluster.store("n3")
     cluster.network.unreadable = {"n3"}
     await cluster.clean()
-    await cluster.directory.propose([ForgetBlobs((cluster.digest,), at_once=True)])
+    await cluster.directory.propose([DeleteBlobs((cluster.digest,), immediate=True)])
     await cluster.clean()
     assert not files(tmp_path)
 

@@ -31,10 +31,10 @@ from raftd.scheduler.state.commands import (
     CompareStates,
     ContinueRetries,
     CountUnderReplicatedOutput,
+    DeleteNode,
     DropReplicas,
     Expire,
     Fire,
-    ForgetNode,
     GraphEdge,
     GraphTask,
     Header,
@@ -626,7 +626,7 @@ class Historian:
                 )
             case 3:
                 lost = [node.name for node in state.nodes.values() if node.health is Health.LOST]
-                return ForgetNode(random.choice((name, *lost)), force=random.random() < 0.1)
+                return DeleteNode(random.choice((name, *lost)), force=random.random() < 0.1)
             case 4:
                 invited = random.choice(("anna", "ben", "", "x" * 70))
                 invite = Invite(invited, "worker", random.randbytes(32), random.choice((0, 0, 5_000, _U64)))

@@ -76,7 +76,7 @@ def tables_partition(state: State, tasks: Tasks) -> None:
         busy = any(task_id is not None for task_id in node.executing)
         _check_added_slots(node)
         is_lost = node.health is Health.LOST
-        matches_health = bool(node.forget_at_ms) == (node.temporary and is_lost) and (
+        matches_health = bool(node.evict_at_ms) == (node.temporary and is_lost) and (
             is_lost or not node.stopped
         )
         _require(matches_health, "TablesPartition", "the record of {} does not fit its health", node.name)
@@ -335,7 +335,7 @@ def jobs_count(state: State, tasks: Tasks) -> None:
     for job in state.jobs.values():
         counted = members.get(job.id, Counter())
         total = job.pending + job.running + job.succeeded + job.failed + job.cancelled
-        kept = job.total - job.forgotten - job.uncreated
+        kept = job.total - job.evicted_count - job.uncreated
         _require(total == job.total and kept == counted.total(), "JobsCount", "{} has {}", job, counted)
         pending = counted[TaskState.PENDING] + counted[TaskState.PREFETCHED]
         pending += job.uncreated_pending
@@ -352,7 +352,7 @@ def jobs_count(state: State, tasks: Tasks) -> None:
             counted[TaskState.FAILED] + counted[TaskState.CANCELLED] + job.uncreated - job.uncreated_pending
         )
         _require(
-            0 <= job.unsuccessful_count - unsuccessful <= job.forgotten,
+            0 <= job.unsuccessful_count - unsuccessful <= job.evicted_count,
             "JobsCount",
             "{} has {}",
             job,

@@ -249,14 +249,14 @@ def test_histories_reach_every_case_of_a_membership_change() -> None:
                 if isinstance(effect, MembersChanged) and effect.removed:
                     stores = frozenset(member.store_id for member in effect.removed)
                     seen.add("removed at work" if active_tokens(state, stores) else "removed idle")
-            seen |= {"forgotten" for name in nodes if name not in state.nodes}
+            seen |= {"evicted_count" for name in nodes if name not in state.nodes}
             if any(
                 owners.setdefault(member.name, member.store_id) != member.store_id for member in state.members
             ):
                 seen.add("name reused")
         refused |= historian.rejection_codes
     assert seen == {
-        "forgotten",
+        "evicted_count",
         "is leaving",
         "is learner",
         "is voter",

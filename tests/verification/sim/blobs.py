@@ -25,7 +25,7 @@ from raftd.leader.decommission import Decommissioner
 from raftd.node.blob_directory import REQUEST_TIMEOUT_S, AppliedDirectory
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.node.member_context import MemberContext
-from raftd.scheduler.state.commands import Command, ForgetBlobs, RecordBlob
+from raftd.scheduler.state.commands import Command, DeleteBlobs, RecordBlob
 from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replies import Recorded, Reply
 from raftd.spec.records import BlobRef
@@ -167,7 +167,7 @@ class NodeBlobs:
         await self._propose(report)
 
     async def _write_barrier(self) -> None:
-        await self._propose(ForgetBlobs(()))
+        await self._propose(DeleteBlobs(()))
         await self._host.node.read_barrier(timeout=REQUEST_TIMEOUT_S)
 
     async def _propose(self, command: Command) -> Reply:

@@ -59,7 +59,7 @@ class Node(Record):
         temporary: an ephemeral worker, which deletes its data directory on exit and cannot restart.
         ends_at_ms: when the worker reaches its time limit; 0 for never.
         stopped: it shut down gracefully. Its health is then ``LOST``, since it holds no lease.
-        forget_at_ms: when to evict a lost temporary worker; 0 for all other nodes.
+        evict_at_ms: when to evict a lost temporary worker; 0 for all other nodes.
         down_at_ms: when it became lost or unreachable, if it is not up.
     """
 
@@ -86,7 +86,7 @@ class Node(Record):
     temporary: bool = False
     ends_at_ms: int = 0
     stopped: bool = False
-    forget_at_ms: int = 0
+    evict_at_ms: int = 0
     down_at_ms: int = 0
 
     @property

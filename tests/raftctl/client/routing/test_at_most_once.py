@@ -26,7 +26,7 @@ SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "SetEligibility": lambda client: client.admin.set_eligibility("n1", "ready"),
     "SetLabels": lambda client: client.admin.set_labels("n1", remove=["gpu"]),
     "DeclareDead": lambda client: client.admin.declare_node_dead("w1"),
-    "ForgetNode": lambda client: client.admin.forget_node("w1"),
+    "DeleteNode": lambda client: client.admin.delete_node("w1"),
     "Invite": lambda client: client.admin.invite("anna", "viewer"),
     "RevokeInvitation": lambda client: client.admin.revoke_invitation("anna"),
     "RenewKey": lambda client: client.admin.renew_key(),

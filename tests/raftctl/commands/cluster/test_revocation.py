@@ -16,7 +16,7 @@ from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import authorization
-from raftd.scheduler.state.commands import ForgetNode, NodeLost
+from raftd.scheduler.state.commands import DeleteNode, NodeLost
 from raftd.security.certificates import create_key, derive_store_id, issue, private_key, public_key
 from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.storage.key_files import read_certificate
@@ -165,7 +165,7 @@ def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster:
     # Otherwise ``node remove leader --force`` would remove a member instead of this worker.
     worker = replace(cluster.start_worker("w1").serving.local, name="leader")
     cluster.lose("w1")
-    cluster.propose(ForgetNode("w1"))
+    cluster.propose(DeleteNode("w1"))
     hello = pb.Hello(role="worker", slots=1, address="w:1", format=FORMAT, incarnation=2)
 
     async def attach() -> None:

@@ -7,7 +7,7 @@ from raftd.base.reasons import ReasonCode, code_of
 from raftd.codec.api import encode_task
 from raftd.scheduler.reads.queries import build_assignment, list_blobs
 from raftd.scheduler.rules.blob_records import is_unused
-from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
+from raftd.scheduler.state.commands import DeleteBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Affected, Named
 from raftd.spec.arrays import ArraySpec
@@ -40,7 +40,7 @@ def submit(world: SchedulerWorld, digest: str, name: str = "scene.xml") -> int:
 
 def test_a_blob_that_nothing_refers_to_is_forgotten_after_a_while() -> None:
     world = world_with(DIGEST, OTHER)
-    forget = ForgetBlobs((DIGEST, OTHER))
+    forget = DeleteBlobs((DIGEST, OTHER))
     assert world.do(forget) == Affected(0, None)
     world.later(RETENTION_MS)
     assert sorted(unused(world)) == [DIGEST, OTHER]
@@ -54,11 +54,11 @@ def test_the_files_of_a_task_are_kept_until_it_has_ended_and_the_time_counts_fro
     world = world_with(DIGEST)
     task_id = submit(world, DIGEST)
     world.later(2 * RETENTION_MS)
-    assert world.do(ForgetBlobs((DIGEST,), at_once=True)) == Affected(0, None)
+    assert world.do(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
     world.run(task_id)
-    assert world.do(ForgetBlobs((DIGEST,))) == Affected(0, None)
+    assert world.do(DeleteBlobs((DIGEST,))) == Affected(0, None)
     world.later(RETENTION_MS)
-    assert world.do(ForgetBlobs((DIGEST,))) == Affected(1, None)
+    assert world.do(DeleteBlobs((DIGEST,))) == Affected(1, None)
 
 
 def test_output_files_are_kept_as_long_as_the_record_of_their_task() -> None:
@@ -126,7 +126,7 @@ def test_a_name_keeps_its_blob_and_never_means_another_one() -> None:
     assert world.do(RemoveBlobName("scene")) == Affected(1, None)
     assert world.expect_rejection(RemoveBlobName("scene")) == "blob_not_found"
     assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
-    assert world.do(ForgetBlobs((DIGEST,), at_once=True)) == Affected(1, None)
+    assert world.do(DeleteBlobs((DIGEST,), immediate=True)) == Affected(1, None)
 
 
 @pytest.mark.parametrize("name", ["", "x" * 256])
@@ -162,7 +162,7 @@ def test_what_an_attempt_stores_is_kept_until_the_attempt_has_ended(outcome: Att
     assert world.state.blob(DIGEST) is None, "no node has it yet, so no other task may rely on it"
     world.do(RecordBlob(ref, ("n1",)))
     world.later(10 * RETENTION_MS)
-    assert world.do(ForgetBlobs((DIGEST,), at_once=True)) == Affected(0, None)
+    assert world.do(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
     world.end(task_id, outcome, output_files=(("plot.png", ref),))
     world.later(RETENTION_MS)
     assert unused(world) == ([] if outcome is AttemptOutcome.SUCCEEDED else [DIGEST])
@@ -186,4 +186,4 @@ def test_a_further_copy_does_not_prolong_the_life_of_an_unused_blob() -> None:
     world.do(RecordBlob(ref, ("n1",)))
     world.later(RETENTION_MS)
     world.do(RecordBlob(ref, ("n2",), is_replica=True))
-    assert world.do(ForgetBlobs((DIGEST,))) == Affected(1, None)
+    assert world.do(DeleteBlobs((DIGEST,))) == Affected(1, None)

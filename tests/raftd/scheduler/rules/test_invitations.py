@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.invitations import MAX_INVITATIONS, current_invitations
 from raftd.scheduler.state.commands import (
-    ForgetNode,
+    DeleteNode,
     Invite,
     NodeLost,
     Occupy,
@@ -129,11 +129,11 @@ def test_a_worker_of_a_withdrawn_invitation_only_finishes_its_tasks() -> None:
     [
         [RevokeInvitation("farm", now=True)],
         [RevokeInvitation("farm"), RevokeInvitation("farm", now=True)],
-        [ForgetNode("w7", force=True), RevokeInvitation("farm")],
+        [DeleteNode("w7", force=True), RevokeInvitation("farm")],
     ],
 )
 def test_the_tasks_of_a_worker_that_is_locked_out_wait_for_their_leases(
-    commands: list[RevokeInvitation | ForgetNode],
+    commands: list[RevokeInvitation | DeleteNode],
 ) -> None:
     world = farm()
     world.apply(*commands)
@@ -149,7 +149,7 @@ def test_the_tasks_of_a_worker_that_is_locked_out_wait_for_their_leases(
 
 def test_a_store_that_was_removed_by_force_never_comes_back() -> None:
     world = farm()
-    world.do(ForgetNode("w7", force=True))
+    world.do(DeleteNode("w7", force=True))
     world.lose("w7")
     assert world.expect_rejection(worker("w7", 2)) == "store_removed"
     world.do(worker("w8"))

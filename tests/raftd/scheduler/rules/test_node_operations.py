@@ -5,7 +5,7 @@ import pytest
 from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.state.commands import (
     Batch,
-    ForgetNode,
+    DeleteNode,
     Header,
     Occupy,
     RecordBlob,
@@ -62,7 +62,7 @@ def test_a_new_drain_deadline_replaces_the_first() -> None:
 
 def test_commands_for_an_unknown_node_are_refused() -> None:
     world = SchedulerWorld(["n1"])
-    for command in (SetEligibility("n9", CORDONED), SetLabels("n9", (("a", "b"),)), ForgetNode("n9")):
+    for command in (SetEligibility("n9", CORDONED), SetLabels("n9", (("a", "b"),)), DeleteNode("n9")):
         assert world.expect_rejection(command) == "node_not_found"
 
 
@@ -128,9 +128,9 @@ def test_a_lost_worker_is_forgotten_with_the_blobs_that_it_held() -> None:
     world = SchedulerWorld(["n1"])
     world.do(worker("w7", 77))
     world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
-    assert world.expect_rejection(ForgetNode("w7")) == "rejected"
+    assert world.expect_rejection(DeleteNode("w7")) == "rejected"
     world.lose("w7")
-    assert world.do(ForgetNode("w7")) == NodeDeleted("w7")
+    assert world.do(DeleteNode("w7")) == NodeDeleted("w7")
     assert "w7" not in world.state.nodes
     record = world.state.blob("ab" * 32)
     assert record is not None
@@ -143,7 +143,7 @@ def test_a_lost_worker_is_forgotten_with_the_blobs_that_it_held() -> None:
 def test_a_member_is_not_forgotten_lost_or_not() -> None:
     world = SchedulerWorld(["n1"])
     world.lose("n1")
-    assert world.expect_rejection(ForgetNode("n1")) == "rejected"
+    assert world.expect_rejection(DeleteNode("n1")) == "rejected"
 
 
 @pytest.mark.parametrize("outcome", list(AttemptOutcome))

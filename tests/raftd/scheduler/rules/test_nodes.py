@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.nodes import OUT_OF_MEMORY_WINDOW_MS
-from raftd.scheduler.state.commands import DeclareDead, ForgetNode, NodeLost, Occupy, Vacate
+from raftd.scheduler.state.commands import DeclareDead, DeleteNode, NodeLost, Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Health, NodeRole, TaskState
 from raftd.scheduler.state.replies import (
     Lost,
@@ -204,12 +204,12 @@ def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
     task_id = world.submit()
     old = world.occupy(task_id, "w77")
     new = replace(registration("w77"), store_id=78)
-    refused = world.apply(ForgetNode("w77"), new).replies
+    refused = world.apply(DeleteNode("w77"), new).replies
     assert [reply.code for reply in refused if isinstance(reply, Rejection)] == ["rejected", "name_taken"]
 
     world.lose("w77")
-    forgotten, registered = world.apply(ForgetNode("w77"), new).replies
-    assert (forgotten, registered) == (NodeDeleted("w77"), Registered("w77", 1))
+    evicted_count, registered = world.apply(DeleteNode("w77"), new).replies
+    assert (evicted_count, registered) == (NodeDeleted("w77"), Registered("w77", 1))
     assert world.state.nodes["w77"].store_id == 78
     assert world.expect_rejection(registration("w77", 2)) == "name_taken"
 

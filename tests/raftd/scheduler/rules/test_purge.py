@@ -59,7 +59,7 @@ def test_a_job_is_deleted_with_its_last_purged_task() -> None:
     job = world.submit_array(2)
     world.cancel_job(1)
     assert apply_purge(world, Purge((job.task_ids[0],))) == (1, {})
-    assert (world.state.jobs[1].cancelled, world.state.jobs[1].forgotten) == (2, 1)
+    assert (world.state.jobs[1].cancelled, world.state.jobs[1].evicted_count) == (2, 1)
     assert apply_purge(world, Purge((job.task_ids[1],))) == (1, {})
     assert world.state.jobs.get(1) is None
 

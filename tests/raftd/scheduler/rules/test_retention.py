@@ -69,7 +69,7 @@ def test_a_job_is_deleted_with_its_last_task() -> None:
         world.later(1)
         world.run(task_id)
     record = world.state.jobs[job.job_id]
-    assert (record.succeeded, record.forgotten, record.total) == (3, 2, 3)
+    assert (record.succeeded, record.evicted_count, record.total) == (3, 2, 3)
     world.run(world.submit())
     assert world.state.jobs.get(job.job_id) is None
 

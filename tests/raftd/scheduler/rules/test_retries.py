@@ -13,8 +13,8 @@ from raftd.scheduler.rules import cancellation
 from raftd.scheduler.rules.retries import explain_skip
 from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.commands import (
+    DeleteBlobs,
     Expire,
-    ForgetBlobs,
     GraphEdge,
     GraphTask,
     Purge,
@@ -142,7 +142,7 @@ def test_cancelled_job_still_has_its_input_files_a_day_later(any_size: Pipeline)
     any_size.retry(1)
     any_size.succeed(1)
     any_size.later(DAY_MS)
-    any_size.do(ForgetBlobs((ref.digest,)))
+    any_size.do(DeleteBlobs((ref.digest,)))
     assert any_size.retry_job(1) == RetryResult(5, job_ids=(1,))
     assert not any_size.state.indexes.clients
 

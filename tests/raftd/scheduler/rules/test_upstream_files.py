@@ -14,7 +14,7 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.rules import retention, upstream_files
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.commands import ForgetBlobs, GraphEdge, GraphTask, Purge, RecordBlob
+from raftd.scheduler.state.commands import DeleteBlobs, GraphEdge, GraphTask, Purge, RecordBlob
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection, Vacated
 from raftd.spec.arrays import ArraySpec
@@ -221,12 +221,12 @@ def test_a_waiting_task_keeps_its_files_when_the_earlier_task_is_deleted() -> No
     run_with_outputs(world, first, "a")
     world.do(Purge((first,)))
     reload_state(world)
-    world.do(ForgetBlobs((digest(first),), at_once=True))
+    world.do(DeleteBlobs((digest(first),), immediate=True))
     assert world.state.blob(digest(first)) is not None
     world.run(other)
     assert files(world, second) == {"a": first}
     world.run(second)
-    world.do(ForgetBlobs((digest(first),), at_once=True))
+    world.do(DeleteBlobs((digest(first),), immediate=True))
     assert world.state.blob(digest(first)) is None
 
 
@@ -241,7 +241,7 @@ def test_the_files_of_a_job_are_kept_until_it_has_ended(how: str) -> None:
         world.do(Purge(tuple(job.task_ids[:2])))
     assert [task_id in world.state.tasks for task_id in job.task_ids] == [False, False, True]
     reload_state(world)
-    world.do(ForgetBlobs(tuple(map(digest, job.task_ids)), at_once=True))
+    world.do(DeleteBlobs(tuple(map(digest, job.task_ids)), immediate=True))
     run_with_outputs(world, job.task_ids[2], "last")
     one, two, three = job.task_ids
     assert files(world, later) == {f"of-t{one}": one, f"of-t{two}": two, "last": three}
@@ -257,7 +257,7 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_waits_for_them_any_more() ->
     world.cancel(later)
     world.run(second)
     world.run(third)
-    world.do(ForgetBlobs((digest(first),), at_once=True))
+    world.do(DeleteBlobs((digest(first),), immediate=True))
     assert world.state.blob(digest(first)) is None
 
 
@@ -449,7 +449,7 @@ class PipelineFuzzer:
         steps = (self.submit, self.submit, self.submit, self.run, self.run, self.run, self.purge, self.reload)
         self.random.choice(steps)()
         self.world.later(self.random.choice((0, 10)))
-        self.world.do(ForgetBlobs(tuple(one.ref.digest for one in self.world.state.blobs.values())))
+        self.world.do(DeleteBlobs(tuple(one.ref.digest for one in self.world.state.blobs.values())))
 
     def submit(self) -> None:
         random, state = self.random, self.world.state

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.nodes import LOST_WORKER_TTL_MS
-from raftd.scheduler.state.commands import ForgetNode, NodeLost, RecordBlob, RegisterNode
+from raftd.scheduler.state.commands import DeleteNode, NodeLost, RecordBlob, RegisterNode
 from raftd.scheduler.state.model import Eligibility, NodeRole, TaskSpec, TaskState
 from raftd.scheduler.state.task_class import classify
 from raftd.spec.records import BlobRef
@@ -72,7 +72,7 @@ def test_a_temporary_worker_is_removed_an_hour_after_it_was_last_lost() -> None:
     world.later(HOUR_MS - 1)
     assert world.plan() == ()
     world.later(1)
-    assert world.plan() == (ForgetNode("w7"),)
+    assert world.plan() == (DeleteNode("w7"),)
     in_flight = InFlight()
     in_flight.add(world.plan())
     assert world.plan(in_flight) == ()

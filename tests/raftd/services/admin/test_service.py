@@ -20,7 +20,7 @@ from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
     Command,
-    ForgetNode,
+    DeleteNode,
     Header,
     MembershipChange,
     MembershipChangeKind,
@@ -131,13 +131,13 @@ async def test_the_end_of_the_log_is_described(tmp_path: Path) -> None:
 
 def test_the_content_of_an_entry_is_described_in_a_few_words() -> None:
     joins = MembershipChange(MembershipChangeKind.ADD_VOTER, 4, "n4", "h:4")
-    few: tuple[Command, ...] = (Cancel(task_id=17), Cancel(task_id=18), ForgetNode("w1"))
+    few: tuple[Command, ...] = (Cancel(task_id=17), Cancel(task_id=18), DeleteNode("w1"))
     many = (*few, *[Cancel(task_id=1)] * 9)
     for kind, data, words in (
         (EntryType.CONF_CHANGE, encode_conf_change([joins]), "add voter n4"),
         (EntryType.CONF_CHANGE, b"", "leave joint configuration"),
-        (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), few)), "cancel t17 t18, forget node w1"),
-        (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), many)), "cancel (11), forget node w1"),
+        (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), few)), "cancel t17 t18, delete node w1"),
+        (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), many)), "cancel (11), delete node w1"),
     ):
         assert summarize_entry(Entry(7, 20, kind, data)) == words
 
@@ -239,9 +239,9 @@ async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Pa
         code, _ = await rpc_failure(stub.DeclareDead(pb.DeclareDeadRequest(node="n1")))
         assert code is grpc.StatusCode.FAILED_PRECONDITION, "its lease has not expired"
         await stub.DeclareDead(pb.DeclareDeadRequest(node="w9"))
-        code, _ = await rpc_failure(stub.ForgetNode(pb.ForgetNodeRequest(node="n1")))
+        code, _ = await rpc_failure(stub.DeleteNode(pb.DeleteNodeRequest(node="n1")))
         assert code is grpc.StatusCode.FAILED_PRECONDITION, "it is a member"
-        await stub.ForgetNode(pb.ForgetNodeRequest(node="w9"), metadata=((USER_KEY, "ben"),))
+        await stub.DeleteNode(pb.DeleteNodeRequest(node="w9"), metadata=((USER_KEY, "ben"),))
         assert "w9" not in member.state.nodes
         assert (changes[-1].change, changes[-1].by) == ("node_removed", "ben")
         for call, wanted in (
@@ -254,7 +254,7 @@ async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Pa
                 "node_not_found",
             ),
             (stub.SetLabels(pb.SetLabelsRequest(node="n1", set={"": "a"})), "invalid_request"),
-            (stub.ForgetNode(pb.ForgetNodeRequest(node="n8")), "node_not_found"),
+            (stub.DeleteNode(pb.DeleteNodeRequest(node="n8")), "node_not_found"),
         ):
             assert (await rpc_failure(call))[1]["raftd-error"] == wanted
 
@@ -280,7 +280,7 @@ async def test_settings_are_listed_with_their_limits_and_changed_together(tmp_pa
 
 CHANGES = (
     "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "SetEligibility", "SetLabels", "DeclareDead",
-    "ForgetNode", "SetSettings", "Invite", "RevokeInvitation", "RenewKey",
+    "DeleteNode", "SetSettings", "Invite", "RevokeInvitation", "RenewKey",
 )  # fmt: skip
 
 
