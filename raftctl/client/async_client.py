@@ -276,7 +276,7 @@ class AsyncClient(Caller, FileTransfers):
             await self._purge(pb.PurgeRequest(ids=part, older_than_ms=to_ms(older_than), states=wire_states))
             for part in parts or [[]]
         ]
-        rejections = tuple(error for batch in results for error in batch.refused)
+        rejections = tuple(error for batch in results for error in batch.errors)
         selectors.raise_if_missing((error for _, error in rejections), missing_ok)
         return m.Purged(sum(batch.count for batch in results), rejections)
 
@@ -288,11 +288,11 @@ class AsyncClient(Caller, FileTransfers):
                 lambda s: s.scheduler.Purge, request, hint=f"{prog()} task list"
             )
             purged = wire.decode_purged(response)
-            if count and any(isinstance(error, errors.JobNotFound) for _, error in purged.refused):
+            if count and any(isinstance(error, errors.JobNotFound) for _, error in purged.errors):
                 return m.Purged(count, ())  # the job was deleted with its last task
             count += purged.count
             if purged.count < PURGE_BATCH_SIZE or not all(map(is_job, request.ids)):
-                return m.Purged(count, purged.refused)
+                return m.Purged(count, purged.errors)
             if not request.ids:  # keep the cutoff fixed, or the loop might never terminate
                 request.older_than_ms = age_ms + round((time.monotonic() - started_s) * 1000)
 

@@ -864,7 +864,7 @@ class Purged(Record):
     """The number of purged records, and an error for each task or job that could not be purged."""
 
     count: int
-    refused: tuple[tuple[str, Exception], ...]
+    errors: tuple[tuple[str, Exception], ...]
 
 
 class NodeVerdict(Record):

@@ -7,7 +7,7 @@ from raftctl.base.text import pluralize
 from raftctl.client import models as m
 from raftctl.client.calls.requests import MAX_BATCH_SIZE, set_request_age
 from raftctl.client.routing.sender import Sender
-from raftctl.client.wire import decode_refusal
+from raftctl.client.wire import decode_error
 from raftd.errors import EVICTED, Rejected
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.resources import new_needs
@@ -44,9 +44,7 @@ def _encode_item(ident: str, request_id: str, mem: str) -> pb.RetryItem:
 
 def _decode_reply(ident: str, reply: pb.RetryReply) -> m.Requeued:
     error = (
-        decode_refusal(reply.refusal)
-        if reply.HasField("refusal")
-        else _incomplete_retry_error(ident, reply.result)
+        decode_error(reply.error) if reply.HasField("error") else _incomplete_retry_error(ident, reply.result)
     )
     return _REQUEUED.from_message(reply.result, id=ident, error=error)
 
@@ -56,7 +54,7 @@ def _incomplete_retry_error(ident: str, result: pb.RetryResult) -> Rejected | No
     if result.evicted_count:
         problems.append(f"{pluralize(result.evicted_count, 'task')} {EVICTED}")
     if result.skipped_count:
-        cause = decode_refusal(result.skip_error)
+        cause = decode_error(result.skip_error)
         problems.append(f"{pluralize(result.skipped_count, 'task')} skipped ({cause.message})")
         hint = cause.hint or hint
     return Rejected(f"the retry of {ident} is incomplete: {'; '.join(problems)}", hint) if problems else None

@@ -54,7 +54,7 @@ _SUBMISSION = ProtoMapper(
 _NEEDS = ProtoMapper(Needs, pb.Needs)
 _GRAPH = ProtoMapper(m.Graph, pb.Graph, only_message=["request_age_ms"])
 _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"])
-_AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["refusal"])
+_AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["error"])
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
 _STATUS = ProtoMapper(m.Status, pb.StatusResponse)
 WATCH_BATCH = ProtoMapper(m.WatchBatch, pb.WatchResponse, only_record=["interruption"])
@@ -225,8 +225,8 @@ def encode_state(state: m.TaskState | str) -> pb.TaskState.ValueType:
 
 def decode_reply(reply: pb.SubmitReply) -> m.Accepted | Exception:
     """Decode a submission reply into an `Accepted` or an error."""
-    if reply.WhichOneof("reply") == "refusal":
-        return decode_refusal(reply.refusal)
+    if reply.WhichOneof("reply") == "error":
+        return decode_error(reply.error)
     accepted = reply.accepted
     return m.Accepted(
         reply.request_id,
@@ -258,20 +258,20 @@ def rebuild_node_error(code: str, message: str, hint: str, parameter: str) -> Ra
     return error
 
 
-def decode_refusal(message: pb.Refusal) -> RaftdError:
+def decode_error(message: pb.Error) -> RaftdError:
     """Decode the rejection of one batch item into an error."""
     return rebuild_node_error(message.code, message.message, getattr(message, "try"), message.parameter)
 
 
 def decode_affected(reply: pb.Affected) -> m.Affected:
     """Decode the effect of a request such as `Cancel` on one task or job."""
-    error = decode_refusal(reply.refusal) if reply.HasField("refusal") else None
+    error = decode_error(reply.error) if reply.HasField("error") else None
     return _AFFECTED.from_message(reply, error=error)
 
 
 def decode_purged(message: pb.PurgeResponse) -> m.Purged:
     """Decode the number of purged records, and the errors for those that were not purged."""
-    errors = tuple((item.id, decode_refusal(item.refusal)) for item in message.refused)
+    errors = tuple((item.id, decode_error(item.error)) for item in message.errors)
     return m.Purged(message.purged_count, errors)
 
 

@@ -1047,12 +1047,12 @@ class RetryReply(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
-    REFUSAL_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     @_builtins.property
     def result(self) -> Global___RetryResult: ...
     @_builtins.property
-    def refusal(self) -> Global___Refusal:
+    def error(self) -> Global___Error:
         """nothing was requeued"""
 
     def __init__(
@@ -1060,13 +1060,13 @@ class RetryReply(_message.Message):
         *,
         request_id: _builtins.str = ...,
         result: Global___RetryResult | None = ...,
-        refusal: Global___Refusal | None = ...,
+        error: Global___Error | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal", "reply", b"reply", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "reply", b"reply", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal", "reply", b"reply", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "reply", b"reply", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["result", "refusal"]  # noqa: Y015
+    _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["result", "error"]  # noqa: Y015
     _WhichOneofArgType_reply: _TypeAlias = _typing.Literal["reply", b"reply"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_reply) -> _WhichOneofReturnType_reply | None: ...
 
@@ -1097,7 +1097,7 @@ class RetryResult(_message.Message):
     skipped_count: _builtins.int
     """tasks that cannot run, for example because an input is lost"""
     @_builtins.property
-    def skip_error(self) -> Global___Refusal:
+    def skip_error(self) -> Global___Error:
         """why the first of those was skipped"""
 
     @_builtins.property
@@ -1116,7 +1116,7 @@ class RetryResult(_message.Message):
         blocked_count: _builtins.int = ...,
         evicted_count: _builtins.int = ...,
         skipped_count: _builtins.int = ...,
-        skip_error: Global___Refusal | None = ...,
+        skip_error: Global___Error | None = ...,
         job_ids: _abc.Iterable[_builtins.str] | None = ...,
         task_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
@@ -1169,19 +1169,19 @@ class PurgeReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
-    REFUSAL_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     @_builtins.property
-    def refusal(self) -> Global___Refusal: ...
+    def error(self) -> Global___Error: ...
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
-        refusal: Global___Refusal | None = ...,
+        error: Global___Error | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "refusal", b"refusal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "id", b"id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1192,19 +1192,19 @@ class PurgeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PURGED_COUNT_FIELD_NUMBER: _builtins.int
-    REFUSED_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
     purged_count: _builtins.int
     @_builtins.property
-    def refused(self) -> _containers.RepeatedCompositeFieldContainer[Global___PurgeReply]: ...
+    def errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___PurgeReply]: ...
     def __init__(
         self,
         *,
         purged_count: _builtins.int = ...,
-        refused: _abc.Iterable[Global___PurgeReply] | None = ...,
+        errors: _abc.Iterable[Global___PurgeReply] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["purged_count", b"purged_count", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "purged_count", b"purged_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1248,7 +1248,7 @@ class Accepted(_message.Message):
 Global___Accepted: _TypeAlias = Accepted  # noqa: Y015
 
 @_typing.final
-class Refusal(_message.Message):
+class Error(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CODE_FIELD_NUMBER: _builtins.int
@@ -1276,7 +1276,7 @@ class Refusal(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Refusal: _TypeAlias = Refusal  # noqa: Y015
+Global___Error: _TypeAlias = Error  # noqa: Y015
 
 @_typing.final
 class SubmitReply(_message.Message):
@@ -1284,24 +1284,24 @@ class SubmitReply(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     ACCEPTED_FIELD_NUMBER: _builtins.int
-    REFUSAL_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     @_builtins.property
     def accepted(self) -> Global___Accepted: ...
     @_builtins.property
-    def refusal(self) -> Global___Refusal: ...
+    def error(self) -> Global___Error: ...
     def __init__(
         self,
         *,
         request_id: _builtins.str = ...,
         accepted: Global___Accepted | None = ...,
-        refusal: Global___Refusal | None = ...,
+        error: Global___Error | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "refusal", b"refusal", "reply", b"reply"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "error", b"error", "reply", b"reply"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "refusal", b"refusal", "reply", b"reply", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "error", b"error", "reply", b"reply", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["accepted", "refusal"]  # noqa: Y015
+    _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["accepted", "error"]  # noqa: Y015
     _WhichOneofArgType_reply: _TypeAlias = _typing.Literal["reply", b"reply"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_reply) -> _WhichOneofReturnType_reply | None: ...
 
@@ -1362,25 +1362,25 @@ class Affected(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
-    REFUSAL_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     state: Global___TaskState.ValueType
     """the resulting task state; UNSPECIFIED for a job"""
     count: _builtins.int
     """number of tasks affected"""
     @_builtins.property
-    def refusal(self) -> Global___Refusal: ...
+    def error(self) -> Global___Error: ...
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         state: Global___TaskState.ValueType = ...,
         count: _builtins.int = ...,
-        refusal: Global___Refusal | None = ...,
+        error: Global___Error | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "id", b"id", "refusal", b"refusal", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "error", b"error", "id", b"id", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3665,7 +3665,7 @@ class LogUpdate(_message.Message):
         """contiguous in each stream, starting at the cursor"""
 
     @_builtins.property
-    def error(self) -> Global___Refusal:
+    def error(self) -> Global___Error:
         """why the rest cannot be read; other cursors are unaffected"""
 
     def __init__(
@@ -3681,7 +3681,7 @@ class LogUpdate(_message.Message):
         next_attempt: _builtins.int = ...,
         task_finished: _builtins.bool = ...,
         complete: _builtins.bool = ...,
-        error: Global___Refusal | None = ...,
+        error: Global___Error | None = ...,
         kind: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "error", b"error", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes"]  # noqa: Y015

@@ -172,7 +172,7 @@ async def _write_until_rejected(
                 response = await scheduler.Submit(request, metadata=metadata, timeout=20)
             except grpc.aio.AioRpcError as error:
                 return str(dict(error.trailing_metadata()).get("raftd-error", error.code().name))
-            return response.replies[0].refusal.code or ACKNOWLEDGED
+            return response.replies[0].error.code or ACKNOWLEDGED
 
         async def submit_next() -> bool:
             is_cut = bool((await admin.NodeInfo(NodeInfoRequest(), metadata=metadata)).cuts)

@@ -290,7 +290,7 @@ def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(attacker: Hos
         pb.LogUpdate(chunks=[pb.LogChunk(data=b"of no stream")]),
         pb.LogUpdate(chunks=[pb.LogChunk(stream=pb.LOG_STREAM_STDOUT, offset=2**64 - 1, data=b"overflow")]),
         pb.LogUpdate(cursor_index=1),
-        pb.LogUpdate(error=pb.Refusal(code="unauthenticated", message="evil"), node="evil", complete=True),
+        pb.LogUpdate(error=pb.Error(code="unauthenticated", message="evil"), node="evil", complete=True),
     ]
     responses = [pb.LogsResponse(updates=[forged]) for forged in forged_updates]
     for answer in ((grpc.StatusCode.UNAUTHENTICATED, "no", advice), *responses):

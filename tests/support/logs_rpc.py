@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterable
 
-from raftctl.client.wire import decode_refusal
+from raftctl.client.wire import decode_error
 from raftd.pb import scheduler_pb2 as pb
 
 
@@ -24,7 +24,7 @@ async def read_data(responses: AsyncIterable[pb.LogsResponse]) -> bytes:
     updates = await read_updates(responses)
     for update in updates:
         if update.HasField("error"):
-            raise decode_refusal(update.error)
+            raise decode_error(update.error)
     return b"".join(chunk.data for update in updates for chunk in update.chunks)
 
 

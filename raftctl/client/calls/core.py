@@ -489,7 +489,7 @@ class CallCore:
             else:
                 self._emit(ReportStatus(call, is_running=False))
             return None
-        error = wire.decode_refusal(reply.refusal)
+        error = wire.decode_error(reply.error)
         if isinstance(error, errors.Unavailable):
             self._emit(Reconnect(error))
         elif error.retryable:

@@ -187,7 +187,7 @@ def _decode_update(message: pb.LogUpdate, cursor: LogCursor) -> LogUpdate:
     )
     for chunk in chunks:
         cursor = cursor.after(chunk)
-    error = wire.decode_refusal(message.error) if message.HasField("error") else None
+    error = wire.decode_error(message.error) if message.HasField("error") else None
     return _UPDATE.from_message(message, cursor=cursor, chunks=chunks, error=error)
 
 

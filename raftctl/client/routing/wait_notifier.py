@@ -31,7 +31,7 @@ class WaitNotifier:
         on_rejected: called if the node rejects the wait, for example because too many of its tasks are waiting.
 
     Attributes:
-        refusal: the node's rejection, if any.
+        error: the node's rejection, if any.
     """
 
     def __init__(self, router: Router, on_rejected: Callable[[Exception], None]) -> None:
@@ -42,7 +42,7 @@ class WaitNotifier:
         self._token = ""  # identifies the attempt behind `_declare_task`; a client can outlive it
         self._wait_count = 0
         self._declare_task: asyncio.Task[None] | None = None
-        self.refusal: Exception | None = None
+        self.error: Exception | None = None
         self._has_calls = False
 
     @property
@@ -58,7 +58,7 @@ class WaitNotifier:
         self._wait_count += 1
         if self._is_task and (self._declare_task is None or self._token != attempt_token()):
             self.close()
-            self.refusal, self._token = None, attempt_token()
+            self.error, self._token = None, attempt_token()
             self._declare_task = asyncio.create_task(self._run())
 
     def end(self) -> None:
@@ -81,8 +81,8 @@ class WaitNotifier:
 
     def check(self) -> None:
         """Raise the node's error if it rejected the wait."""
-        if self.refusal is not None:
-            raise self.refusal
+        if self.error is not None:
+            raise self.error
 
     def close(self) -> None:
         """Notify the node that the current task is no longer waiting."""
@@ -98,7 +98,7 @@ class WaitNotifier:
         try:
             await self._declare()
         except Exception as error:  # an undeclared wait could deadlock, so it must fail
-            self.refusal = error
+            self.error = error
             self._on_rejected(error)
 
     async def _declare(self) -> None:

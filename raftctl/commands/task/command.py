@@ -256,10 +256,10 @@ async def purge(
     age_ms = None if older_than is None else parse_duration_ms(older_than)
     targets = await resolve_ids(client, ids or (), own=True)
     purged = await client.purge(*targets, older_than=age_ms and age_ms / 1000, states=states, missing_ok=True)
-    rejections = [{"id": ident, "error": str(error)} for ident, error in purged.refused]
-    document = {"purged": purged.count, "refused": rejections}
+    rejections = [{"id": ident, "error": str(error)} for ident, error in purged.errors]
+    document = {"purged": purged.count, "errors": rejections}
     output.emit(options, document, [], lambda: f"deleted {pluralize(purged.count, 'record')}")
-    for _, error in purged.refused:
+    for _, error in purged.errors:
         raise error
 
 

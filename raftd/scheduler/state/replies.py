@@ -161,11 +161,11 @@ class Purged(Struct, frozen=True, gc=False):
 
     Attributes:
         count: the number of deleted records.
-        refused: (id, rejection) for each id, such as t17, that could not be deleted.
+        errors: (id, rejection) for each id, such as t17, that could not be deleted.
     """
 
     count: int
-    refused: tuple[tuple[str, Rejection], ...] = ()
+    errors: tuple[tuple[str, Rejection], ...] = ()
 
 
 class NodeUpdated(Struct, frozen=True, gc=False):

@@ -124,7 +124,7 @@ class RunStream:
 
     def send_replies(self, replies: Sequence[pb.SubmitReply]) -> None:
         """Queue submission replies: rejections immediately, acceptances with the next progress report."""
-        rejected = [reply for reply in replies if reply.HasField("refusal")]
+        rejected = [reply for reply in replies if reply.HasField("error")]
         if rejected:
             request_ids = [ownership.scope_id(reply.request_id) for reply in rejected]
             self._pending.difference_update(request_ids)
@@ -143,7 +143,7 @@ class RunStream:
         if request_id:
             error = TaskNotFound(f"{task_id} was accepted earlier and has been evicted")
             rejection = encode_rejection(to_rejection(error))
-            self.send_replies([pb.SubmitReply(request_id=request_id, refusal=rejection)])
+            self.send_replies([pb.SubmitReply(request_id=request_id, error=rejection)])
         else:
             self._missing.append(task_id)
             self._has_output.set()
@@ -364,7 +364,7 @@ class RunHandler:
                 return [reply for replies in results for reply in replies]
             rejection = encode_rejection(to_rejection(error))
             submissions = [item for _, request in requests for item in request.submit.submissions]
-            return [pb.SubmitReply(request_id=item.request_id, refusal=rejection) for item in submissions]
+            return [pb.SubmitReply(request_id=item.request_id, error=rejection) for item in submissions]
 
     async def _resume_tasks(self, stream: RunStream, accepted: Mapping[str, str]) -> None:
         """Wait for previously accepted tasks, which may already have finished.

@@ -414,7 +414,7 @@ def _first_task_id(state: State, command: commands.Retry) -> int:
 def _retry_reply(state: State, request_id: str, reply: Reply) -> pb.RetryReply:
     """Encode a completed retry's totals, or the reason why it requeued nothing."""
     if isinstance(reply, Rejection):
-        return pb.RetryReply(request_id=strip_owner(request_id), refusal=encode_rejection(reply))
+        return pb.RetryReply(request_id=strip_owner(request_id), error=encode_rejection(reply))
     record = state.requests.get(request_id)
     if record is None:
         raise OutcomeUnknown("the retry's request id expired before its response", hint="raftctl job list")

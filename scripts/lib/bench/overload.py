@@ -105,7 +105,7 @@ class Caller:
                 if reply.HasField("accepted"):
                     self.stats.accepted.append((now_s, latency_ms))
                 else:
-                    self.stats.rejected[reply.refusal.code] += 1
+                    self.stats.rejected[reply.error.code] += 1
                     self.stats.rejected_ms.append(latency_ms)
             if now_s < self._repeat_until_s:
                 self.send(now_s)

@@ -23,11 +23,11 @@ while [ "${1#-}" != "$1" ]; do shift; done
 export HOME="$HOSTS/home" HOST="${1#*@}"
 unset XDG_STATE_HOME
 shift
-if [ -e "$HOSTS/$HOST.refusal" ]; then echo Notice >&2; cat "$HOSTS/$HOST.refusal" >&2; exit 255; fi
+if [ -e "$HOSTS/$HOST.error" ]; then echo Notice >&2; cat "$HOSTS/$HOST.error" >&2; exit 255; fi
 printf 'Welcome!'
 exec sh -c "$*"
 """
-"""All hosts share one home directory. The file HOST.refusal makes ssh fail."""
+"""All hosts share one home directory. The file HOST.error makes ssh fail."""
 
 IDLE_RAFTD = f"""#!/bin/sh
 if [ "$1" = version ]; then
@@ -68,7 +68,7 @@ def pids(raftctl: Raftctl) -> list[int | None]:
 
 
 def test_a_node_runs_on_a_host(hosts: Path, raftctl: Raftctl) -> None:
-    (hosts / "failing.example.refusal").write_text("ssh: No route to host")
+    (hosts / "failing.example.error").write_text("ssh: No route to host")
     raftctl(f"cluster up --hosts anna@a:{free_port()} --slots 0")
     assert " serving on " in raftctl("node logs a").out
     (join_file,) = hosts.glob("home/.local/state/raftd/c-*/a/node.join")
@@ -86,8 +86,8 @@ def test_a_node_runs_on_a_host(hosts: Path, raftctl: Raftctl) -> None:
 def test_each_host_that_fails_its_check_gets_a_line_and_nothing_is_started(
     hosts: Path, raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:
-    (hosts / "silent.refusal").write_text("ssh: Connection timed out")
-    (hosts / "password.refusal").write_text("Permission denied (password).")
+    (hosts / "silent.error").write_text("ssh: Connection timed out")
+    (hosts / "password.error").write_text("Permission denied (password).")
     ran = raftctl(
         "cluster up --hosts a,silent,password,old --worker-hosts none --raftd ./idle", ExitCode.ERROR
     )
@@ -129,13 +129,13 @@ def test_a_start_is_continued_and_an_unreachable_host_is_not_taken_for_stopped(
     assert len(list(hosts.glob("home/.local/state/raftd/*"))) == 1
     raftctl("cluster up --hosts b,d", ExitCode.REJECTED)
 
-    (hosts / "c.refusal").write_text("ssh: No route to host")
+    (hosts / "c.error").write_text("ssh: No route to host")
     for line in ("kill b c", "node stop b c", "cluster restart"):
         raftctl(line, ExitCode.UNAVAILABLE)
     assert pids(raftctl) == [first[0], None]
     assert "stopped b, but c may still run" in raftctl("cluster down", ExitCode.UNAVAILABLE).err
     assert raftctl("cluster list -o json").value[0]["state"] == "unknown"
-    (hosts / "c.refusal").unlink()
+    (hosts / "c.error").unlink()
     assert pids(raftctl) == [None, first[1]]
 
 

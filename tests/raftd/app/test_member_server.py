@@ -354,7 +354,7 @@ async def test_a_kind_that_cannot_be_loaded_is_logged_and_named_in_refusals(
         await eventually(lambda: server.member.slots_ready, 60, "the node is ready")
         request = pb.SubmitRequest(submissions=[pb.Submission(kind="count", request_id="a")])
         [reply] = (await stub.Submit(request, timeout=20)).replies
-        assert "failed to load: ModuleNotFoundError" in reply.refusal.message
+        assert "failed to load: ModuleNotFoundError" in reply.error.message
 
 
 @pytest.mark.parametrize("failure", [DiskFull("no space"), PeerUnreachable("no member answers")])

@@ -281,12 +281,12 @@ class FakeSmallBlobs(ClusterBlobs):
 
     def __init__(self) -> None:
         self.blobs: dict[str, bytes] = {}
-        self.refusal: RaftdError | None = None
+        self.error: RaftdError | None = None
 
     async def store(self, contents: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
         await asyncio.sleep(0)
-        if self.refusal is not None:
-            raise self.refusal
+        if self.error is not None:
+            raise self.error
         refs = []
         for blob in contents:
             refs.append(compute_ref(blob))

@@ -54,13 +54,13 @@ async def test_a_large_result_is_stored_before_its_task_ends() -> None:
         large, small = await submit_task(leader, "a"), await submit_task(leader, "b")
         await eventually(lambda: len(executor.started) == 2, 10, "assignments")
         attempts = {one.task_id: one for one in executor.started.values()}
-        store.refusal = NotEnoughReplicas("0" * 64, 2, (), {})
+        store.error = NotEnoughReplicas("0" * 64, 2, (), {})
         limit = leader.state.settings.max_inline_result_bytes
         executor.end(attempts[large], AttemptOutcome.SUCCEEDED, bytes(limit + 1))
         executor.end(attempts[small], AttemptOutcome.SUCCEEDED, bytes(limit))
         await eventually(lambda: attempts[small].token in executor.recorded, 10, "the small result")
         assert leader.state.tasks[large].state is TaskState.RUNNING
-        store.refusal = None
+        store.error = None
         executor.end(attempts[large], AttemptOutcome.SUCCEEDED, bytes(limit + 1))
         await eventually(lambda: attempts[large].token in executor.recorded, 10, "the large result")
         ref = compute_ref(bytes(limit + 1))

@@ -78,7 +78,7 @@ async def test_a_follower_that_has_missed_the_withdrawal_changes_nothing(tmp_pat
             served.cluster.wire.isolate(follower.member.store_id)  # only Raft's messages are lost
             await revoke_invitation(leader)
             await stream.write(pb.RunRequest(number=2, submit=submission("b")))
-            assert (await stream.read()).answers[0].replies[0].refusal.code == "unauthenticated"
+            assert (await stream.read()).answers[0].replies[0].error.code == "unauthenticated"
             assert await error_code(stub.Cancel(pb.CancelRequest(ids=["t1"]))) == "unauthenticated"
             assert follower.member.state.invitations
             served.cluster.wire.heal()

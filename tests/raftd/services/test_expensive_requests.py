@@ -94,7 +94,7 @@ def test_values_cannot_make_a_task_large(
     cluster: ThreadedCluster, submission: pb.Submission, reason: str
 ) -> None:
     [reply] = call(cluster, "Submit", pb.SubmitRequest(submissions=[submission])).replies
-    assert reason in reply.refusal.message
+    assert reason in reply.error.message
 
 
 def test_requests_that_read_many_records_do_not_share_an_entry(

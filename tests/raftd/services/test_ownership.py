@@ -125,7 +125,7 @@ async def test_the_owner_comes_from_the_token(cluster: ThreadedCluster) -> None:
 
         tasks = [pb.GraphTask(submission=pb.Submission(kind="noop", owner=name)) for name in ("anna", "bob")]
         mixed = pb.SubmitGraphRequest(graph=pb.Graph(tasks=tasks))
-        assert (await connect(cluster.token).SubmitGraph(mixed)).reply.refusal.code == "invalid_request"
+        assert (await connect(cluster.token).SubmitGraph(mixed)).reply.error.code == "invalid_request"
 
 
 async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> None:
@@ -144,14 +144,14 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
             for ids, code in ((["t1", "1", "j1"], "refused"), (["t9"], "task_not_found")):
                 replies = [*(await stub.Cancel(pb.CancelRequest(ids=ids))).replies]
                 replies += (await stub.SetPriority(pb.SetPriorityRequest(ids=ids, priority=9))).replies
-                assert {reply.refusal.code for reply in replies} == {code}
+                assert {reply.error.code for reply in replies} == {code}
             submitted: list[pb.RetryReply | pb.SubmitReply] = [
                 await retry(stub, task_id="t2"),
                 await retry(stub, job_id="j1"),
             ]
             for text in ("t2", "j1:model", "t1:later"):
                 submitted += [await submit(stub, inputs=[text]), await submit_graph(stub, inputs=[text])]
-            assert {reply.refusal.code for reply in submitted} == {"refused"}
+            assert {reply.error.code for reply in submitted} == {"refused"}
             for call in (
                 stub.Purge(pb.PurgeRequest(ids=["t2"])),
                 stub.Purge(pb.PurgeRequest(ids=["j1"])),
@@ -173,7 +173,7 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
         anna = connect("anna")
         assert (await submit(connect("bob"), after=[pb.Dependency(id="t1")])).HasField("accepted")
         assert (await submit(anna, inputs=["j1:model"])).HasField("accepted")
-        assert (await retry(anna, job_id="j1")).refusal.code == "rejected"  # it succeeded
+        assert (await retry(anna, job_id="j1")).error.code == "rejected"  # it succeeded
         assert (await anna.Purge(pb.PurgeRequest(ids=["j1"]))).purged_count == 1
         assert [one.count for one in (await anna.Cancel(pb.CancelRequest(ids=["t4", "t1"]))).replies] == [
             0,
@@ -218,7 +218,7 @@ async def test_an_id_is_refused_before_another_owner_gets_it(cluster: ThreadedCl
             _, _, taken = await asyncio.gather(
                 submit(anna), bob.Cancel(pb.CancelRequest(ids=[name])), submit(bob, inputs=[name])
             )
-            assert taken.refusal.code in ("refused", "task_not_found")
+            assert taken.error.code in ("refused", "task_not_found")
         assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_PENDING}
 
 

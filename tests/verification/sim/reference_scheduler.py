@@ -487,7 +487,7 @@ class ReferenceScheduler:
                 )
 
     def _record_purge(self, command: Purge, reply: Purged, state: State) -> None:
-        rejected = {name for name, _ in reply.refused}
+        rejected = {name for name, _ in reply.errors}
         purged_ids = [task_id for task_id in command.task_ids if f"t{task_id}" not in rejected]
         for job_id in command.job_ids:
             if f"j{job_id}" not in rejected:

@@ -14,7 +14,7 @@ from raftd.services.scheduler.output_reads.merge import StreamMerge
 _NEVER_RAN = (AttemptOutcome.NOT_STARTED, AttemptOutcome.RETRACTED)
 
 
-def encode_error(error: RaftdError) -> pb.Refusal:
+def encode_error(error: RaftdError) -> pb.Error:
     """Encode an error that affects only one cursor."""
     return encode_rejection(Rejection(error.code, error.message, error.hint, error.retryable))
 

@@ -120,8 +120,8 @@ def _read_available(cursors: list[_LocalCursor]) -> Iterator[pb.LogUpdate]:
         try:
             chunk = cursor.read(stream)
         except OSError as error:
-            refusal = pb.Refusal(code=StorageError.code, message=error.strerror or "")
-            yield pb.LogUpdate(cursor_index=cursor.index, error=refusal)
+            read_error = pb.Error(code=StorageError.code, message=error.strerror or "")
+            yield pb.LogUpdate(cursor_index=cursor.index, error=read_error)
             continue
         if chunk is not None:
             idle.discard(cursor.index)

@@ -40,7 +40,7 @@ BUSY = {"queue_full": "full", "overloaded": "busy"}
 
 
 def rejected_reply(request_id: str, code: str) -> pb.SubmitReply:
-    return pb.SubmitReply(request_id=request_id, refusal=pb.Refusal(code=code, message=code))
+    return pb.SubmitReply(request_id=request_id, error=pb.Error(code=code, message=code))
 
 
 def accepted_reply(request_id: str) -> pb.SubmitReply:

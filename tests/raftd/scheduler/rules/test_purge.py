@@ -15,7 +15,7 @@ def apply_purge(world: SchedulerWorld, command: Purge) -> tuple[int, dict[str, s
     """Apply a purge. Return the number of deleted records, and the rejection codes by id."""
     reply = world.do(command)
     assert isinstance(reply, Purged), reply
-    return reply.count, {name: refusal.code for name, refusal in reply.refused}
+    return reply.count, {name: refusal.code for name, refusal in reply.errors}
 
 
 def retained_ids(world: SchedulerWorld) -> list[int]:

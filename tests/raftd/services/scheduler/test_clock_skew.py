@@ -59,7 +59,7 @@ async def test_only_the_age_of_a_request_id_decides_whether_it_is_refused(tmp_pa
                 )
                 item = pb.RetryItem(task_id="t1", request_id=f"r{name}", request_age_ms=age_ms)
                 [retry] = (await to.stub.Retry(pb.RetryRequest(items=[item]), timeout=30)).replies
-                codes.append([*(reply.refusal.code for reply in replies), retry.refusal.code])
+                codes.append([*(reply.error.code for reply in replies), retry.error.code])
             assert codes == [["", "", "rejected"], ["request_expired"] * 3, ["request_expired"] * 3]
             # A known request id is answered, whatever age the client reports.
             (known,) = await submit(to, make_task("first", request_age_ms=HOUR_MS))
@@ -79,7 +79,7 @@ async def test_the_time_in_a_frozen_node_counts_for_the_age_of_a_request(tmp_pat
         now_s = asyncio.get_running_loop().time()
         follower.member.node.loop.ticker.lag.record(now_s - HOUR_MS / 1_000, now_s)
         (reply,) = await submit(follower, make_task("a", request_age_ms=0))
-        assert reply.refusal.code == "request_expired"
+        assert reply.error.code == "request_expired"
         (reply,) = await submit(follower, make_task("b"))
         assert reply.accepted.task_id, "an id without an age cannot be too old"
         await eventually(lambda: executor.started, 10, "it runs")

@@ -161,7 +161,7 @@ async def test_a_refused_task_does_not_affect_the_others(tmp_path: Path) -> None
         client = Client(leader)
         await client.submit(make_task("a"), make_task("b", "bad"), make_task("c"))
         await eventually(lambda: len(client.replies()) == 3, 10, "the replies")
-        refused = {reply.request_id: reply.refusal.code for reply in client.replies()}
+        refused = {reply.request_id: reply.error.code for reply in client.replies()}
         assert refused == {"a": "", "b": "invalid_arguments", "c": ""}
         client.call.cancel()
         await executor.detach()
@@ -346,7 +346,7 @@ async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
         assert answer.number == 7
         assert [reply.accepted.task_id for reply in answer.replies] == ["t1", "", ""]
         assert answer.replies[1].accepted.task_count == 3
-        assert answer.replies[2].refusal.code == "invalid_arguments"
+        assert answer.replies[2].error.code == "invalid_arguments"
         finish_all(executor)
         await client.submit(make_task("d"))
         await eventually(client.replies, 10, "a later reply")
@@ -363,7 +363,7 @@ async def test_an_overloaded_leader_refuses_further_requests(
         client = Client(await served.leader())
         await client.send(pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[make_task("a")])))
         await eventually(client.answers, 20, "the answer")
-        refusal = client.answers()[0].replies[0].refusal
+        refusal = client.answers()[0].replies[0].error
         assert (refusal.code, refusal.retryable) == ("overloaded", True)
         assert "retry" in getattr(refusal, "try")
         client.call.cancel()
@@ -406,7 +406,7 @@ async def test_small_requests_that_arrive_together_are_submitted_together(
             for client, task in used.values():
                 [answer] = client.answers()
                 assert [reply.request_id for reply in answer.replies] == [task.request_id]
-                refusals[answer.number] = answer.replies[0].refusal.code
+                refusals[answer.number] = answer.replies[0].error.code
             return refusals
 
         assert set((await send(*(make_task(f"a{number}") for number in range(10)))).values()) == {""}

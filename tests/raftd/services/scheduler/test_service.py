@@ -77,13 +77,13 @@ async def test_each_submission_of_a_batch_has_its_answer_at_the_same_position(tm
             make_task(name="n" * 70_000),
             make_task(payload=b"p" * 300_000),
         )
-        answers = [reply.refusal.code or "accepted" for reply in replies]
+        answers = [reply.error.code or "accepted" for reply in replies]
         assert answers == [
             "accepted", "invalid_request", "invalid_arguments", "unknown_kind", "accepted", "accepted",
             "invalid_request", "invalid_request", "invalid_request", "invalid_request", "invalid_request",
             "invalid_request", "payload_too_large", "payload_too_large",
         ]  # fmt: skip
-        assert "--allow unheard-of" in getattr(replies[3].refusal, "try")
+        assert "--allow unheard-of" in getattr(replies[3].error, "try")
         assert replies[4].accepted.duplicate
         assert replies[5].accepted.task_count == 3
         await executor.detach()
@@ -162,9 +162,9 @@ async def test_a_refused_submission_is_not_written_to_the_log(
         graph = pb.Graph(tasks=[pb.GraphTask(submission=make_task())] * 3)
         refused_graph = await leader.stub.SubmitGraph(pb.SubmitGraphRequest(graph=graph), timeout=30)
         refused_retry = await leader.stub.Retry(pb.RetryRequest(items=[pb.RetryItem(task_id="t1")]))
-        assert reply.refusal.code == code
-        assert refused_graph.reply.refusal.code == "queue_full"
-        assert refused_retry.replies[0].refusal.code == "rejected"
+        assert reply.error.code == code
+        assert refused_graph.reply.error.code == "queue_full"
+        assert refused_retry.replies[0].error.code == "rejected"
         assert leader.member.node.status().last_index == last_index
         await executor.detach()
 
@@ -227,7 +227,7 @@ async def test_cancel_answers_each_id(tmp_path: Path) -> None:
         await submit(leader, make_task("a"), make_array("b", 3))
         follower = await served.follower()
         answer = await follower.stub.Cancel(pb.CancelRequest(ids=["t1", "j1", "t999", "t1"]), timeout=30)
-        assert [reply.refusal.code for reply in answer.replies] == ["", "", "task_not_found", ""]
+        assert [reply.error.code for reply in answer.replies] == ["", "", "task_not_found", ""]
         assert answer.replies[1].count == 3
 
 
@@ -309,7 +309,7 @@ async def test_a_follower_changes_priorities_and_answers_each_id(tmp_path: Path)
         answer = await (await served.follower()).stub.SetPriority(request, timeout=30)
         assert [reply.id for reply in answer.replies] == list(request.ids)
         assert [reply.count for reply in answer.replies] == [3, 0, 1, 0]
-        assert [reply.refusal.code for reply in answer.replies] == ["", "rejected", "", "task_not_found"]
+        assert [reply.error.code for reply in answer.replies] == ["", "rejected", "", "task_not_found"]
         page = await leader.stub.List(pb.ListRequest(), timeout=30)
         assert [task.priority for task in page.tasks] == [-3, 0, -3, -3, -3]
 

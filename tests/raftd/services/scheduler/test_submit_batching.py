@@ -37,7 +37,7 @@ def logged_request_ids(leader: ServedMember) -> list[list[str]]:
 
 
 def outcomes(replies: list[pb.SubmitReply]) -> list[str]:
-    return [one.refusal.code or one.accepted.task_id + " again" * one.accepted.duplicate for one in replies]
+    return [one.error.code or one.accepted.task_id + " again" * one.accepted.duplicate for one in replies]
 
 
 async def test_each_merged_submission_has_its_own_answer(tmp_path: Path) -> None:
