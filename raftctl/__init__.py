@@ -17,14 +17,14 @@ __all__ = [
     "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal",
     "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken",
     "Needs", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict",
-    "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused",
-    "PayloadTooLarge", "PeerProgress", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate",
-    "RaftdError", "ReadInfo", "Refused", "Rejected", "RequestExpired", "RequestIdConflict", "Requeued",
+    "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded",
+    "PayloadTooLarge", "PeerProgress", "PermissionDenied", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor",
+    "RaftUpdate", "RaftdError", "ReadInfo", "Rejected", "RequestExpired", "RequestIdConflict", "Requeued",
     "ResultUnreadable", "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError",
     "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult", "TaskState",
     "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat",
-    "UnknownKind", "UnknownName", "Usage", "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass",
-    "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
+    "UnknownKind", "UnknownName", "UnsafePath", "Usage", "UsageError", "Value", "VersionTooOld", "WaitTimedOut",
+    "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
 ]  # fmt: skip
 
 # The lookup order for public names. Modules that do not load gRPC come first.
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
         AmbiguousName, BlobDamaged, BlobNotFound, BlobUnreadable, ChangePending, ClientClosed, ConfigError,
         DeadlinePassed, DiskFull, InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost,
         NameTaken, NoLeader, NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader, NotRunning,
-        OutcomeUnknown, Overloaded, PathRefused, PayloadTooLarge, QueueFull, RaftdError, Refused, Rejected,
+        OutcomeUnknown, Overloaded, UnsafePath, PayloadTooLarge, QueueFull, RaftdError, PermissionDenied, Rejected,
         RequestExpired, RequestIdConflict, ResultUnreadable, ShuttingDown, StorageError, TaskFailed, TaskNotFound,
         TooManyUncommitted, TooManyWaiting, TransferFailed, Unauthenticated, Unavailable, UnknownFormat, UnknownKind,
         UnknownName, VersionTooOld, WaitTimedOut, WaitsForMembers, WrongIdentity,

@@ -762,7 +762,7 @@ class AsyncClient(Caller, FileTransfers):
             timeout: seconds to wait. None waits forever.
 
         Raises:
-            Refused: this client may not access another owner's task.
+            PermissionDenied: this client may not access another owner's task.
             TaskFailed: the task failed or was cancelled. The message gives the reason.
             WaitTimedOut: the timeout expired. The task continues.
             BlobNotFound, BlobDamaged: the result blob has no intact replica.

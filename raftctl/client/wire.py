@@ -19,7 +19,7 @@ from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.placeholders import reject_path_traversal, validate_separators, validate_templates
 from raftd.base import cron
-from raftd.errors import InvalidRequest, RaftdError, Refused, from_code
+from raftd.errors import InvalidRequest, PermissionDenied, RaftdError, from_code
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.placeholders import fill
@@ -281,10 +281,10 @@ def decode_task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
 
 
 def reject_hidden(*tasks: m.Task) -> None:
-    """Raise `Refused` for other owners' redacted tasks, whose results and files would appear empty."""
+    """Raise `PermissionDenied` for other owners' redacted tasks, whose results and files would appear empty."""
     for task in tasks:
         if task.hidden:
-            raise Refused(
+            raise PermissionDenied(
                 f"permission denied: {task.task_id} belongs to {task.owner or 'another owner'}",
                 f"ask its owner or an operator, or list your own: {prog()} task list --mine",
             )

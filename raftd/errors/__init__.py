@@ -47,7 +47,7 @@ else from the project.
     │   ├── StoreRemoved              the store was removed from the cluster
     │   ├── InvalidChange             invalid membership change
     │   └── ChangePending             retryable; another membership change is in progress
-    ├── Refused                       permission denied                                      exit 1
+    ├── PermissionDenied              permission denied                                      exit 1
     │   ├── Unauthenticated
     │   ├── WrongIdentity             wrong cluster, store or node
     │   ├── IncarnationLost           the node's lease expired, or the node restarted
@@ -58,7 +58,7 @@ else from the project.
     ├── WaitTimedOut                  also a TimeoutError; the task continues                exit 124
     ├── ResultUnreadable              a result cannot be unpickled in this process           exit 1
     ├── ClientClosed                  the client was closed first; accepted tasks continue   exit 1
-    ├── PathRefused                   an output file would escape its destination            exit 1
+    ├── UnsafePath                   an output file would escape its destination            exit 1
     ├── BlobDamaged                   the bytes do not match the blob's digest               exit 1
     ├── StorageError                  disk failure or corruption                             exit 1
     └── UnknownFormat                 data or a request from an incompatible version         exit 1
@@ -405,25 +405,25 @@ class ChangePending(Rejected):
     retryable = True
 
 
-class Refused(RaftdError):
+class PermissionDenied(RaftdError):
     """Permission denied."""
 
-    code = "refused"
+    code = "permission_denied"
 
 
-class Unauthenticated(Refused):
+class Unauthenticated(PermissionDenied):
     """The token is missing or invalid."""
 
     code = "unauthenticated"
 
 
-class WrongIdentity(Refused):
+class WrongIdentity(PermissionDenied):
     """The RPC was meant for another cluster, store or node. The message states both identities."""
 
     code = "wrong_identity"
 
 
-class IncarnationLost(Refused):
+class IncarnationLost(PermissionDenied):
     """The cluster has fenced off this incarnation of the node.
 
     The incarnation increases when a node restarts or its lease expires. The node stops its tasks and re-registers with
@@ -443,7 +443,7 @@ class OldCopy(IncarnationLost):
     remedy = Remedy.REPLACE
 
 
-class StoreTwice(Refused):
+class StoreTwice(PermissionDenied):
     """Two processes are running on copies of one data directory, with the same store id and incarnation.
 
     Neither knows which votes and acknowledgements the other has sent, so both must stop.
@@ -525,7 +525,7 @@ class WaitTimedOut(RaftdError, TimeoutError):
     exit_code = ExitCode.WAIT_TIMED_OUT
 
 
-class PathRefused(RaftdError):
+class UnsafePath(RaftdError):
     """A value or file name from the cluster could escape the destination directory."""
 
     code = ""

@@ -65,7 +65,7 @@ def _step(state: RaftState, message: Message) -> None:
         if isinstance(message, AppendEntries) and message.heartbeat and message.term == state.term:
             # This node has lost entries and no longer participates. Keep rejecting heartbeats, in case the first
             # rejection was lost.
-            follower.refuse(state, message)
+            follower.reject(state, message)
         return
     if message.term < state.term:
         if isinstance(message, RequestVoteReply):

@@ -22,7 +22,7 @@ def handle_append(state: RaftState, message: AppendEntries) -> None:
     elif not log.matches(prev, message.prev_log_term):
         if message.heartbeat:
             _report_lost_entries(state, message)
-        refuse(state, message)
+        reject(state, message)
     else:
         entries = message.entries
         position = log.first_conflict(entries)
@@ -98,7 +98,7 @@ def _accept(state: RaftState, message: AppendEntries, match_index: int) -> None:
         state.send(replace(reply, match_index=min(match_index, state.log.durable_index)))
 
 
-def refuse(state: RaftState, message: AppendEntries) -> None:
+def reject(state: RaftState, message: AppendEntries) -> None:
     """Reject a mismatched append, with a hint at the last entry where the logs may match (the paper, §5.3)."""
     hint_index, hint_term = state.log.last_at_or_below(message.prev_log_index, message.prev_log_term)
     state.send_when_durable(

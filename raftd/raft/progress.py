@@ -31,7 +31,7 @@ class ProgressEvent(enum.StrEnum):
     """Events that change a follower's ``ProgressState``."""
 
     ACKNOWLEDGED = "acknowledged"
-    REFUSED = "refused an append"
+    REJECTED = "rejected an append"
     UNREACHABLE = "messages to it were lost"
     COMPACTED = "lacks old entries"
     STREAM_ENDED = "its stream has ended"
@@ -50,7 +50,7 @@ PROGRESS_CHANGES: Mapping[ProgressEvent, ProgressChange] = {
     ProgressEvent.ACKNOWLEDGED: ProgressChange(
         (ProgressState.PROBE, ProgressState.SNAPSHOT), ProgressState.REPLICATE
     ),
-    ProgressEvent.REFUSED: ProgressChange((ProgressState.REPLICATE,), ProgressState.PROBE),
+    ProgressEvent.REJECTED: ProgressChange((ProgressState.REPLICATE,), ProgressState.PROBE),
     ProgressEvent.UNREACHABLE: ProgressChange((ProgressState.REPLICATE,), ProgressState.PROBE),
     ProgressEvent.COMPACTED: ProgressChange(
         (ProgressState.PROBE, ProgressState.REPLICATE), ProgressState.SNAPSHOT
@@ -174,8 +174,8 @@ class Progress:
         if self.state is ProgressState.REPLICATE:
             if rejected_index >= self.next_index:
                 return False
-            self._transition(ProgressEvent.REFUSED)
-            self.inflights.refused()
+            self._transition(ProgressEvent.REJECTED)
+            self.inflights.rejected()
             return True
         if self.state is ProgressState.SNAPSHOT or rejected_index != self.next_index - 1:
             return False
@@ -221,7 +221,7 @@ class Inflights:
             self.bytes -= window.popleft()[1]
             self.count_limit = min(self.count_limit + 1, self.max_count)
 
-    def refused(self) -> None:
+    def rejected(self) -> None:
         """Halve the window after a rejection."""
         self.count_limit = max(1, self.count_limit // 2)
 

@@ -61,7 +61,7 @@ class Authorizer:
         check: raises if the principal's credentials are no longer valid.
 
     Raises:
-        Refused: the principal's role does not permit this method.
+        PermissionDenied: the principal's role does not permit this method.
     """
 
     def __init__(self, method: str, principal: Principal, check: Callable[[], None]) -> None:

@@ -64,7 +64,7 @@ STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
     errors.Overloaded: grpc.StatusCode.RESOURCE_EXHAUSTED,
     errors.RequestIdConflict: grpc.StatusCode.ALREADY_EXISTS,
     errors.NameTaken: grpc.StatusCode.ALREADY_EXISTS,
-    errors.Refused: grpc.StatusCode.PERMISSION_DENIED,
+    errors.PermissionDenied: grpc.StatusCode.PERMISSION_DENIED,
     errors.Unauthenticated: grpc.StatusCode.UNAUTHENTICATED,
     errors.StorageError: grpc.StatusCode.INTERNAL,
     errors.UnknownFormat: grpc.StatusCode.UNIMPLEMENTED,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from raftd.errors import Refused
+from raftd.errors import PermissionDenied
 
 
 class AccessRole(StrEnum):
@@ -116,15 +116,15 @@ def allows_anonymous(method: str) -> bool:
 
 
 def check_role(role: AccessRole, method: str) -> None:
-    """Raise ``Refused`` unless the role may call a method such as ``/raftd.v2.Scheduler/Get``."""
+    """Raise ``PermissionDenied`` unless the role may call a method such as ``/raftd.v2.Scheduler/Get``."""
     name = method.removeprefix("/raftd.v2.")
     roles = PERMISSIONS.get(name, ())
     if role in roles or allows_anonymous(method):
         return
     if not roles:
-        raise Refused(f"permission denied: no role may call {name}")
+        raise PermissionDenied(f"permission denied: no role may call {name}")
     if roles[0] in (AccessRole.VIEWER, AccessRole.SUBMITTER, AccessRole.OPERATOR):
         hint = f"ask an operator for a join file: raftctl cluster invite NAME --role {roles[0]}"
     else:
         hint = "call it from a node or a running task. To start a node: raftd run --join-file FILE"
-    raise Refused(f"permission denied: {name} requires the role {roles[0]}, not {role}", hint=hint)
+    raise PermissionDenied(f"permission denied: {name} requires the role {roles[0]}, not {role}", hint=hint)

@@ -201,7 +201,7 @@ class Forwarder:
 
         Return normally for an application error, such as an unknown task.
         """
-        if status.peer_refused:
+        if status.peer_rejected:
             raise status.client_error(self._client.local.name, leader.name) from None
         trailing = dict(status.trailing)
         code = trailing.get(ERROR_KEY)

@@ -41,7 +41,7 @@ LEADER_KEY = "raftd-leader"
 FORWARDED_KEY = "raftd-forwarded"
 CALLER_KEY = "raftd-caller"
 """On a forwarded RPC, the principal that the forwarding member authenticated."""
-PEER_REFUSED_KEY = "raftd-peer-refused"
+PEER_REJECTED_KEY = "raftd-peer-rejected"
 """Trailing metadata: the peer rejects this node altogether, not just this request."""
 BROKEN_KEY = "raftd-broken"
 """Trailing metadata: the peer treats the connection as broken. Its handler may have run."""
@@ -91,16 +91,16 @@ class RpcFailed(Exception):
         self.trailing = trailing
 
     @property
-    def peer_refused(self) -> bool:
+    def peer_rejected(self) -> bool:
         """Whether the peer rejects all RPCs from this node."""
-        return any(key == PEER_REFUSED_KEY for key, _ in self.trailing)
+        return any(key == PEER_REJECTED_KEY for key, _ in self.trailing)
 
     def client_error(self, local: str, peer: str) -> RaftdError:
         """Return the error for a client whose request ``local`` forwarded to ``peer``.
 
         If ``peer`` rejects ``local`` altogether, the client is advised to try another node.
         """
-        if self.peer_refused:
+        if self.peer_rejected:
             return Unavailable(
                 f"{peer} rejects RPCs from {local}: {self.details}", hint="connect to another node"
             )

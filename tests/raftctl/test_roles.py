@@ -10,7 +10,7 @@ import grpc
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 
-from raftd.errors import Refused
+from raftd.errors import PermissionDenied
 from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
 from raftd.rpc import permissions
 from raftd.transport.channels import VERSION_KEY, LocalNode, Metadata, RemoteNode, rpc_metadata
@@ -100,7 +100,7 @@ def test_each_call_has_a_row() -> None:
 
 @pytest.mark.parametrize("role", permissions.AccessRole)
 def test_a_call_without_a_row_is_refused(role: permissions.AccessRole) -> None:
-    with pytest.raises(Refused, match="no role may"):
+    with pytest.raises(PermissionDenied, match="no role may"):
         permissions.check_role(role, "/raftd.v2.Admin/Forgotten")
 
 

@@ -66,7 +66,7 @@ async def _receive(
         try:
             return await _receive_from(router, await failover.next(), file, request, idle_timeout_s)
         except errors.RaftdError as error:
-            if isinstance(error, errors.Refused) and not isinstance(error, errors.WrongIdentity):
+            if isinstance(error, errors.PermissionDenied) and not isinstance(error, errors.WrongIdentity):
                 raise  # every member would deny the permission
             name = router.nodes.name_of(failover.address)
             failures[name] = error

@@ -13,7 +13,7 @@ from pathlib import Path
 from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Submission, Task, Value
 from raftd.base.paths import is_symlink
-from raftd.errors import PathRefused
+from raftd.errors import UnsafePath
 from raftd.spec.file_names import from_utf8
 from raftd.spec.placeholders import fill, placeholder_regex, placeholders
 from raftd.tasks.files import TASK_DIR, is_output
@@ -84,17 +84,17 @@ class Destination:
                 ``/``. A symlink at a file's own path is allowed, because it is replaced rather than followed.
 
         Raises:
-            PathRefused: the path could escape the root directory.
+            UnsafePath: the path could escape the root directory.
         """
         for text in (*self._values, self._subdir):  # safe values can combine: `.{}` with `.` is `..`
             if _is_unsafe_path(text):
-                raise PathRefused(
+                raise UnsafePath(
                     f"{self._task_id}: value {text[:200]!r} could escape the output directory",
                     "the value's basename: 'out/{/}' or 'out/{name/}'",
                     parameter="directory",
                 )
         if _is_unsafe_path(name) or not (Path(name).name or name == TASK_DIR):
-            raise PathRefused(f"{self._task_id} returned an unsafe file name: {name[:200]!r}")
+            raise UnsafePath(f"{self._task_id} returned an unsafe file name: {name[:200]!r}")
         if self._outputs is not None and name != TASK_DIR and not is_output(name, self._outputs):
             self.skipped.add(name)
             return None
@@ -102,7 +102,7 @@ class Destination:
         for part in (relative, *relative.parents)[0 if name.endswith("/") else 1 : -1]:
             is_explicit = any(Path(pattern).is_relative_to(part) for pattern in self._outputs or ())
             if not is_explicit and is_symlink(self._root / part):
-                raise PathRefused(
+                raise UnsafePath(
                     f"{self._task_id} would write {name[:200]!r} through symlink {str(self._root / part)!r}",
                     "another directory, or remove the symlink",
                 )

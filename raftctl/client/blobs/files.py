@@ -135,7 +135,7 @@ class FileTransfers(BlobStore, ABC):
             check: called with each file name before the file is written. It may raise to abort the download.
 
         Raises:
-            PathRefused: a file name is absolute, contains ``..``, or traverses a symlink in `directory`.
+            UnsafePath: a file name is absolute, contains ``..``, or traverses a symlink in `directory`.
             BlobNotFound: a file is no longer stored on any node.
             BlobDamaged: a file does not match the size and digest recorded in `task`.
             NotInBackup: the cluster was restored from a backup that omitted the files.

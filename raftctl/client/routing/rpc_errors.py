@@ -13,7 +13,7 @@ _ERROR_BY_STATUS: dict[grpc.StatusCode, type[errors.RaftdError]] = {
     grpc.StatusCode.DEADLINE_EXCEEDED: errors.NodeUnreachable,
     grpc.StatusCode.CANCELLED: errors.NodeUnreachable,
     grpc.StatusCode.UNAUTHENTICATED: errors.Unauthenticated,
-    grpc.StatusCode.PERMISSION_DENIED: errors.Refused,
+    grpc.StatusCode.PERMISSION_DENIED: errors.PermissionDenied,
     grpc.StatusCode.INVALID_ARGUMENT: errors.InvalidRequest,
     grpc.StatusCode.NOT_FOUND: errors.NotFound,
 }
@@ -51,7 +51,9 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
         # Rejected by gRPC itself: a rejection by the node would carry `raftd-error`.
         return errors.PayloadTooLarge(f"message too large for {address}: {details}")
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return errors.Refused(f"{address} does not support this RPC", "use the same version as the nodes")
+        return errors.PermissionDenied(
+            f"{address} does not support this RPC", "use the same version as the nodes"
+        )
     return (cls or errors.RaftdError)(f"{address}: {details}")
 
 

@@ -10,7 +10,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, Requeued, TaskState
-from raftd.errors import NotFound, Refused
+from raftd.errors import NotFound, PermissionDenied
 
 _CANCEL_BATCH_SIZE = 1_000  # tasks or jobs per request
 
@@ -19,7 +19,9 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     """Cancel the caller's unfinished tasks and jobs, or everyone's with `all_owners`."""
     caller = await client.whoami()
     if all_owners and caller.role != "operator":
-        raise Refused(f"--all-owners requires the operator role, not {caller.role}", f"{prog()} cancel all")
+        raise PermissionDenied(
+            f"--all-owners requires the operator role, not {caller.role}", f"{prog()} cancel all"
+        )
     owner = "" if all_owners else caller.owner
     sort_keys = {
         job.job_id: (job.running > 0, -job.first_task_id)

@@ -28,13 +28,13 @@ from raftd.security.tls import parse_subject
 from raftd.transport.admission import Admission, StoreDirectory
 from raftd.transport.channels import CallerIdentity, LocalNode, caller_identity, hex_id
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import BROKEN_KEY, CALLER_KEY, PEER_REFUSED_KEY
+from raftd.transport.peer_client import BROKEN_KEY, CALLER_KEY, PEER_REJECTED_KEY
 
 CONSENSUS_SERVICE = "/raftd.v2.Consensus/"
 RAFT_STREAM = "/raftd.v2.Consensus/Stream"
 ATTACH = "/raftd.v2.Scheduler/Attach"
 
-_PEER_REFUSED = (PEER_REFUSED_KEY, "1")
+_PEER_REJECTED = (PEER_REJECTED_KEY, "1")
 """Marks a rejection of the peer itself. If the peer was forwarding a request, the client can try another node."""
 
 _BROKEN = (BROKEN_KEY, "1")
@@ -62,7 +62,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         try:
             self._admission.check(sender, require_store_id=method.startswith(CONSENSUS_SERVICE))
         except RaftdError as error:
-            return rejecting_handler(error, _PEER_REFUSED)
+            return rejecting_handler(error, _PEER_REJECTED)
         # As in a real partition, the Raft stream stays open and its messages are dropped.
         if method != RAFT_STREAM and self._faults.drops_from(sender.name):
             return rejecting_handler(self._partition_error(sender.name), _BROKEN)
@@ -91,7 +91,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
                 await abort_with(context, error, extra=(_BROKEN,))
             except RaftdError as error:
                 is_peer_rejected = isinstance(error, WrongIdentity | StoreRemoved)
-                await abort_with(context, error, extra=(_PEER_REFUSED,) if is_peer_rejected else ())
+                await abort_with(context, error, extra=(_PEER_REJECTED,) if is_peer_rejected else ())
             return response
 
         return with_behaviour(handler, handle)

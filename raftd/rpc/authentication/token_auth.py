@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 import grpc
 
-from raftd.errors import RaftdError, Refused, Unauthenticated
+from raftd.errors import PermissionDenied, RaftdError, Unauthenticated
 from raftd.rpc import permissions
 from raftd.rpc.anonymous_limits import AnonymousLimits
 from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
@@ -90,11 +90,11 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
 
         Raises:
             Unauthenticated: the token is missing, invalid or expired.
-            Refused: the RPC claims to come from a node.
+            PermissionDenied: the RPC claims to come from a node.
             RaftdError: this node cannot tell whether the token is still valid.
         """
         if FROM_NAME in metadata or FORWARDED_KEY in metadata:
-            raise Refused(
+            raise PermissionDenied(
                 "peer RPCs require a certificate",
                 hint="start the node with its join file: raftd run --join-file FILE",
             )

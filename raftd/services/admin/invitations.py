@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 
 from raftd.base.config import check_name
-from raftd.errors import InvalidRequest, NameTaken, Refused, StoreRemoved, Unauthenticated
+from raftd.errors import InvalidRequest, NameTaken, PermissionDenied, StoreRemoved, Unauthenticated
 from raftd.pb import admin_pb2 as pb
 from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.rpc.grpc_status import Context, rpc_handler
@@ -86,7 +86,7 @@ class InvitationMixin(MemberService):
             )
         principal = current_principal()
         if principal.store_id not in (0, store_id):
-            raise Refused(
+            raise PermissionDenied(
                 f"{principal.node} can renew only its own certificate",
                 hint="start each worker with a join file: raftd run --join-file FILE",
             )

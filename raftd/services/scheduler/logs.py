@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from raftd.codec.api import task_name
-from raftd.errors import DiskFull, Refused, StorageError
+from raftd.errors import DiskFull, PermissionDenied, StorageError
 from raftd.output.batches import Piece, filter_batch, parse_batch
 from raftd.output.handoff import OutputHandoff
 from raftd.output.reader import OutputReader
@@ -48,7 +48,7 @@ class LogsHandler(MemberService):
         for a future attempt, which clients would then receive instead of the real output.
 
         Raises:
-            Refused: an attempt ran on a different node, or the sender of a handoff is not being decommissioned.
+            PermissionDenied: an attempt ran on a different node, or the sender of a handoff is not being decommissioned.
             DiskFull, StorageError: the replicas cannot be written.
             InvalidRequest: the batch is malformed.
             RaftdError: an attempt is unknown, and the read barrier failed.
@@ -75,7 +75,9 @@ class LogsHandler(MemberService):
         await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         member = self._member.state.member(sender)
         if member is None or not member.decommissioning:
-            raise Refused(f"output handoff from store {hex_id(sender)}, which is not being decommissioned")
+            raise PermissionDenied(
+                f"output handoff from store {hex_id(sender)}, which is not being decommissioned"
+            )
         # The outcome of the sender's own attempts may not be committed yet.
         return {
             key
@@ -102,7 +104,7 @@ class LogsHandler(MemberService):
         return stored_bytes >= attempt.measured.stdout_bytes + attempt.measured.stderr_bytes
 
     async def _filter_by_sender(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
-        """Select the attempts that the sender ran. Raises ``Refused`` if one ran on a different node."""
+        """Select the attempts that the sender ran. Raises ``PermissionDenied`` if one ran on a different node."""
         if any(self._get_attempt(*key) is None for key in attempts):
             await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         for task_id, number in sorted(attempts):
@@ -111,7 +113,7 @@ class LogsHandler(MemberService):
             if node is None:
                 attempts.remove((task_id, number))
             elif node.store_id != sender:
-                raise Refused(
+                raise PermissionDenied(
                     f"store {hex_id(sender)} sends output of {task_name(task_id)}, but {node.name} ran attempt {number}"
                 )
         return attempts

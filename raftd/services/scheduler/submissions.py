@@ -240,7 +240,7 @@ class SubmissionHandler(MemberService):
         return size, submits, early_replies
 
     async def _new_schedule(self, spec: TaskSpec) -> Schedule:
-        """Create a schedule that starts now. Raises ``InvalidRequest`` or ``Refused``."""
+        """Create a schedule that starts now. Raises ``InvalidRequest`` or ``PermissionDenied``."""
         await asyncio.sleep(0)  # searching for an impossible fire time takes many milliseconds
         clock = self._member.cluster_clock
         invitation = ownership.invitation_for_schedule(self._member.state, clock.now_ms())

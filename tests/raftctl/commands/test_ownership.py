@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftd.errors import Refused
+from raftd.errors import PermissionDenied
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArraySpec
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -60,9 +60,9 @@ def test_the_sdk_refuses_results_and_files_of_others(cluster: ThreadedCluster, t
     cluster.submit(owner="anna")
     cluster.end("t1", inline=b"secret", files={"file": b"secret"})
     with Client(cluster.invite("bob", "submitter")) as client:
-        with pytest.raises(Refused, match="belongs to anna"):
+        with pytest.raises(PermissionDenied, match="belongs to anna"):
             client.result("t1")
-        with pytest.raises(Refused, match="belongs to anna"):
+        with pytest.raises(PermissionDenied, match="belongs to anna"):
             client.download_files(client.task("t1"), tmp_path)
 
 

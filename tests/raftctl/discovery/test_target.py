@@ -88,7 +88,9 @@ def servers() -> Iterator[tuple[ThreadedCluster, ThreadedCluster]]:
     """Start two clusters: the default and the intended target."""
     with ThreadedCluster() as default, ThreadedCluster() as meant:
         for cluster in (default, meant):  # so that no command changes or waits for anything
-            cluster.fail_rpcs(EVERYTHING, Failure("refused", status=grpc.StatusCode.PERMISSION_DENIED))
+            cluster.fail_rpcs(
+                EVERYTHING, Failure("permission_denied", status=grpc.StatusCode.PERMISSION_DENIED)
+            )
         yield default, meant
 
 

@@ -200,7 +200,7 @@ def test_the_window_counts_appends_after_the_highest_acknowledgement(steps: list
 
 def test_a_refusal_halves_the_window_and_each_acknowledgement_enlarges_it_by_one() -> None:
     window = Inflights(max_count=8, max_bytes=1000)
-    window.refused()
+    window.rejected()
     assert window.count_limit == 4
     for index in range(1, 5):
         assert not window.is_full()
@@ -209,7 +209,7 @@ def test_a_refusal_halves_the_window_and_each_acknowledgement_enlarges_it_by_one
     window.free_to(3)
     assert window.count_limit == 7
     for _ in range(10):
-        window.refused()
+        window.rejected()
     assert window.count_limit == 1, "at least one message can always be sent"
     window.clear()
     for index in range(5, 30):

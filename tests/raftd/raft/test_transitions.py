@@ -201,7 +201,7 @@ def reject_append(peer: Peer) -> None:
 
 MOVED: dict[ProgressEvent, Callable[[Peer], object]] = {
     ProgressEvent.ACKNOWLEDGED: lambda peer: peer.step(AppendEntriesReply(2, 1, 2, True, match_index=2)),
-    ProgressEvent.REFUSED: reject_append,
+    ProgressEvent.REJECTED: reject_append,
     ProgressEvent.UNREACHABLE: lambda peer: peer.raw.report_unreachable(2),
     ProgressEvent.COMPACTED: need_compacted,
     ProgressEvent.LOST_ENTRIES: lambda peer: peer.step(AppendEntriesReply(2, 1, 2, False, lost_entries=True)),

@@ -141,7 +141,7 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
             if who is None:
                 cluster.end("t3")
             stub = connect(who or attempt_token(cluster, "t4"))  # t4 has no owner
-            for ids, code in ((["t1", "1", "j1"], "refused"), (["t9"], "task_not_found")):
+            for ids, code in ((["t1", "1", "j1"], "permission_denied"), (["t9"], "task_not_found")):
                 replies = [*(await stub.Cancel(pb.CancelRequest(ids=ids))).replies]
                 replies += (await stub.SetPriority(pb.SetPriorityRequest(ids=ids, priority=9))).replies
                 assert {reply.error.code for reply in replies} == {code}
@@ -151,7 +151,7 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
             ]
             for text in ("t2", "j1:model", "t1:later"):
                 submitted += [await submit(stub, inputs=[text]), await submit_graph(stub, inputs=[text])]
-            assert {reply.error.code for reply in submitted} == {"refused"}
+            assert {reply.error.code for reply in submitted} == {"permission_denied"}
             for call in (
                 stub.Purge(pb.PurgeRequest(ids=["t2"])),
                 stub.Purge(pb.PurgeRequest(ids=["j1"])),
@@ -160,12 +160,12 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
                 stub.Stack(pb.StackRequest(task_id="t1")),
                 stub.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
             ):
-                assert await error_code(call) == "refused"
+                assert await error_code(call) == "permission_denied"
             for request in (logs_request("t1"), logs_request("t1", attempt=1, local_only=True)):
-                assert await read_error_code(stub.Logs(request)) == "refused"
+                assert await read_error_code(stub.Logs(request)) == "permission_denied"
             stream = stub.Run()
             await stream.write(pb.RunRequest(wait_for=["t1"]))
-            assert await error_code(stream.read()) == "refused"
+            assert await error_code(stream.read()) == "permission_denied"
         assert [cluster.tasks[name] for name in ("t1", "t2")] == [before["t1"], before["t2"]]
 
         for who in ("anna", "vera", "olga", attempt_token(cluster, "t1")):
@@ -218,7 +218,7 @@ async def test_an_id_is_refused_before_another_owner_gets_it(cluster: ThreadedCl
             _, _, taken = await asyncio.gather(
                 submit(anna), bob.Cancel(pb.CancelRequest(ids=[name])), submit(bob, inputs=[name])
             )
-            assert taken.error.code in ("refused", "task_not_found")
+            assert taken.error.code in ("permission_denied", "task_not_found")
         assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_PENDING}
 
 

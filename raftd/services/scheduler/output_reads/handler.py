@@ -75,7 +75,7 @@ class LogsRead:
 
         Raises:
             InvalidRequest: there are too many cursors, or a task id is malformed.
-            Refused: the caller may not consume output.
+            PermissionDenied: the caller may not consume output.
         """
         check_request(self._request)
         if self._request.consume:  # a consumer can block the task

@@ -78,8 +78,8 @@ async def test_final_error_is_the_most_specific_and_names_each_node(
 
 @pytest.mark.cluster(2)
 async def test_denied_permission_does_not_fail_over(cluster: ThreadedCluster, tmp_path: Path) -> None:
-    cluster.fail_rpcs("Backup", Failure("refused"))
-    with pytest.raises(errors.Refused):
+    cluster.fail_rpcs("Backup", Failure("permission_denied"))
+    with pytest.raises(errors.PermissionDenied):
         await take_backup(cluster, tmp_path / "a.backup")
     assert cluster.rpc_count("Backup") == 1
 

@@ -49,7 +49,7 @@ def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: Threa
     cluster.write("t1", b"hello")
     with Client(cluster.invite("anna", "viewer")) as client:
         assert [chunk.data for chunk in client.logs("t1")] == [b"hello"]
-        with pytest.raises(errors.Refused, match="requires the role submitter"):
+        with pytest.raises(errors.PermissionDenied, match="requires the role submitter"):
             list(client.logs("t1", consume=True))
 
 

@@ -69,7 +69,7 @@ def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(ra
     with inject_admin_error("add_member", errors.NoLeader("no node leads"), has_effect=False):
         assert raftctl("node add n2").code == ExitCode.UNAVAILABLE
     assert nodes() == ["n1", "n2"], "the request of the earlier command may still arrive"
-    with inject_admin_error("ask_all_nodes", errors.Refused("no"), has_effect=False):
+    with inject_admin_error("ask_all_nodes", errors.PermissionDenied("no"), has_effect=False):
         assert raftctl("node add n3 --learner").code != ExitCode.OK
     assert nodes() == ["n1", "n2", "n3"], "it is a member"
     assert raftctl("node remove n2").out == "removed n2; voter: n1\n"

@@ -141,7 +141,7 @@ class Engine:
         def count(_: object) -> None:
             if self._cluster.rpc_count("GetDemand") == last:
                 node.failures["GetDemand"].append(
-                    Failure("refused", "enough", grpc.StatusCode.PERMISSION_DENIED)
+                    Failure("permission_denied", "enough", grpc.StatusCode.PERMISSION_DENIED)
                 )
 
         node.response_hooks["GetDemand"] = count

@@ -142,7 +142,7 @@ def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluste
 def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: ThreadedCluster) -> None:
     """Otherwise, the user would not know their ids, and might submit them again."""
     Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
-    cluster.fail_rpcs("Watch", Failure("refused"))
+    cluster.fail_rpcs("Watch", Failure("permission_denied"))
     ran = shell("submit", "--file", "tasks.json", "--wait", "-o", "json")
     assert ran.code != 0
     assert "t1 t2 continue in the cluster" in ran.err

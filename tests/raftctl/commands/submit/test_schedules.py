@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client, Submission
-from raftd.errors import InvalidRequest, Refused
+from raftd.errors import InvalidRequest, PermissionDenied
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Fire
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -165,6 +165,6 @@ def test_a_task_cannot_submit_a_schedule_after_the_invitation_has_expired(cluste
     cluster.call(lambda: setattr(cluster.nodes["n1"].member.state, "invitations", ()))
     with (
         Client(replace(cluster.endpoints, token=token)) as task,
-        pytest.raises(Refused, match="no invitation"),
+        pytest.raises(PermissionDenied, match="no invitation"),
     ):
         task.submit(Submission("noop", cron=RARE))

@@ -14,7 +14,7 @@ from typing import Any, cast
 import pytest
 
 from raftd.base.measured import Measured
-from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
+from raftd.errors import LogsGone, PeerUnreachable, PermissionDenied, RaftdError
 from raftd.node.member_directory import MemberDirectory, MemberView
 from raftd.output import replicator
 from raftd.output.replicas import ReplicaStore
@@ -244,7 +244,7 @@ async def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> Non
     store = net.nodes["n2"].own
     await store.sync()
     request = pb.StoreLogsRequest(batch=store.batches.read(store.batches.newest_id))
-    with pytest.raises(Refused, match="n2 ran attempt 1"):
+    with pytest.raises(PermissionDenied, match="n2 ran attempt 1"):
         await net.nodes["n1"].control.store(request, 3)
     assert not net.nodes["n1"].has_replica(task_id)
     await net.nodes["n1"].control.store(request, 2)
