@@ -260,7 +260,7 @@ def rebuild_node_error(code: str, message: str, hint: str, parameter: str) -> Ra
 
 def decode_error(message: pb.Error) -> RaftdError:
     """Decode the rejection of one batch item into an error."""
-    return rebuild_node_error(message.code, message.message, getattr(message, "try"), message.parameter)
+    return rebuild_node_error(message.code, message.message, message.hint, message.parameter)
 
 
 def decode_affected(reply: pb.Affected) -> m.Affected:

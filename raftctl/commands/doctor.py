@@ -77,7 +77,7 @@ async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
     output.emit(
         options,
         [
-            {"level": item.level, "message": item.message, "try": item.hint or None, "see": item.see or None}
+            {"level": item.level, "message": item.message, "hint": item.hint or None, "see": item.see or None}
             for item in findings
         ],
         [item.message for item in findings if item.level != "ok"],

@@ -207,7 +207,7 @@ async def _handle_error(_: Request, error: Exception) -> Response:
     """Convert a RaftdError to a JSON error response."""
     assert isinstance(error, RaftdError)
     status_code = 503 if isinstance(error, Unavailable) else 400
-    return JSONResponse({"message": error.message, "try": error.hint}, status_code)
+    return JSONResponse({"message": error.message, "hint": error.hint}, status_code)
 
 
 def create_replay_app(html: str, port: int, token: str) -> AccessMiddleware:

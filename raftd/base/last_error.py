@@ -16,7 +16,7 @@ class LastError(msgspec.Struct, frozen=True):
     """A fatal ``RaftdError`` in serialized form."""
 
     message: str
-    hint: str = msgspec.field(default="", name="try")
+    hint: str = ""
     remedy: Remedy = Remedy.NONE
 
 

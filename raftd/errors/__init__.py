@@ -116,21 +116,21 @@ class RaftdError(Exception):
 
     Attributes:
         code: identifies the error type on the wire; empty if it is never sent.
-        usual_try: the default for ``hint``.
+        default_hint: the default for ``hint``.
         retryable: whether the same request may succeed later.
         exit_code: the ``raftctl`` exit code for this error.
         remedy: how to recover a node that exited with this error.
     """
 
     code: ClassVar[str] = "error"
-    usual_try: ClassVar[str] = ""
+    default_hint: ClassVar[str] = ""
     retryable: ClassVar[bool] = False
     exit_code: ExitCode = ExitCode.ERROR
     remedy: Remedy = Remedy.NONE
 
     def __init__(self, message: str, hint: str = "", parameter: str = "") -> None:
         super().__init__(message)
-        hint = hint or self.usual_try
+        hint = hint or self.default_hint
         self.message = message
         self.hint = hint
         self.parameter = parameter
@@ -193,14 +193,14 @@ class TaskNotFound(NotFound):
     """No task has this id. Finished tasks are eventually evicted."""
 
     code = "task_not_found"
-    usual_try = "raftctl task list"
+    default_hint = "raftctl task list"
 
 
 class JobNotFound(NotFound):
     """No job has this id."""
 
     code = "job_not_found"
-    usual_try = "raftctl job list"
+    default_hint = "raftctl job list"
 
 
 class NodeNotFound(NotFound):

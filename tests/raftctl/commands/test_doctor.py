@@ -147,7 +147,7 @@ def test_an_entry_that_has_ended_a_majority_is_named(
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     errors = [one for one in json.loads(capsys.readouterr().out) if one["level"] == "error"]
     assert all(error.message in one["message"] for one in errors)
-    ((message, hint, see),) = ((one["message"], one["try"], one["see"]) for one in errors if one["try"])
+    ((message, hint, see),) = ((one["message"], one["hint"], one["see"]) for one in errors if one["hint"])
     assert (hint.endswith("--accept-loss"), see) == (True, "docs/deployment/operations.md#failed-entry")
     assert rows()[Runbook.FAILED_ENTRY].messages[0] in mask_numbers(message)
 
@@ -190,7 +190,7 @@ def local(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: P
 def run_doctor(capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str | None]]:
     """Run ``raftctl doctor``. Map each message to its severity (such as ``error``) and hint."""
     run(["doctor", "-o", "json"])
-    return {one["message"]: (one["level"], one["try"]) for one in json.loads(capsys.readouterr().out)}
+    return {one["message"]: (one["level"], one["hint"]) for one in json.loads(capsys.readouterr().out)}
 
 
 def test_a_token_that_others_can_read_is_an_error(

@@ -94,8 +94,8 @@ async def test_errors_with_text_that_headers_do_not_allow_can_be_sent(tmp_path: 
         )
         assert failed.code() is Code.INVALID_ARGUMENT
         assert (failed.details() or "").startswith("naïve\nnaïve")
-        assert trailing["raftd-try"].startswith("f?ge??zu")
-        assert len(trailing["raftd-try"]) == MAX_CHARS
+        assert trailing["raftd-hint"].startswith("f?ge??zu")
+        assert len(trailing["raftd-hint"]) == MAX_CHARS
 
 
 async def test_a_full_disk_during_a_snapshot_is_reported_as_disk_full(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ async def test_a_full_disk_during_a_snapshot_is_reported_as_disk_full(tmp_path: 
         assert failed.code() is Code.RESOURCE_EXHAUSTED
         assert failed.details() == "no space for the snapshot of entry 7 in /data/snapshots"
         assert trailing["raftd-error"] == "disk_full"
-        assert trailing["raftd-try"].startswith("free disk space")
+        assert trailing["raftd-hint"].startswith("free disk space")
 
 
 async def test_a_bug_is_logged_and_its_details_are_not_sent(
@@ -151,7 +151,7 @@ async def test_a_call_that_ends_with_the_server_is_not_logged_as_a_bug(
 async def test_the_error_of_another_node_is_passed_on_unchanged(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host):
-        their_own = (("raftd-error", "queue_full"), ("raftd-try", "later"), ("raftd-leader", "n3=h:1"))
+        their_own = (("raftd-error", "queue_full"), ("raftd-hint", "later"), ("raftd-leader", "n3=h:1"))
         failed, trailing = await provoke_error(host, RpcFailed(Code.RESOURCE_EXHAUSTED, "full", their_own))
         assert (failed.code(), failed.details()) == (Code.RESOURCE_EXHAUSTED, "full")
         assert tuple(trailing.items()) == their_own

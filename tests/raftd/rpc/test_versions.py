@@ -29,7 +29,7 @@ async def details(channel: grpc.aio.Channel, method: str, request: bytes, metada
     call = start(channel, method, request, metadata)
     code, pairs = await rpc_failure(call)
     assert (code, pairs["raftd-error"]) == (grpc.StatusCode.UNIMPLEMENTED, "unknown_format")
-    assert pairs["raftd-try"]
+    assert pairs["raftd-hint"]
     return str(await call.details())
 
 

@@ -462,8 +462,8 @@ def test_each_error_code_keeps_its_exit_code() -> None:
         "unknown_format",
     }  # errors of `raftd` at startup, which clients never get
     for kind in theirs:
-        made = errors.from_code(kind.code, "message", "try")
-        assert (made.message, made.hint) == ("message", "try")
+        made = errors.from_code(kind.code, "message", "hint")
+        assert (made.message, made.hint) == ("message", "hint")
         expected = next((exits[parent] for parent in kind.__mro__ if parent in exits), ExitCode.ERROR)
         if kind.code not in at_start:
             assert made.exit_code is expected, kind

@@ -301,6 +301,6 @@ async def test_a_change_whose_answer_was_lost_is_not_repeated(tmp_path: Path) ->
         asked = follower.admin.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 9}), timeout=20)
         code, trailing = await rpc_failure(asked)
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.ABORTED, "outcome_unknown")
-        assert "request id" not in trailing["raftd-try"], "a change has no request id"
+        assert "request id" not in trailing["raftd-hint"], "a change has no request id"
         contents = [summarize_entry(entry) for entry in leader.member.node.last_entries(100)]
         assert contents.count("set settings") == 1

@@ -365,7 +365,7 @@ async def test_an_overloaded_leader_refuses_further_requests(
         await eventually(client.answers, 20, "the answer")
         refusal = client.answers()[0].replies[0].error
         assert (refusal.code, refusal.retryable) == ("overloaded", True)
-        assert "retry" in getattr(refusal, "try")
+        assert "retry" in refusal.hint
         client.call.cancel()
 
 

@@ -83,7 +83,7 @@ async def test_each_submission_of_a_batch_has_its_answer_at_the_same_position(tm
             "invalid_request", "invalid_request", "invalid_request", "invalid_request", "invalid_request",
             "invalid_request", "payload_too_large", "payload_too_large",
         ]  # fmt: skip
-        assert "--allow unheard-of" in getattr(replies[3].error, "try")
+        assert "--allow unheard-of" in replies[3].error.hint
         assert replies[4].accepted.duplicate
         assert replies[5].accepted.task_count == 3
         await executor.detach()
@@ -121,7 +121,7 @@ async def test_a_task_without_a_record_is_said_to_be_pending(tmp_path: Path) -> 
         [reply] = await submit(leader, make_array("large", 10_005))
         assert reply.accepted.task_count == 10_005
         code, trailing = await rpc_failure(leader.stub.Get(pb.GetRequest(task_id="t10005"), timeout=30))
-        assert (code, trailing["raftd-try"]) == (Code.NOT_FOUND, "raftctl job info j1")
+        assert (code, trailing["raftd-hint"]) == (Code.NOT_FOUND, "raftctl job info j1")
         await executor.detach()
 
 
