@@ -81,7 +81,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "changed_index output_files values": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "spec schedule": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "not_before_ms after": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "returns revivable attempts_before_retry input_waits": f"{STORAGE_STEPS} packed",
+        "returns upstream_failed attempts_before_retry input_waits": f"{STORAGE_STEPS} packed",
         "stored": STORAGE_STEPS,
     },
     Attempt: {
@@ -103,7 +103,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "uncreated_cancelled retried priority": STORAGE_STEPS,
     },
     model.LargeArray: {
-        "job_id request_id spec array after values_bytes released_at_ms revivable": STORAGE_STEPS
+        "job_id request_id spec array after values_bytes released_at_ms upstream_failed": STORAGE_STEPS
     },
     model.PendingRetry: {"request_id job_id owner memory_mib worklist": STORAGE_STEPS},
     model.Node: {
@@ -136,7 +136,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
 # created, and those that refer to other records.
 MOVED: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
-    "after output_files stored schedule revivable attempts_before_retry input_waits",
+    "after output_files stored schedule upstream_failed attempts_before_retry input_waits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "extra_slots seal gpus measured",
     Job: "id first_task_id total pending running succeeded failed cancelled evicted_count stopping finished_at_ms "

@@ -109,7 +109,7 @@ def _create_tasks(
         add_clones(ctx, task, batch[1:])
     state.next_task_id += len(batch)
     if resolution.cancel_reason:
-        finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
+        finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, upstream_failed=True)
     ctx.finished += resolution.finished
 
 
@@ -277,7 +277,7 @@ def _create_graph(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence
         )
     for record, resolution in zip(records, resolutions, strict=True):
         if resolution.cancel_reason:
-            finish_pending(ctx, record, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
+            finish_pending(ctx, record, TaskState.CANCELLED, resolution.cancel_reason, upstream_failed=True)
         ctx.finished += resolution.finished
     return record_request(ctx, command, first_id, count, job_id)
 

@@ -174,9 +174,9 @@ def add_array(
     if large_array is not None:
         state.add_large_array(LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count)))
     if cancel_reason:
-        cancel_uncreated(ctx, state.jobs[job_id], revivable=True)
+        cancel_uncreated(ctx, state.jobs[job_id], upstream_failed=True)
         for task in tasks:
-            finish_pending(ctx, task, TaskState.CANCELLED, cancel_reason, revivable=True)
+            finish_pending(ctx, task, TaskState.CANCELLED, cancel_reason, upstream_failed=True)
     return job_id
 
 
@@ -188,7 +188,7 @@ def add_resolved(ctx: ApplyContext, request_id: str, tasks: Sequence[ResolvedTas
         task = add_task(ctx, spec, request_id, state.next_task_id, job_id, index, after, values)
         state.next_task_id += 1
         if resolution.cancel_reason:
-            finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
+            finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, upstream_failed=True)
     ctx.finished += {(type(dep), dep.id): dep for _, result in tasks for dep in result.finished}.values()
 
 

@@ -465,7 +465,7 @@ def expiry_derived(state: State, tasks: Tasks) -> None:
     starts |= {(task_id, False): task_id for task_id in tasks}
     for task in finished:  # a task that a retry would requeue outlives its dependencies
         group = starts[task.job_id, True] if task.job_id else task.id
-        if task.revivable and any(starts.get((d.target, d.job), group) < group for d in task.after):
+        if task.upstream_failed and any(starts.get((d.target, d.job), group) < group for d in task.after):
             times[group] = MAX_TIME_MS
     state.expiry.refresh()
     expected = sorted(task_key(time_ms, group) for group, time_ms in times.items())
@@ -499,7 +499,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         "queue_deadlines",
         "job_deadlines",
         "prefetching",
-        "revivable",
+        "upstream_failed",
         "run_deadlines",
         "schedules",
         "unready",

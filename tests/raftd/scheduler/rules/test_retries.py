@@ -298,7 +298,7 @@ def test_evicted_dependents_are_counted(world: Pipeline) -> None:
 
 
 def test_dependents_beyond_the_index_limit_need_their_own_retry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cancellation, "MAX_REVIVABLE", 2)
+    monkeypatch.setattr(cancellation, "MAX_UPSTREAM_FAILED", 2)
     world = Pipeline()
     world.add(Dependency(world.add()), array=SAMPLES)
     world.fail(1)
