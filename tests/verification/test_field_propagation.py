@@ -81,7 +81,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "changed_index output_files values": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "spec schedule": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "not_before_ms after": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "returns upstream_failed attempts_before_retry input_waits": f"{STORAGE_STEPS} packed",
+        "uncharged_attempts upstream_failed attempts_before_retry input_waits": f"{STORAGE_STEPS} packed",
         "stored": STORAGE_STEPS,
     },
     Attempt: {
@@ -135,7 +135,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
 # Fields that ``test_a_field_is_kept_while_its_record_changes`` does not check: those that may change after a record was
 # created, and those that refer to other records.
 MOVED: dict[type[Struct], str] = {
-    Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
+    Task: "id job_id state not_before_ms attempts failures crashes uncharged_attempts result reason finished_at_ms changed_index "
     "after output_files stored schedule upstream_failed attempts_before_retry input_waits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "extra_slots seal gpus measured",

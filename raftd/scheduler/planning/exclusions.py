@@ -36,7 +36,7 @@ RECENT_SUCCESS_MS = 10_000
 MAX_WORKLOADS = 1_000
 """Beyond this, the workload with the oldest failure is evicted."""
 
-MAX_RETURNS = 10
+MAX_UNCHARGED_ATTEMPTS = 10
 """A call fails after this many missing-module errors, even if untried nodes remain."""
 
 MAX_MODULES = 16
@@ -120,8 +120,10 @@ class _Workload:
             and not _missing_module(attempt.reason)
             for attempt in task.attempts_since_retry
         )
-        returns = task.returns - task.input_waits - unrelated
-        if returns + 1 < MAX_RETURNS and any(_other_nodes(state, classify(task.spec), tried, now_ms)):
+        uncharged_attempts = task.uncharged_attempts - task.input_waits - unrelated
+        if uncharged_attempts + 1 < MAX_UNCHARGED_ATTEMPTS and any(
+            _other_nodes(state, classify(task.spec), tried, now_ms)
+        ):
             return replace(report, outcome=AttemptOutcome.NOT_STARTED, result=None, blob_locations=())
         missing_on |= {
             attempt.node for attempt in task.attempts_since_retry if _missing_module(attempt.reason) == module

@@ -111,7 +111,7 @@ class Charge(IntEnum):
     NOTHING = 0
     FAILURE = 1
     CRASH = 2
-    RETURN = 3
+    REQUEUE = 3
 
 
 CHARGES: Mapping[AttemptOutcome, Charge] = MappingProxyType(
@@ -120,10 +120,10 @@ CHARGES: Mapping[AttemptOutcome, Charge] = MappingProxyType(
         AttemptOutcome.FAILED: Charge.FAILURE,
         AttemptOutcome.TIMED_OUT: Charge.FAILURE,
         # Applies only if the node stopped the attempt on its own. ``settle`` handles requested cancellations.
-        AttemptOutcome.CANCELLED: Charge.RETURN,
+        AttemptOutcome.CANCELLED: Charge.REQUEUE,
         AttemptOutcome.CRASHED: Charge.CRASH,
         AttemptOutcome.LOST: Charge.CRASH,
-        AttemptOutcome.NOT_STARTED: Charge.RETURN,
+        AttemptOutcome.NOT_STARTED: Charge.REQUEUE,
         AttemptOutcome.RETRACTED: Charge.NOTHING,
         AttemptOutcome.OUT_OF_MEMORY: Charge.CRASH,
     }
@@ -133,8 +133,8 @@ CHARGES: Mapping[AttemptOutcome, Charge] = MappingProxyType(
 MAX_NODES_OUT_OF_MEMORY = 2
 """A task fails once this many distinct nodes have run out of memory and died while running it."""
 
-RETURN_BACKOFF_FIRST_MS = 200
-RETURN_BACKOFF_MAX_MS = 10_000
+REQUEUE_BACKOFF_FIRST_MS = 200
+REQUEUE_BACKOFF_MAX_MS = 10_000
 
 
 class Settlement(Struct, frozen=True, gc=False):
@@ -199,7 +199,10 @@ def settle(
             )
         return Settlement(TaskState.PENDING, charge, 0)
     delay_ms = backoff_ms(
-        task.returns + 1, RETURN_BACKOFF_FIRST_MS, RETURN_BACKOFF_MAX_MS, splitmix64(random_u64, task.id)
+        task.uncharged_attempts + 1,
+        REQUEUE_BACKOFF_FIRST_MS,
+        REQUEUE_BACKOFF_MAX_MS,
+        splitmix64(random_u64, task.id),
     )
     return Settlement(TaskState.PENDING, charge, delay_ms)
 
@@ -489,9 +492,9 @@ def _apply_settlement(
         attempts=(*task.attempts[:-1], ended),
         failures=task.failures + (charge is Charge.FAILURE),
         crashes=task.crashes + (charge is Charge.CRASH),
-        returns=task.returns + (charge is Charge.RETURN),
+        uncharged_attempts=task.uncharged_attempts + (charge is Charge.REQUEUE),
         input_waits=task.input_waits
-        + (charge is Charge.RETURN and code_of(ended.reason) == ReasonCode.INPUT_UNREADABLE),
+        + (charge is Charge.REQUEUE and code_of(ended.reason) == ReasonCode.INPUT_UNREADABLE),
         result=result if task_error or settlement.state is TaskState.SUCCEEDED else None,
         reason=settlement.reason,
         finished_at_ms=ctx.now_ms if terminal else 0,

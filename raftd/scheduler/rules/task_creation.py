@@ -65,7 +65,7 @@ def add_task(
         attempts=(),
         failures=0,
         crashes=0,
-        returns=0,
+        uncharged_attempts=0,
         result=None,
         reason=None,
         finished_at_ms=0,

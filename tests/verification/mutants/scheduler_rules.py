@@ -216,7 +216,7 @@ PREFETCHING = (
             Edit(
                 ATTEMPTS,
                 "AttemptOutcome.RETRACTED: Charge.NOTHING,",
-                "AttemptOutcome.RETRACTED: Charge.RETURN,",
+                "AttemptOutcome.RETRACTED: Charge.REQUEUE,",
             ),
         ),
         checks=DEFAULT_CHECKS,

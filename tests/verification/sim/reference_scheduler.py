@@ -86,7 +86,7 @@ class _Task:
 
     Attributes:
         started: whether the task has already started on a slot.
-        costs: the expected values of ``Task.failures``, ``Task.crashes`` and ``Task.returns``.
+        costs: the expected values of ``Task.failures``, ``Task.crashes`` and ``Task.uncharged_attempts``.
         released_ms: when its latest dependency was met, or it was requeued.
     """
 
@@ -221,7 +221,7 @@ class ReferenceScheduler:
             task.state = TaskState.PENDING
         if command is not None and command.started_at_ms:
             task.started = True
-        failures, crashes, returns = task.costs
+        failures, crashes, uncharged_attempts = task.costs
         if outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.RETRACTED) or stop is StopReason.CANCELLED:
             return
         if stop is StopReason.DRAINED:
@@ -233,8 +233,8 @@ class ReferenceScheduler:
         elif outcome in (AttemptOutcome.CRASHED, AttemptOutcome.LOST):
             crashes += 1
         else:
-            returns += 1
-        task.costs = failures, crashes, returns
+            uncharged_attempts += 1
+        task.costs = failures, crashes, uncharged_attempts
 
     def _on_task_changed(self, effect: TaskChanged, expired: set[int]) -> None:
         actual = effect.task
@@ -242,10 +242,10 @@ class ReferenceScheduler:
             self._tasks[actual.id] = _Task(actual.id, actual.spec, self._now_ms, actual.after)
             return
         task = self._tasks[actual.id]
-        if (actual.failures, actual.crashes, actual.returns) != task.costs:
+        if (actual.failures, actual.crashes, actual.uncharged_attempts) != task.costs:
             raise ModelViolation(
                 "CostsCorrect",
-                f"t{task.id} has {(actual.failures, actual.crashes, actual.returns)} failures, crashes and returns, "
+                f"t{task.id} has {(actual.failures, actual.crashes, actual.uncharged_attempts)} failures, crashes and returns, "
                 f"but should have {task.costs}",
             )
         if effect.change is TaskChange.RUNNING:

@@ -4,11 +4,11 @@ from msgspec.structs import replace
 
 from raftd.base.reason_messages import describe_reason
 from raftd.leader.attach.results import vacate_command
-from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_RETURNS
+from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_UNCHARGED_ATTEMPTS
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.demand import WorkerOffer, estimate_demand
 from raftd.scheduler.reads.explain import explain
-from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_MAX_MS
+from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_MAX_MS
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec, TaskState
 from tests.raftd.scheduler.planning.leader import Leader
@@ -48,7 +48,7 @@ def fail_on_missing_module(world: SchedulerWorld, task_id: int, node: str, modul
             world.last_plan.exclusions.observe(world.state, end, world.now_ms), world.state.settings
         )
     )
-    world.later(RETURN_BACKOFF_MAX_MS)
+    world.later(REQUEUE_BACKOFF_MAX_MS)
     return world.task(task_id)
 
 
@@ -112,5 +112,5 @@ def test_a_call_fails_if_all_nodes_that_fit_lack_its_module() -> None:
 def test_a_call_fails_after_ten_returns() -> None:
     world = with_nodes("3.11", "3.11")
     task_id = call(world)
-    states = [fail_on_missing_module(world, task_id, "n1").state for _ in range(MAX_RETURNS)]
+    states = [fail_on_missing_module(world, task_id, "n1").state for _ in range(MAX_UNCHARGED_ATTEMPTS)]
     assert states == [TaskState.PENDING] * 9 + [TaskState.FAILED]

@@ -160,7 +160,7 @@ def test_an_attempt_stopped_by_a_drain_costs_nothing(
         assert task.state is TaskState.SUCCEEDED
         return
     assert task.state is TaskState.PENDING
-    assert (task.failures, task.crashes, task.returns) == (0, 0, 0)
+    assert (task.failures, task.crashes, task.uncharged_attempts) == (0, 0, 0)
     assert task.not_before_ms <= world.now_ms
     assert code_of(task.attempts[-1].reason) == ReasonCode.NODE_DRAINED
 

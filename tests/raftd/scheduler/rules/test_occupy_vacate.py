@@ -6,7 +6,7 @@ from raftd.base.measured import Measured, Usage
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import find_blob
-from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_FIRST_MS
+from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_FIRST_MS
 from raftd.scheduler.state.commands import NodeLost, Occupy, RecordBlob, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import (
@@ -208,11 +208,11 @@ def test_a_task_that_always_kills_its_node_fails_in_the_end() -> None:
 def test_an_attempt_that_could_not_start_costs_only_a_short_wait() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
-    for returns in range(1, 30):
+    for uncharged_attempts in range(1, 30):
         assert world.run(task_id, AttemptOutcome.NOT_STARTED) is TaskState.PENDING
         task = world.task(task_id)
-        assert (task.returns, task.failures, task.crashes) == (returns, 0, 0)
-        assert task.not_before_ms - world.now_ms >= RETURN_BACKOFF_FIRST_MS // 2
+        assert (task.uncharged_attempts, task.failures, task.crashes) == (uncharged_attempts, 0, 0)
+        assert task.not_before_ms - world.now_ms >= REQUEUE_BACKOFF_FIRST_MS // 2
         world.later(10_000)
     # The number of stored attempts is limited, but their numbers continue.
     assert len(world.task(task_id).attempts) == world.state.settings.max_attempts_kept

@@ -38,7 +38,7 @@ def changes(world: SchedulerWorld) -> list[tuple[int, TaskChange]]:
 
 def costs(world: SchedulerWorld, task_id: int) -> tuple[int, int, int]:
     task = world.task(task_id)
-    return task.failures, task.crashes, task.returns
+    return task.failures, task.crashes, task.uncharged_attempts
 
 
 def test_a_reserved_attempt_is_assigned_with_its_token_at_once() -> None:

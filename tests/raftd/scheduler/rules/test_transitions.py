@@ -83,10 +83,10 @@ def test_every_event_in_every_state_is_allowed_by_the_table(state: TaskState, ev
         (AttemptOutcome.FAILED, None, P, Charge.FAILURE),
         (AttemptOutcome.TIMED_OUT, None, P, Charge.FAILURE),
         # Only the attempt was cancelled, not the task. So the task returns to the queue.
-        (AttemptOutcome.CANCELLED, None, P, Charge.RETURN),
+        (AttemptOutcome.CANCELLED, None, P, Charge.REQUEUE),
         (AttemptOutcome.CRASHED, None, P, Charge.CRASH),
         (AttemptOutcome.LOST, None, P, Charge.CRASH),
-        (AttemptOutcome.NOT_STARTED, None, P, Charge.RETURN),
+        (AttemptOutcome.NOT_STARTED, None, P, Charge.REQUEUE),
         # After a Cancel, the task is cancelled unless it had already succeeded.
         (AttemptOutcome.SUCCEEDED, StopReason.CANCELLED, S, Charge.NOTHING),
         (AttemptOutcome.FAILED, StopReason.CANCELLED, C, Charge.NOTHING),
@@ -118,8 +118,8 @@ def test_the_effect_of_each_outcome_on_the_task(
     world.end(task_id, outcome)
     task = world.task(task_id)
     assert task.state is state
-    assert (task.failures, task.crashes, task.returns) == tuple(
-        int(charge is counted) for counted in (Charge.FAILURE, Charge.CRASH, Charge.RETURN)
+    assert (task.failures, task.crashes, task.uncharged_attempts) == tuple(
+        int(charge is counted) for counted in (Charge.FAILURE, Charge.CRASH, Charge.REQUEUE)
     )
     assert task.attempts[-1].outcome is outcome
     assert task.attempts[-1].stopping is stopping
