@@ -102,7 +102,7 @@ def _are_files_needed(state: State, job: Job) -> bool:
 
     Jobs with too many tasks or files cannot serve as input sources.
     """
-    is_usable = job.total <= MAX_TASKS and len(job.returned) <= MAX_SOURCE_FILES
+    is_usable = job.total <= MAX_TASKS and len(job.retained_files) <= MAX_SOURCE_FILES
     return is_usable and state.indexes.has_dependents(job)
 
 

@@ -522,7 +522,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     _require(ended_bytes == fresh.finished_sizes.by_owner, "IndexesDerived", "ended bytes: {}", ended_bytes)
     users = Counter(key for task in tasks.values() for key in referenced_blobs(task))
     users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
-    users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)
+    users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.retained_files)
     users.update(_uncreated_payloads(state))
     templates = [template for template in state.arrays.values() if state.jobs[template.job_id].uncreated]
     users.update(blob_key(digest) for template in templates for _, digest in template.spec.files)

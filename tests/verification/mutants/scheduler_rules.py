@@ -80,7 +80,7 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 "raftd/scheduler/state/replicated.py",
-                "if change is JobChange.FINISHED and (self.state.indexes.dependents or job.returned):",
+                "if change is JobChange.FINISHED and (self.state.indexes.dependents or job.retained_files):",
                 "if False:",
             ),
         ),

@@ -263,7 +263,7 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_waits_for_them_any_more() ->
 
 def retained_file_count(world: SchedulerWorld, job_id: int | None) -> int:
     """Count the files that a job retains for its evicted tasks."""
-    return len(world.state.jobs[job_id or 0].returned)
+    return len(world.state.jobs[job_id or 0].retained_files)
 
 
 def test_the_files_of_a_job_are_not_kept_for_its_own_tasks() -> None:
