@@ -16,7 +16,7 @@ def test_pipeline_retry_survives_a_killed_leader(cluster: ClusterFactory, tmp_pa
     three, fixed, size = cluster(3), tmp_path / "fixed", 40
     three.run("run", "-d", "--array", "1-2", f"test {{}} = 1 -o -e {fixed}")
     three.submit("noop", "--array", f"1-{size}", "--after", "j1")
-    three.run("settings", "max_array=2")  # the retry needs many log entries, and j3 has uncreated tasks
+    three.run("settings", "max_array=2")  # the retry needs many log entries, and j3 has unmaterialized tasks
     three.submit("noop", "--array", f"1-{size}", "--after", "j2")
     three.run("wait", "j1", "j2", "j3", code=ExitCode.TASK_FAILED)
     fixed.touch()

@@ -99,8 +99,8 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORAGE_STEPS} {CLIENT_STEPS}",
         "changed_index owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "min_queue_deadline_ms evicted_count uncreated retained_files size_bytes": STORAGE_STEPS,
-        "uncreated_cancelled retried priority": STORAGE_STEPS,
+        "min_queue_deadline_ms evicted_count unmaterialized retained_files size_bytes": STORAGE_STEPS,
+        "unmaterialized_cancelled retried priority": STORAGE_STEPS,
     },
     model.LargeArray: {
         "job_id request_id spec array after values_bytes released_at_ms upstream_failed": STORAGE_STEPS
@@ -140,7 +140,7 @@ MOVED: dict[type[Struct], str] = {
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "extra_slots seal gpus measured",
     Job: "id first_task_id total pending running succeeded failed cancelled evicted_count stopping finished_at_ms "
-    "changed_index uncreated retained_files usage uncreated_cancelled retried",
+    "changed_index unmaterialized retained_files usage unmaterialized_cancelled retried",
     model.Node: "name store_id incarnation role health eligibility executing changed_index prefetched "
     "waiting added_slots ended_at_ms invitation revocation stopped evict_at_ms down_at_ms",
 }

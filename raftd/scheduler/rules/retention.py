@@ -89,7 +89,7 @@ def evict_task(state: State, task: Task) -> None:
     state.delete_task(task)
     if task.job_id is not None:
         job = state.jobs[task.job_id]
-        if job.evicted_count + 1 + job.uncreated < job.total:
+        if job.evicted_count + 1 + job.unmaterialized < job.total:
             job = replace(job, evicted_count=job.evicted_count + 1)
             state.pin_outputs(job, tuple(iter_outputs(task)) if _are_files_needed(state, job) else ())
             return

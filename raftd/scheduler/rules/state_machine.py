@@ -166,7 +166,7 @@ def _flush(ctx: ApplyContext) -> None:
         for job, has_new_failure in ctx.flush_jobs():
             if has_new_failure:  # old failures must not stop a job that has since been retried
                 enforce_max_failures(ctx, job)
-            if job.uncreated:
+            if job.unmaterialized:
                 materialize_next(ctx, job.id)
         update_dependents(ctx)
 

@@ -14,7 +14,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from raftd.base.reasons import Reason
-from raftd.scheduler.rules.cancellation import cancel_uncreated, finish_pending
+from raftd.scheduler.rules.cancellation import cancel_unmaterialized, finish_pending
 from raftd.scheduler.rules.dependencies import Resolution, update_template
 from raftd.scheduler.state.model import Dependency, Job, LargeArray, Schedule, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext
@@ -130,7 +130,7 @@ def add_job(
         finished_at_ms=0,
         changed_index=ctx.index,
         max_running=max_running,
-        uncreated=0 if large_array is None else total - state.settings.max_array,
+        unmaterialized=0 if large_array is None else total - state.settings.max_array,
         owner=owner,
         size_bytes=encoded_bytes(name, large_array),
     )
@@ -174,7 +174,7 @@ def add_array(
     if large_array is not None:
         state.add_large_array(LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count)))
     if cancel_reason:
-        cancel_uncreated(ctx, state.jobs[job_id], upstream_failed=True)
+        cancel_unmaterialized(ctx, state.jobs[job_id], upstream_failed=True)
         for task in tasks:
             finish_pending(ctx, task, TaskState.CANCELLED, cancel_reason, upstream_failed=True)
     return job_id
@@ -221,11 +221,11 @@ def materialize_next(ctx: ApplyContext, job_id: int, target_count: int | None = 
     state = ctx.state
     update_template(ctx, state.jobs[job_id])
     job, template = state.jobs[job_id], state.arrays[job_id]
-    count = min(job.uncreated_pending, (target_count or state.settings.max_array) - job.unfinished_count)
+    count = min(job.unmaterialized_pending, (target_count or state.settings.max_array) - job.unfinished_count)
     if count <= 0:
         return
     after = ctx.intern(template.after)
-    start = job.total - job.uncreated
+    start = job.total - job.unmaterialized
     for position in range(start, start + count):
         index = template.array.index_at(position)
         add_task(

@@ -335,10 +335,10 @@ def jobs_count(state: State, tasks: Tasks) -> None:
     for job in state.jobs.values():
         counted = members.get(job.id, Counter())
         total = job.pending + job.running + job.succeeded + job.failed + job.cancelled
-        kept = job.total - job.evicted_count - job.uncreated
+        kept = job.total - job.evicted_count - job.unmaterialized
         _require(total == job.total and kept == counted.total(), "JobsCount", "{} has {}", job, counted)
         pending = counted[TaskState.PENDING] + counted[TaskState.PREFETCHED]
-        pending += job.uncreated_pending
+        pending += job.unmaterialized_pending
         _require(
             (job.pending, job.running) == (pending, counted[TaskState.RUNNING]),
             "JobsCount",
@@ -346,10 +346,13 @@ def jobs_count(state: State, tasks: Tasks) -> None:
             job,
             counted,
         )
-        is_stalled = job.uncreated_pending and not job.unfinished_count
+        is_stalled = job.unmaterialized_pending and not job.unfinished_count
         _require(not is_stalled, "JobsCount", "nothing will materialize the rest of {}", job)
         unsuccessful = (
-            counted[TaskState.FAILED] + counted[TaskState.CANCELLED] + job.uncreated - job.uncreated_pending
+            counted[TaskState.FAILED]
+            + counted[TaskState.CANCELLED]
+            + job.unmaterialized
+            - job.unmaterialized_pending
         )
         _require(
             0 <= job.unsuccessful_count - unsuccessful <= job.evicted_count,
@@ -523,8 +526,8 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     users = Counter(key for task in tasks.values() for key in referenced_blobs(task))
     users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
     users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.retained_files)
-    users.update(_uncreated_payloads(state))
-    templates = [template for template in state.arrays.values() if state.jobs[template.job_id].uncreated]
+    users.update(_unmaterialized_payloads(state))
+    templates = [template for template in state.arrays.values() if state.jobs[template.job_id].unmaterialized]
     users.update(blob_key(digest) for template in templates for _, digest in template.spec.files)
     _require(kept.blob_refcounts == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_refcounts)
     _check_replica_index(state)
@@ -576,8 +579,8 @@ def _check_replica_index(state: State) -> None:
     )
 
 
-def _uncreated_payloads(state: State) -> list[int]:
-    refs = [one.spec.payload_ref for one in state.arrays.values() if state.jobs[one.job_id].uncreated]
+def _unmaterialized_payloads(state: State) -> list[int]:
+    refs = [one.spec.payload_ref for one in state.arrays.values() if state.jobs[one.job_id].unmaterialized]
     return [blob_key(ref.digest) for ref in refs if ref is not None]
 
 
@@ -588,7 +591,7 @@ def payloads_kept(state: State, tasks: Tasks) -> None:
         for task in tasks.values()
         if task.spec.payload_ref is not None and task.state is not TaskState.SUCCEEDED
     }
-    needed.update(_uncreated_payloads(state))
+    needed.update(_unmaterialized_payloads(state))
     _require(
         all(key in state.blobs for key in needed), "PayloadsKept", "the records of some payloads are missing"
     )
