@@ -40,7 +40,7 @@ from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.models import Accepted, Submission, Task
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
-from raftctl.client.program.runtime_env import RuntimeEnv
+from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
 from raftctl.discovery import last
@@ -63,7 +63,7 @@ class Connection:
         self.fork_guard = ForkGuard()
         self.router = Router(endpoints)
         self.sender = sender = Sender(self.router, endpoints.timeout_s(timeout_s))
-        self.runtime_env = RuntimeEnv(endpoints.state, endpoints.cluster)
+        self.runtime_env = RuntimeEnvPacker(endpoints.state, endpoints.cluster)
         self.keepalive = BlobKeepalive(sender)
         self.blobs = CallBlobStore(sender, self._on_transfer_progress, self.keepalive)
         self.driver = CallDriver(

@@ -50,7 +50,7 @@ from raftd.slot.resource_limits import is_sigkill, status_reason
 from raftd.slot.shared_memory import remove_leaked
 from raftd.slot.syscalls import ProcessId, is_running, stop_interpreters
 from raftd.slot.work_dirs import remove_slot_files
-from raftd.spec.file_names import SURROUNDINGS
+from raftd.spec.file_names import RUNTIME_ENV
 from raftd.tasks import call_output
 
 log = logging.getLogger(__name__)
@@ -425,7 +425,7 @@ class SlotPool(SlotPort):
             },
             files=dict(assignment.files),
             outputs=assignment.outputs,
-            surroundings=assignment.files.get(SURROUNDINGS, ""),
+            runtime_env=assignment.files.get(RUNTIME_ENV, ""),
             program=assignment.program,
             slots=attempt.slot_count,
             leftover_wait_ms=config.leftover_wait_ms,

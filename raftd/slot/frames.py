@@ -23,7 +23,7 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.base.replacing import replacing
 from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
-from raftd.spec.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import PROJECT, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE
 
 MAGIC = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")
@@ -52,7 +52,7 @@ class RunRequest(Frame, tag=1):
         node_limit_bytes: the node's memory limit per task, or 0.
         credentials: environment variables that identify the node and let the task's clients connect to the cluster.
         files, outputs, program: as in ``TaskSpec``.
-        surroundings: the digest of the runtime environment blob, if any.
+        runtime_env: the digest of the runtime environment blob, if any.
         slots: the number of slots that the attempt occupies.
         reported_bytes: larger results are passed through a file.
         leftover_wait_ms: how long a program's descendants may outlive it.
@@ -78,7 +78,7 @@ class RunRequest(Frame, tag=1):
     credentials: dict[str, str] = {}
     files: dict[str, str] = {}
     outputs: tuple[str, ...] = ()
-    surroundings: str = ""
+    runtime_env: str = ""
     program: str = ""
     slots: int = 1
     reported_bytes: int = 256 * 1024
@@ -104,7 +104,7 @@ class RunRequest(Frame, tag=1):
         """
         variables = self.credentials | self.env
         env = {name: value for name, value in variables.items() if name.encode() not in submitter_env}
-        env.pop(SURROUNDINGS_VARIABLE, None)  # holds a key, and programs may print their environment
+        env.pop(RUNTIME_ENV_VARIABLE, None)  # holds a key, and programs may print their environment
         env["RAFTD_TASK_ID"] = f"t{self.task_id}"
         env["RAFTD_ATTEMPT"] = str(self.attempt)
         env["RAFTD_FENCING_TOKEN"] = self.token

@@ -69,7 +69,7 @@ from raftd.slot.stdio import (
 )
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
-from raftd.tasks import call_output, call_warnings, registry, surroundings
+from raftd.tasks import call_output, call_warnings, registry, runtime_env
 from raftd.tasks.context import (
     NotStarted,
     TaskCancelled,
@@ -325,7 +325,7 @@ class Interpreter:
             launch.env[b"PATH"] = os.fsencode(f"{sys.prefix}/bin{os.pathsep}{search_path(launch.env)}")
         self._environment.set(launch.env_in(os.getcwd()))
         if launch.runtime is not None:
-            surroundings.enter(
+            runtime_env.enter(
                 launch.runtime,
                 self._modules_dir,
                 launch.context.input,
@@ -372,7 +372,7 @@ class Interpreter:
         """Classify an exception by when it was raised. Its type and message are up to the task."""
         if self._link.in_setup:
             return ReasonCode.LAUNCH_FAILED
-        return ReasonCode.TASK_ERROR if surroundings.SETUP.error is None else ReasonCode.SETUP_FAILED
+        return ReasonCode.TASK_ERROR if runtime_env.SETUP.error is None else ReasonCode.SETUP_FAILED
 
     def _describe_failure(self, error: BaseException) -> tuple[str, bytes]:
         """Return the message and result for an exception. Print the traceback unless it is ``TaskFailed``."""

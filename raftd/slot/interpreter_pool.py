@@ -30,7 +30,7 @@ from raftd.slot.stdio import task_fds
 from raftd.slot.syscalls import HASH_SEED
 from raftd.slot.work_dirs import remove_tree
 from raftd.spec.file_names import PROJECT
-from raftd.tasks.surroundings import MainProgram
+from raftd.tasks.runtime_env import MainProgram
 
 KEEP_ALIVE_MS = 60_000
 """How long an idle interpreter stays warm, to spare the next attempt its slow imports."""

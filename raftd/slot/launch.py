@@ -1,6 +1,6 @@
 """An attempt's launch parameters: environment variables, working directory, umask and rlimits.
 
-Most come from the submitter's runtime environment (``raftd.tasks.surroundings``), the rest from the node.
+Most come from the submitter's runtime environment (``raftd.tasks.runtime_env``), the rest from the node.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from raftd.base import capacity
 from raftd.slot import syscalls
 from raftd.slot.frames import RunRequest
 from raftd.spec.file_names import PROJECT, from_utf8
-from raftd.tasks import builtin, surroundings
+from raftd.tasks import builtin, runtime_env
 from raftd.tasks.context import TaskContext, TaskFailed
-from raftd.tasks.surroundings import Surroundings
+from raftd.tasks.runtime_env import RuntimeEnv
 
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS")
 """The variables that size the thread pools of numeric libraries.
@@ -103,7 +103,7 @@ class Launch:
     def __init__(
         self, request: RunRequest, context: TaskContext, node_env: dict[bytes, bytes], threads: int
     ) -> None:
-        runtime = surroundings.read(request.env, request.surroundings, context.input)
+        runtime = runtime_env.read(request.env, request.runtime_env, context.input)
         if not request.allows_code:
             request, runtime = _strip_code(request, runtime)
         self.request = request
@@ -183,7 +183,7 @@ def with_gpus(
     return gpu_env
 
 
-def _strip_code(request: RunRequest, runtime: Surroundings | None) -> tuple[RunRequest, Surroundings | None]:
+def _strip_code(request: RunRequest, runtime: RuntimeEnv | None) -> tuple[RunRequest, RuntimeEnv | None]:
     """Strip everything that could inject code into a task: modules, pickles and environment variables.
 
     Only third-party kinds keep their variables, since they can reject them (``TaskKind.env``).
@@ -192,7 +192,7 @@ def _strip_code(request: RunRequest, runtime: Surroundings | None) -> tuple[RunR
         raise TaskFailed("installing a project requires a node that allows shell or python")
     if request.kind in builtin.KINDS:
         return replace(request, env={}), None
-    return request, None if runtime is None else Surroundings(env=runtime.env, with_node_env=True)
+    return request, None if runtime is None else RuntimeEnv(env=runtime.env, with_node_env=True)
 
 
 _LOCALE_VARIABLES = (b"TZ", b"LC_ALL", b"LC_CTYPE", b"LANG")

@@ -23,11 +23,11 @@ PROJECT = "project:/"
 MAP_INPUT = "blob:map-"
 """Input file prefix for the tasks of a named SDK ``map``."""
 
-SURROUNDINGS = "blob:surroundings"
-"""The encrypted blob that holds the submitter's runtime environment (``raftd.tasks.surroundings``)."""
+RUNTIME_ENV = "blob:runtime_env"
+"""The encrypted blob that holds the submitter's runtime environment (``raftd.tasks.runtime_env``)."""
 
-SURROUNDINGS_VARIABLE = "RAFTD_SURROUNDINGS"
-"""Holds the key that decrypts ``SURROUNDINGS``, followed by ``:POSITION`` if several tasks share the blob."""
+RUNTIME_ENV_VARIABLE = "RAFTD_RUNTIME_ENV"
+"""Holds the key that decrypts ``RUNTIME_ENV``, followed by ``:POSITION`` if several tasks share the blob."""
 
 PRIVATE_CWD = "private"
 """The ``cwd`` value that runs a task in a private temporary directory."""
@@ -54,7 +54,7 @@ RELOADS_VARIABLE = "RAFTD_RELOADS"
 """Changes whenever the submitter reloads a module. Later values sort higher."""
 
 NOT_IN_BACKUP = "not-in-backup"
-"""The value of ``SURROUNDINGS_VARIABLE`` if the runtime environment was omitted from a backup."""
+"""The value of ``RUNTIME_ENV_VARIABLE`` if the runtime environment was omitted from a backup."""
 
 _INDEX_SEPARATOR = "//"
 
@@ -63,8 +63,8 @@ _SURROGATE = "[\udc80-\udcff]"
 _ESCAPED = "\0([\x80-\xff])"
 
 
-def split_surroundings(value: str) -> tuple[str, str]:
-    """Split the value of ``SURROUNDINGS_VARIABLE`` into the key and the position, which may be empty."""
+def split_runtime_env(value: str) -> tuple[str, str]:
+    """Split the value of ``RUNTIME_ENV_VARIABLE`` into the key and the position, which may be empty."""
     key, _, position = value.rpartition(":")
     return (key, position) if position.isdecimal() else (value, "")
 

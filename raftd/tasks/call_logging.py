@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 
 from raftd.tasks import call_output
-from raftd.tasks.surroundings import Forwarding, entered
+from raftd.tasks.runtime_env import Forwarding, entered
 
 _FORMATTER = logging.Formatter()
 _STANDARD_ATTRIBUTES = frozenset(

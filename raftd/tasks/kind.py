@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from raftd.errors import InvalidArguments
-from raftd.spec.file_names import SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
 from raftd.tasks.context import TaskContext
 
 Args: TypeAlias = tuple[str, ...]
@@ -77,7 +77,7 @@ class TaskKind:
         """Raise ``InvalidArguments`` if environment variables are set but the kind forbids them."""
         if names and not self.env:
             # Prefer a user-defined variable to the internal one in the message.
-            example = min(names, key=lambda name: (name == SURROUNDINGS_VARIABLE, name))
+            example = min(names, key=lambda name: (name == RUNTIME_ENV_VARIABLE, name))
             raise InvalidArguments(
                 f"{self.name} accepts no environment variables, got {example[:80]}",
                 hint="omit them",

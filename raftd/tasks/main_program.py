@@ -31,7 +31,7 @@ from typing import Any, BinaryIO
 
 from raftd.base.paths import is_file
 from raftd.tasks import cloudpickle
-from raftd.tasks.surroundings import SETUP, MainProgram, Setup, entered, note_main
+from raftd.tasks.runtime_env import SETUP, MainProgram, Setup, entered, note_main
 
 MAIN = ModuleType("__main__")
 """The module that ``enter`` installs as ``__main__``."""

@@ -16,7 +16,7 @@ from importlib.metadata import Distribution, distributions
 from types import FunctionType, ModuleType
 
 from raftd.tasks import call_warnings
-from raftd.tasks.surroundings import OF_PROJECT, own_modules
+from raftd.tasks.runtime_env import OF_PROJECT, own_modules
 
 _SDK_DEPENDENCIES = {
     "blake3",

@@ -28,7 +28,7 @@ from weakref import WeakKeyDictionary
 from raftd.errors import InvalidArguments
 from raftd.tasks import cloudpickle, main_program
 from raftd.tasks.pickle_parts import known_part
-from raftd.tasks.surroundings import own_places
+from raftd.tasks.runtime_env import own_places
 
 MAIN_NAMES = ("__main__", "__mp_main__")
 """The main module's names. multiprocessing children use the second."""

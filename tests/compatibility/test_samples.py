@@ -7,7 +7,7 @@ import pytest
 from raftctl.client import pickling
 from raftd import errors
 from raftd.security import attempt_tokens
-from raftd.tasks import call_output, call_warnings, surroundings
+from raftd.tasks import call_output, call_warnings, runtime_env
 from tests.compatibility.calls import run_call, run_submitter
 from tests.compatibility.generate.samples import write_samples
 from tests.compatibility.releases import Release, release_fixture
@@ -50,7 +50,7 @@ def test_pickles_name_only_tasks_and_errors() -> None:
 def test_encrypted_runtime_environment(release: Release, tmp_path: Path) -> None:
     variables, blob = release.load("messages")["environment"]
     (tmp_path / "digest").write_text(blob)
-    environment = surroundings.read(variables, "digest", tmp_path.joinpath)
+    environment = runtime_env.read(variables, "digest", tmp_path.joinpath)
     assert environment is not None
     assert (environment.cwd, environment.env) == ("/project", {b"A": b"1"})
 

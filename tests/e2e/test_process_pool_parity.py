@@ -120,7 +120,7 @@ def has_alias():
 with Pool(None, setup, (10, bytes(400_000))) as pool, Pool() as other:
     assert [pool.submit(count).result() for _ in range(2)][-1] == [(1, 1, 1), (2, 2, 2)]
     assert pool.submit(look).result() == ([10], 3, 400_000, 1, ("gpu", "work", 2345))
-    new_name = os.environ["NEW"] = "the surroundings are sent again"
+    new_name = os.environ["NEW"] = "the runtime environment is sent again"
     assert pool.submit(look).result() == ([10], 3, 400_000, 2, ("gpu", "work", 2345))
     assert pool.submit(count).result()[-1] == (3, 3, 3)
     assert other.submit(model).result() is None

@@ -278,7 +278,7 @@ def test_a_membership_change_is_decoded_unchanged() -> None:
     assert decode_conf_change(encode_conf_change((change,))) == (change,)
 
 
-def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command() -> None:
+def test_every_field_of_a_submission_except_its_runtime_env_is_in_the_command() -> None:
     """The client sends the directory and the environment, so that they are not in the log. It also checks braces."""
     apart = {"cwd", "env", "inherit_env", "literal_braces"}
     plain = models.Submission("noop", request_id="r")

@@ -10,7 +10,7 @@ from raftctl.client.calls.futures import Future
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import DEFAULT_TEMPLATE, CallSubmitter
 from raftctl.client.models import Submission
-from raftctl.client.program.runtime_env import RuntimeEnv
+from raftctl.client.program.runtime_env import RuntimeEnvPacker
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -22,9 +22,9 @@ class Caller:
     _parent: Caller  # keeps the client from being garbage collected and closed
 
     def __init__(
-        self, maps: MapRegistry, surroundings: RuntimeEnv, template: Submission = DEFAULT_TEMPLATE
+        self, maps: MapRegistry, packer: RuntimeEnvPacker, template: Submission = DEFAULT_TEMPLATE
     ) -> None:
-        self._submitter = CallSubmitter(maps, surroundings, template)
+        self._submitter = CallSubmitter(maps, packer, template)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._submitter.maps.driver}>"

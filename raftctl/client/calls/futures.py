@@ -30,7 +30,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks import call_warnings
 from raftd.tasks.call_parts import FutureValue
 from raftd.tasks.locations import ITEM_ATTRIBUTE
-from raftd.tasks.surroundings import own_modules
+from raftd.tasks.runtime_env import own_modules
 
 T = TypeVar("T")
 

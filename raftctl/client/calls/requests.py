@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from raftctl.client import wire
 from raftctl.client.models import Submission
-from raftctl.client.program.runtime_env import RuntimeEnv
+from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftd.errors import InvalidRequest, PayloadTooLarge
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import MAX_MESSAGE_BYTES
@@ -91,7 +91,7 @@ def encode_submission(submission: Submission) -> pb.Submission:
 
 
 def encode_submissions(
-    submissions: Sequence[Submission], runtime_env: RuntimeEnv
+    submissions: Sequence[Submission], runtime_env: RuntimeEnvPacker
 ) -> tuple[Iterable[pb.Submission], Mapping[int, InvalidRequest], Mapping[str, bytes]]:
     """Encode submissions and attach the runtime environment.
 

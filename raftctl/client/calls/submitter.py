@@ -23,7 +23,7 @@ from raftctl.client.calls.named_map import MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
-from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
+from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT
@@ -73,7 +73,7 @@ class CallSubmitter:
     """Prepares and sends calls with one set of options, on behalf of a `Caller` or `RaftExecutor`. Thread-safe."""
 
     def __init__(
-        self, maps: MapRegistry, runtime_env: RuntimeEnv, template: Submission = DEFAULT_TEMPLATE
+        self, maps: MapRegistry, runtime_env: RuntimeEnvPacker, template: Submission = DEFAULT_TEMPLATE
     ) -> None:
         self.maps = maps
         self._check_fork = maps.fork_guard.check

@@ -7,7 +7,7 @@ import socket
 import threading
 
 from raftd import errors
-from raftd.tasks import surroundings
+from raftd.tasks import runtime_env
 
 _ids: dict[int, str] = {}  # keyed by pid, so that a forked child has its own id
 
@@ -24,7 +24,7 @@ def current_program_id() -> str:
     """
     pid = os.getpid()
     # Unlike `functools.cache`, `setdefault` gives concurrent first callers the same value.
-    return surroundings.entered()[0] or _ids.get(pid) or _ids.setdefault(pid, new_program_id())
+    return runtime_env.entered()[0] or _ids.get(pid) or _ids.setdefault(pid, new_program_id())
 
 
 class ForkGuard:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from raftctl.client.parts import pickle_call
 from raftctl.client.process.identity import new_program_id
 from raftd.base.paths import is_file
-from raftd.tasks.surroundings import Forwarding, MainProgram, Setup, entered
+from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered
 
 log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
 

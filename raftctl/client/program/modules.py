@@ -20,7 +20,7 @@ from raftd.base.digests import digest_of
 from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
 from raftd.tasks.files import iter_files
-from raftd.tasks.surroundings import (
+from raftd.tasks.runtime_env import (
     OF_PROJECT,
     encode_modules,
     is_installed,

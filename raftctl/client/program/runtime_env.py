@@ -1,6 +1,6 @@
 """Captures the runtime environment that tasks inherit: working directory, environment variables and modules.
 
-``raftd.tasks.surroundings`` defines the format and applies it in the task.
+``raftd.tasks.runtime_env`` defines the format and applies it in the task.
 
 On a local cluster, ``shell`` and ``python`` tasks inherit everything, including the umask and resource limits. Remote
 machines have different software and paths, so tasks there inherit only `FORWARDED_VARIABLES`, the local Python modules,
@@ -35,13 +35,13 @@ from raftd.spec.file_names import (
     PRIVATE_CWD,
     PROJECT,
     RELOADS_VARIABLE,
+    RUNTIME_ENV,
+    RUNTIME_ENV_VARIABLE,
     SHELL_VARIABLE,
-    SURROUNDINGS,
-    SURROUNDINGS_VARIABLE,
     USER_SHELLS,
 )
 from raftd.tasks.files import PINNED_PREFIX, input_files
-from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
+from raftd.tasks.runtime_env import SETUP, RuntimeEnv, encrypt
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
 """Never inherited, because the node sets them for each task."""
@@ -65,7 +65,7 @@ class PackedEnv(Record):
     """A serialized runtime environment, ready to attach to a submission.
 
     Attributes:
-        env: `SURROUNDINGS_VARIABLE`, and `Submission.env` with its values redacted.
+        env: `RUNTIME_ENV_VARIABLE`, and `Submission.env` with its values redacted.
         files: blob digests by file name.
         blobs: the blob contents by digest, which must be uploaded before submitting.
         program: the program id; empty for this process's own.
@@ -219,7 +219,7 @@ def _deleted_directory() -> str:
         return os.environ.get("PWD", "")
 
 
-class RuntimeEnv:
+class RuntimeEnvPacker:
     """Captures and caches the runtime environment for this program's tasks.
 
     Args:
@@ -235,7 +235,7 @@ class RuntimeEnv:
         self._options = options
         self._cache_key: tuple[object, ...] | None = None
         self._packed = PackedEnv()
-        self._variants: dict[_Options, RuntimeEnv] = {}
+        self._variants: dict[_Options, RuntimeEnvPacker] = {}
 
     @property
     def is_private(self) -> bool:
@@ -247,15 +247,15 @@ class RuntimeEnv:
         """Whether this program receives its calls' output and log records."""
         return self._options.forward_output
 
-    def with_options(self, **changes: Any) -> RuntimeEnv:
+    def with_options(self, **changes: Any) -> RuntimeEnvPacker:
         """Return a copy with a different `cwd`, `inherit_env`, `env`, `send_modules`, `forward_output` or `setup`.
 
         Raises:
             InvalidRequest: the directory does not exist, or an environment variable is invalid.
         """
         changes = {name: _normalize(name, value) for name, value in changes.items()}
-        variant = RuntimeEnv(self._state_dir, self._cluster, replace(self._options, **changes))
-        variant._add_directory(Surroundings())  # raises InvalidRequest if the directory does not exist
+        variant = RuntimeEnvPacker(self._state_dir, self._cluster, replace(self._options, **changes))
+        variant._add_directory(RuntimeEnv())  # raises InvalidRequest if the directory does not exist
         return variant
 
     def add_to_all(
@@ -300,7 +300,7 @@ class RuntimeEnv:
                     messages[position].shell = shell
                 if options.further_env:
                     messages[position].env.update({name: "" for name, _ in env})
-                    messages[position].env[SURROUNDINGS_VARIABLE] += f":{indexes[env]}"
+                    messages[position].env[RUNTIME_ENV_VARIABLE] += f":{indexes[env]}"
         return blobs, errors
 
     def resolve_cwd(self, submission: Submission) -> str:
@@ -312,12 +312,12 @@ class RuntimeEnv:
         spec = self._get_variant(_extract_options(submission)).capture()
         return "" if _needs_private_directory(submission) else spec.cwd
 
-    def _get_variant(self, options: _Options) -> RuntimeEnv:
+    def _get_variant(self, options: _Options) -> RuntimeEnvPacker:
         variant = self._variants.get(options)
         if variant is None:
             if len(self._variants) >= _CACHE_SIZE:
                 self._variants.clear()
-            variant = RuntimeEnv(self._state_dir, self._cluster, options)
+            variant = RuntimeEnvPacker(self._state_dir, self._cluster, options)
             self._variants[options] = variant
         return variant
 
@@ -370,7 +370,7 @@ class RuntimeEnv:
             self._cache_key = cache_key
         return self._packed
 
-    def _with_setup(self, packed: PackedEnv, spec: Surroundings) -> PackedEnv:
+    def _with_setup(self, packed: PackedEnv, spec: RuntimeEnv) -> PackedEnv:
         """Add the executor setup and its blobs. Nested calls inherit their parent's setup."""
         if spec.main is not None:
             files = {PINNED_PREFIX + digest: digest for digest in spec.main.setup.blobs}
@@ -379,10 +379,10 @@ class RuntimeEnv:
             packed = replace(packed, blobs={**packed.blobs, **setup.payload[1]}, program=setup.program)
         return packed
 
-    def _encode(self, spec: Surroundings, modules: bytes) -> PackedEnv:
+    def _encode(self, spec: RuntimeEnv, modules: bytes) -> PackedEnv:
         """Encrypt `spec` and package it with `modules`, the archive whose digest is ``spec.modules``."""
         names = {name: "" for name, _ in self._options.env}
-        if self._options.kind != "python" and spec == Surroundings(with_node_env=True):
+        if self._options.kind != "python" and spec == RuntimeEnv(with_node_env=True):
             return PackedEnv()  # nothing to send
         # Nested calls inherit their parent's reload counter.
         reload_count = MODULE_TRACKER.reloads
@@ -390,32 +390,32 @@ class RuntimeEnv:
         if reloads and self._options.kind == "python":
             names[RELOADS_VARIABLE] = reloads
         key, blob = encrypt(spec)
-        files = {SURROUNDINGS: digest_of(blob)}
-        blobs = {files[SURROUNDINGS]: blob}
+        files = {RUNTIME_ENV: digest_of(blob)}
+        blobs = {files[RUNTIME_ENV]: blob}
         if modules:
             files[f"blob:{spec.modules}"] = spec.modules
             blobs[spec.modules] = modules
-        return PackedEnv({**names, SURROUNDINGS_VARIABLE: key}, files, blobs)
+        return PackedEnv({**names, RUNTIME_ENV_VARIABLE: key}, files, blobs)
 
-    def capture(self) -> Surroundings:
+    def capture(self) -> RuntimeEnv:
         """Capture the working directory and environment variables, without modules."""
         options = self._options
         overrides, *task_envs = (
             {name.encode(): value for name, value in env} for env in (options.env, *options.further_env)
         )
         if options.kind not in PROGRAM_KINDS:
-            return Surroundings(env=overrides, with_node_env=True, further_env=tuple(task_envs))
+            return RuntimeEnv(env=overrides, with_node_env=True, further_env=tuple(task_envs))
         env = _inherited_variables(options.inherit_env, inherit_all=self.is_local)
         if self.is_local and self._cluster:
             env[b"RAFTCTL_CLUSTER"] = os.fsencode(self._cluster)
         env |= overrides
-        spec = Surroundings(env=env, with_node_env=not self.is_local, further_env=tuple(task_envs))
+        spec = RuntimeEnv(env=env, with_node_env=not self.is_local, further_env=tuple(task_envs))
         self._add_directory(spec)
         if self.is_local or spec.cwd:
             spec.encoding = sys.getfilesystemencoding()
         return spec
 
-    def _add_directory(self, spec: Surroundings) -> None:
+    def _add_directory(self, spec: RuntimeEnv) -> None:
         cwd = self._options.cwd
         if cwd == PRIVATE_CWD:
             return

@@ -25,7 +25,7 @@ from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Accepted, Rejection
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encode
-from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.spec.settings import Settings
 
 IdempotentCommand: TypeAlias = Submit | Variant | SubmitGraph | Retry
@@ -69,10 +69,10 @@ def normalize_spec(spec: TaskSpec) -> TaskSpec:
     """
     if spec.program or spec.shell:
         spec = replace(spec, program="", shell="")
-    if SURROUNDINGS_VARIABLE not in dict(spec.env):
+    if RUNTIME_ENV_VARIABLE not in dict(spec.env):
         return spec
-    env = tuple([item for item in spec.env if item[0] != SURROUNDINGS_VARIABLE])
-    return replace(spec, env=env, files=tuple([item for item in spec.files if item[0] != SURROUNDINGS]))
+    env = tuple([item for item in spec.env if item[0] != RUNTIME_ENV_VARIABLE])
+    return replace(spec, env=env, files=tuple([item for item in spec.files if item[0] != RUNTIME_ENV]))
 
 
 def request_digest(spec: TaskSpec, array: ArraySpec | None = None, after: Sequence[Dependency] = ()) -> bytes:

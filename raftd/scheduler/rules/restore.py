@@ -23,9 +23,9 @@ from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, as_task, pack
 from raftd.spec.file_names import (
     NOT_IN_BACKUP,
-    SURROUNDINGS,
-    SURROUNDINGS_VARIABLE,
-    split_surroundings,
+    RUNTIME_ENV,
+    RUNTIME_ENV_VARIABLE,
+    split_runtime_env,
 )
 
 SKIPPED_IDS = 1_000_000
@@ -92,8 +92,8 @@ def redact_environments(frozen: FrozenState) -> FrozenState:
         if not spec.env or _environment_key(spec) in live_keys:
             return spec
         files = dict(spec.files)
-        digests.add(files.pop(SURROUNDINGS, None))
-        env = dict.fromkeys(dict(spec.env), "") | {SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}
+        digests.add(files.pop(RUNTIME_ENV, None))
+        env = dict.fromkeys(dict(spec.env), "") | {RUNTIME_ENV_VARIABLE: NOT_IN_BACKUP}
         return replace(spec, env=tuple(sorted(env.items())), files=tuple(files.items()))
 
     redacted = _map_specs(frozen, redact)
@@ -106,7 +106,7 @@ def redact_environments(frozen: FrozenState) -> FrozenState:
 def _environment_key(spec: TaskSpec) -> str:
     """Identify a task's environment by its encryption key or, failing that, its values."""
     # Clients other than the SDK may store the values inline.
-    return split_surroundings(dict(spec.env).get(SURROUNDINGS_VARIABLE, ""))[0] or repr(spec.env)
+    return split_runtime_env(dict(spec.env).get(RUNTIME_ENV_VARIABLE, ""))[0] or repr(spec.env)
 
 
 def _map_specs(frozen: FrozenState, transform: Callable[[TaskSpec], TaskSpec]) -> FrozenState:

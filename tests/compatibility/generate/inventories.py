@@ -29,7 +29,7 @@ STRUCTS = r"""
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
     codec.entries:(_BatchHeader|_Changes|_Genesis) leader.decommission:DecommissionProgress output.batches:Piece
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
-    storage.wal:LogEnd tasks.surroundings:(MainProgram|Setup|Surroundings|_VersionHeader)
+    storage.wal:LogEnd tasks.runtime_env:(MainProgram|Setup|RuntimeEnv|_VersionHeader)
 """
 ENUMS = r"""
     replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
@@ -45,7 +45,7 @@ CONSTANTS = r"""
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:INTERNAL_CODE
     monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR
-    spec.file_names:(MAP_INPUT|NOT_IN_BACKUP|PROJECT|STDIN|SURROUNDINGS|_INDEX_SEPARATOR)
+    spec.file_names:(MAP_INPUT|NOT_IN_BACKUP|PROJECT|STDIN|RUNTIME_ENV|_INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED
     slot.syscalls:SLOT_NAME

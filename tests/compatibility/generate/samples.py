@@ -5,7 +5,7 @@ import tempfile
 from pathlib import Path
 
 from raftd.security import attempt_tokens
-from raftd.tasks import call_logging, call_output, surroundings
+from raftd.tasks import call_logging, call_output, runtime_env
 from tests.compatibility.calls import run_call, run_submitter
 from tests.compatibility.releases import Release
 
@@ -20,10 +20,10 @@ def write_samples(release: Release) -> None:
     record = logging.LogRecord("app", logging.INFO, "job.py", 7, "hello", None, None)
     stderr = call_output.encode(call_logging.encode_record(record))
     stderr += call_output.encode(call_output.Diagnostic("x" * 5_000))
-    key, blob = surroundings.encrypt(surroundings.Surroundings(cwd="/project", env={b"A": b"1"}))
+    key, blob = runtime_env.encrypt(runtime_env.RuntimeEnv(cwd="/project", env={b"A": b"1"}))
     seal = attempt_tokens.new_seal(b"secret")
     messages = {
-        "environment": [{"RAFTD_SURROUNDINGS": key}, blob.decode()],
+        "environment": [{"RAFTD_RUNTIME_ENV": key}, blob.decode()],
         "token": [seal.hex(), attempt_tokens.derive_token(b"secret", seal, 7, "1.2")],
         "output": b"".join(stderr).hex(),
     }

@@ -24,10 +24,10 @@ from raftctl.client.process import identity
 from raftctl.client.program import runtime_env
 from raftctl.client.program.main_program import MainTracker
 from raftctl.client.program.modules import ModuleTracker
-from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
+from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
 from raftd.errors import ClientClosed
-from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.tasks.surroundings import Surroundings
+from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.tasks.runtime_env import decode_runtime_env
@@ -40,11 +40,11 @@ DEADLINE_S = 20
 
 def capture(state_dir: Path) -> PackedEnv:
     """Return the runtime environment that a new client of a local cluster sends with a call."""
-    return RuntimeEnv(state_dir, "").pack()
+    return RuntimeEnvPacker(state_dir, "").pack()
 
 
-def decode(sent: PackedEnv) -> Surroundings:
-    return decode_runtime_env(sent.env[SURROUNDINGS_VARIABLE], sent.blobs[sent.files[SURROUNDINGS]])
+def decode(sent: PackedEnv) -> RuntimeEnv:
+    return decode_runtime_env(sent.env[RUNTIME_ENV_VARIABLE], sent.blobs[sent.files[RUNTIME_ENV]])
 
 
 async def test_gather_wakes_up_when_two_threads_complete_futures() -> None:

@@ -35,9 +35,9 @@ from raftd.scheduler.state.replies import Rejection
 from raftd.security import join_file
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
 from raftd.spec.arrays import ArraySpec
-from raftd.spec.file_names import SURROUNDINGS
+from raftd.spec.file_names import RUNTIME_ENV
 from raftd.storage.identity import Identity
-from raftd.tasks import surroundings
+from raftd.tasks import runtime_env
 from raftd.wire.proto_mapper import parse_id
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignore_machine_load
@@ -384,12 +384,12 @@ class ThreadedCluster:
         self.propose(commands.RecordBlob(ref, locations))
         return ref.digest
 
-    def runtime_env(self, task_id: str) -> surroundings.Surroundings:
+    def runtime_env(self, task_id: str) -> runtime_env.RuntimeEnv:
         """Return the runtime environment submitted with a task."""
         spec = self.spec(task_id)
-        runtime_env = surroundings.read(dict(spec.env), dict(spec.files)[SURROUNDINGS], self.blob_path)
-        assert runtime_env is not None
-        return runtime_env
+        environment = runtime_env.read(dict(spec.env), dict(spec.files)[RUNTIME_ENV], self.blob_path)
+        assert environment is not None
+        return environment
 
     def reset_change_feeds(self) -> None:
         """Clear every member's change feed, as on overflow, leaving a gap for watches."""

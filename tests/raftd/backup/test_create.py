@@ -15,7 +15,7 @@ from raftd.scheduler.state.commands import DeleteBlobs, NameBlob, RecordBlob
 from raftd.scheduler.state.model import Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.spec.arrays import ArraySpec
-from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.wire import backup_archive
 from raftd.wire.backup_archive import check_backup, read_backup
 from tests.raftd.blobs.fakes import store_replica
@@ -138,8 +138,8 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
     async def spec_with(secret: str) -> TaskSpec:
         if form == "record":
             return TaskSpec("noop", env=(("PASSWORD", secret),))
-        files = ((SURROUNDINGS, await source.store(secret.encode(), ("n1",))),)
-        return TaskSpec("noop", env=((SURROUNDINGS_VARIABLE, f"key-of-{secret}"),), files=files)
+        files = ((RUNTIME_ENV, await source.store(secret.encode(), ("n1",))),)
+        return TaskSpec("noop", env=((RUNTIME_ENV_VARIABLE, f"key-of-{secret}"),), files=files)
 
     ended = world.accept(submission("ended", await spec_with("old-task"))).first_task_id
     sharing = world.accept(submission("sharing", await spec_with("needed"))).first_task_id

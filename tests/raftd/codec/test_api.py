@@ -15,7 +15,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import GraphEdge, GraphTask
 from raftd.scheduler.state.model import Attempt, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.wall_clock import Dates
-from raftd.spec.file_names import SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
 from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld, graph, submission
 
@@ -36,7 +36,7 @@ PAGE_BYTES = 100_000
 def test_a_listed_task_contains_its_attempts_and_the_names_of_its_environment_variables() -> None:
     world = SchedulerWorld(["n1", "n2"])
     job = world.accept(
-        submission("r1", TaskSpec("noop", env=(("LIGHT", "dim"), (SURROUNDINGS_VARIABLE, "key"))))
+        submission("r1", TaskSpec("noop", env=(("LIGHT", "dim"), (RUNTIME_ENV_VARIABLE, "key"))))
     )
     task_id = job.first_task_id
     world.occupy(task_id, "n1")

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
-from raftd.tasks.surroundings import Surroundings, encode_modules, encrypt
+from raftd.tasks.runtime_env import RuntimeEnv, encode_modules, encrypt
 from tests.raftd.executor.fakes import Rig, assignment
 
 
@@ -26,14 +26,14 @@ def rig(directory: Path, **settings: Any) -> Rig:
 
 
 def with_runtime_env(
-    rig: Rig, task: Assignment, runtime_env: Surroundings, modules: Mapping[str, bytes] = {}
+    rig: Rig, task: Assignment, runtime_env: RuntimeEnv, modules: Mapping[str, bytes] = {}
 ) -> Assignment:
     """Store a runtime environment and its modules as blobs, and attach them to an assignment."""
     if modules:
         runtime_env.modules = rig.store.add(encode_modules(modules))
     key, blob = encrypt(runtime_env)
-    files = {**task.files, SURROUNDINGS: rig.store.add(blob)}
-    return replace(task, files=files, env={**task.env, SURROUNDINGS_VARIABLE: key})
+    files = {**task.files, RUNTIME_ENV: rig.store.add(blob)}
+    return replace(task, files=files, env={**task.env, RUNTIME_ENV_VARIABLE: key})
 
 
 async def result(one: Rig, task: Assignment, program: str = "program") -> Any:

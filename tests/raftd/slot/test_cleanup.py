@@ -22,7 +22,7 @@ from raftd.slot.syscalls import descendants, find_marked, process_table, send_si
 from raftd.slot.work_dirs import WorkDir, remove_tree
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
-from raftd.tasks.surroundings import Surroundings
+from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.raftd.executor.process_fixtures import Family
 from tests.raftd.executor.slot_processes import (
@@ -277,7 +277,7 @@ async def test_function_has_the_environment_and_directory_of_its_submitter(tmp_p
 
     directory = tmp_path / "program"
     directory.mkdir()
-    found = Surroundings(
+    found = RuntimeEnv(
         str(directory), directory.stat().st_ino, env={b"BOTH": b"client", b"CLIENT": b"yes", b"OPTION": b"no"}
     )
     env = {**os.environ, "BOTH": "node", "NODE": "yes"}

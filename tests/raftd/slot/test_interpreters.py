@@ -22,7 +22,7 @@ from raftd.slot import syscalls
 from raftd.slot.frames import RunRequest
 from raftd.slot.launch import Launch, ThreadBudget
 from raftd.tasks.context import TaskContext
-from raftd.tasks.surroundings import MainProgram, Surroundings
+from raftd.tasks.runtime_env import MainProgram, RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment
 from tests.raftd.executor.slot_processes import interpreters, slot_pid
 from tests.raftd.slot.assignments import call, result, rig, with_runtime_env
@@ -110,7 +110,7 @@ async def test_functions_import_the_packages_of_their_program(tmp_path: Path) ->
     packages = tmp_path / "packages"
     packages.joinpath("msgspec").mkdir(parents=True)
     packages.joinpath("msgspec", "__init__.py").write_text("__version__ = 'of the program'")
-    found = Surroundings(env=dict(os.environb), path=(str(packages), *sys.path))
+    found = RuntimeEnv(env=dict(os.environb), path=(str(packages), *sys.path))
     async with rig(tmp_path) as one:
         results = [
             await result(one, with_runtime_env(one, call(counter, version), found)) for counter in (1, 2)
@@ -127,7 +127,7 @@ async def test_interpreter_ends_soon_after_its_program(
     tmp_path: Path, program: subprocess.Popen[bytes]
 ) -> None:
     async with rig(tmp_path) as one:
-        task = with_runtime_env(one, call(1, os.getpid), Surroundings(env=dict(os.environb)))
+        task = with_runtime_env(one, call(1, os.getpid), RuntimeEnv(env=dict(os.environb)))
         pid = await result(one, task, f"name.{program.pid}")
         assert interpreters(one) == {pid}
         program.kill()
@@ -167,7 +167,7 @@ async def test_functions_see_the_hash_seed_and_the_options_of_their_program(
         env[b"PYTHONHASHSEED"] = seed.encode()
     main = MainProgram(options=options, hash_seed=seed)
     async with rig(tmp_path, slots=2) as one:
-        task = with_runtime_env(one, call(1, interpreter_flags), Surroundings(env=env, main=main))
+        task = with_runtime_env(one, call(1, interpreter_flags), RuntimeEnv(env=env, main=main))
         first = await result(one, task)
         second = await result(one, replace(task, task_id=2, token=replace(task.token, counter=2), slot=1))
     assert first == second
@@ -183,7 +183,7 @@ async def test_functions_start_programs_with_the_interpreter_of_their_program(tm
     own.symlink_to(sys.executable)
     async with rig(tmp_path) as one:
         main = MainProgram(executable=str(own), options=("-B",))
-        task = with_runtime_env(one, call(1, inspect_process), Surroundings(env=dict(os.environb), main=main))
+        task = with_runtime_env(one, call(1, inspect_process), RuntimeEnv(env=dict(os.environb), main=main))
         assert await result(one, task) == (str(own), True)
 
 
@@ -206,7 +206,7 @@ async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> N
     python = str(prefix / "bin" / "python")
     command = (python, "-Pc", "import sys; print(*sys.path, sep='\\n')")
     path = await asyncio.to_thread(lambda: subprocess.check_output(command, env={}, text=True))
-    found = Surroundings(
+    found = RuntimeEnv(
         env={b"WORD": b"of the program"},
         path=(str(tmp_path), *path.splitlines()),
         main=MainProgram(executable=python),
@@ -231,7 +231,7 @@ async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path,
         "spawn": MainProgram(options=("-O",)),
         "other environment": MainProgram(executable=str(tmp_path / "env/bin/python")),
     }[start]
-    found = Surroundings(env={b"PYTHONPATH": bytes(packages)}, path=(str(packages),), main=main)
+    found = RuntimeEnv(env={b"PYTHONPATH": bytes(packages)}, path=(str(packages),), main=main)
     async with rig(tmp_path) as node:
         assert await result(node, with_runtime_env(node, call(1, locate), found)) == locate()
 
@@ -244,11 +244,11 @@ async def test_task_gets_the_umask_and_the_resource_limits_of_its_submitter(
         return f"{os.umask(0):04o} {resource.getrlimit(resource.RLIMIT_NOFILE)[0]}"
 
     limits = {"RLIMIT_NOFILE": (321, resource.getrlimit(resource.RLIMIT_NOFILE)[1]), "RLIMIT_UNKNOWN": (1, 1)}
-    found = Surroundings(env=dict(os.environb), umask=0o027, limits=limits)
+    found = RuntimeEnv(env=dict(os.environb), umask=0o027, limits=limits)
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         if kind == "python":
             assert await result(one, with_runtime_env(one, call(1, inspect_process), found)) == "0027 321"
-            usual = Surroundings(env=dict(os.environb), umask=0o022)
+            usual = RuntimeEnv(env=dict(os.environb), umask=0o022)
             assert (await result(one, with_runtime_env(one, call(2, inspect_process), usual))).startswith(
                 "0022"
             )
@@ -321,7 +321,7 @@ async def test_all_processes_of_a_node_use_the_same_clock(
         async with rig(tmp_path / str(len(options))) as one:
             main = MainProgram(options=options)
             task = with_runtime_env(
-                one, call(1, syscalls.includes_suspend), Surroundings(env=dict(os.environb), main=main)
+                one, call(1, syscalls.includes_suspend), RuntimeEnv(env=dict(os.environb), main=main)
             )
             assert await result(one, task) is False
 
@@ -334,7 +334,7 @@ async def test_libraries_with_threads_work_in_two_programs_at_the_same_time(tmp_
         matrix = numpy.full((500, 500), 2.0)
         return float((matrix @ matrix).sum()), len(os.listdir("/proc/self/task"))
 
-    found = Surroundings(env=dict(os.environb) | {b"OMP_NUM_THREADS": b"2", b"OPENBLAS_NUM_THREADS": b"2"})
+    found = RuntimeEnv(env=dict(os.environb) | {b"OMP_NUM_THREADS": b"2", b"OPENBLAS_NUM_THREADS": b"2"})
     async with rig(tmp_path, slots=2) as one:
         results: list[Any] = []
         for start in (1, 3, 5):
@@ -354,7 +354,7 @@ async def test_functions_have_the_time_zone_of_their_program(tmp_path: Path) -> 
 
     async with rig(tmp_path) as one:
         for counter, (zone, wanted) in enumerate(((b"ABC-5", 5), (b"DEF-7", 7)), 1):
-            found = Surroundings(env=dict(os.environb) | {b"TZ": zone})
+            found = RuntimeEnv(env=dict(os.environb) | {b"TZ": zone})
             assert await result(one, with_runtime_env(one, call(counter, hour), found)) == wanted
 
 

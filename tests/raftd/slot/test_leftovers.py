@@ -17,7 +17,7 @@ from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.interpreter import MAX_CHILDREN
 from raftd.slot.syscalls import process_table
 from raftd.tasks.context import current_context
-from raftd.tasks.surroundings import Surroundings
+from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.raftd.executor.slot_processes import slot_pid, wait_until_started
 from tests.raftd.slot.assignments import call, result, rig, with_runtime_env
@@ -37,7 +37,7 @@ async def test_threads_and_children_stay_until_their_program_ends(
     tmp_path: Path, program: subprocess.Popen[bytes], meanwhile: str
 ) -> None:
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
-        name, found = f"name.{program.pid}", Surroundings(env=dict(os.environb))
+        name, found = f"name.{program.pid}", RuntimeEnv(env=dict(os.environb))
         pids = await result(one, with_runtime_env(one, call(1, leak_thread_and_daemon), found), name)
         failed = await one.run(replace(call(2, int, "no number"), program=name))
         assert failed.outcome is AttemptOutcome.FAILED
@@ -142,7 +142,7 @@ async def test_a_thread_stays_in_the_directory_of_its_call_but_sends_no_progress
         heard: list[bool] = []
         monkeypatch.setattr(one.executor.attach, "on_progress", lambda: heard.append(True))
         await result(
-            one, with_runtime_env(one, call(1, starts), Surroundings(str(tmp_path), env=dict(os.environb)))
+            one, with_runtime_env(one, call(1, starts), RuntimeEnv(str(tmp_path), env=dict(os.environb)))
         )
         (tmp_path / "go").touch()
         await eventually((tmp_path / "done").exists, WAIT_S, "the thread to write its file")

@@ -13,7 +13,7 @@ from raftctl.client.pickling import dump_call
 from raftctl.client.program.main_program import MAIN_TRACKER
 from raftd.tasks import call_warnings
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.surroundings import Surroundings
+from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import Rig, assignment
 from tests.raftd.slot.assignments import with_runtime_env
 from tests.raftd.slot.projects import write_files
@@ -22,12 +22,12 @@ PROGRAM = """
 import sys
 sys.path.append(sys.argv[1])
 from raftctl import RaftExecutor
-from raftctl.client.program.runtime_env import RuntimeEnv
-from raftd.tasks.surroundings import read
+from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftd.tasks.runtime_env import read
 from pathlib import Path
 
-def show(surroundings=RuntimeEnv(None, "").with_options(send_modules=False)):
-    sent = surroundings.pack()
+def show(packer=RuntimeEnvPacker(None, "").with_options(send_modules=False)):
+    sent = packer.pack()
     [(digest, blob)] = sent.blobs.items()
     Path(digest).write_bytes(blob)
     names = {name for name, _ in read(sent.env, digest, Path).packages.values()}
@@ -75,7 +75,7 @@ async def test_the_caller_is_warned_once_for_each_package_and_version(
             task = assignment(
                 number, "python", PYTHON_VERSION, payload=dump_call(int, (), {}), program=program
             )
-            found = Surroundings(with_node_env=True, packages=packages)
+            found = RuntimeEnv(with_node_env=True, packages=packages)
             end = await rig.run(with_runtime_env(rig, task, found, {"own.py": b""}))
             assert isinstance(end.result, bytes)
             assert end.result.startswith(call_warnings.MARK) is is_sent, end.reason
@@ -89,7 +89,7 @@ async def test_the_caller_is_warned_once_for_each_package_and_version(
 
 async def test_the_warning_is_not_lost_with_a_call_that_the_node_gives_back(tmp_path: Path) -> None:
     install(tmp_path / "site-packages", old="old.py")
-    found = Surroundings(with_node_env=True, packages={"old": ("old", "2")})
+    found = RuntimeEnv(with_node_env=True, packages={"old": ("old", "2")})
     variables = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
     needs_module = b"cno_such_module\nfunction\n."
     async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
@@ -102,7 +102,7 @@ async def test_the_warning_is_not_lost_with_a_call_that_the_node_gives_back(tmp_
 
 async def test_an_import_inside_a_call_is_reported_once(tmp_path: Path) -> None:
     install(tmp_path / "site-packages", inner="inner.py")
-    runtime = Surroundings(with_node_env=True, main=MAIN_TRACKER.refresh())
+    runtime = RuntimeEnv(with_node_env=True, main=MAIN_TRACKER.refresh())
     variables = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
     payload = dump_call(exec, ("import inner", {}), {})
     async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:

@@ -16,7 +16,7 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.syscalls import process_table
 from raftd.spec.file_names import SHELL_VARIABLE
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.surroundings import Surroundings
+from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.raftd.slot.assignments import with_runtime_env
 from tests.support.waiting import eventually
@@ -89,12 +89,12 @@ async def test_pwd_names_the_directory_of_programs_and_functions(tmp_path: Path)
     real.mkdir()
     link.symlink_to(real)
     own = tmp_path / "node" / "work"
-    cases: list[tuple[Surroundings, Path]] = [
-        (Surroundings(cwd=str(real), env={b"PWD": bytes(link)}), link),
-        (Surroundings(cwd=f"{link}/../real", env={b"PWD": bytes(tmp_path)}), real),
-        (Surroundings(cwd=str(real), env={b"PWD": b"/nowhere"}), real),
-        (Surroundings(env={b"PWD": bytes(real)}), own),
-        (Surroundings(with_node_env=True), own),
+    cases: list[tuple[RuntimeEnv, Path]] = [
+        (RuntimeEnv(cwd=str(real), env={b"PWD": bytes(link)}), link),
+        (RuntimeEnv(cwd=f"{link}/../real", env={b"PWD": bytes(tmp_path)}), real),
+        (RuntimeEnv(cwd=str(real), env={b"PWD": b"/nowhere"}), real),
+        (RuntimeEnv(env={b"PWD": bytes(real)}), own),
+        (RuntimeEnv(with_node_env=True), own),
     ]
     async with Rig(tmp_path / "node", kinds=("shell", "python")) as rig:
         for number, (found, expected) in enumerate(cases, 1):
@@ -115,7 +115,7 @@ async def test_variables_of_other_processes_are_left_out_unless_the_user_sets_th
     submitted = {b"_": b"/bin/raftctl", b"MAKEFLAGS": b"k -j4 --jobserver-auth=3,4 -- A=1"}
     async with Rig(tmp_path, task_env=node, slots=2) as rig:
         task = assignment(1, "shell", "env", slot=1)
-        await rig.run(with_runtime_env(rig, task, Surroundings(env=submitted, with_node_env=True)))
+        await rig.run(with_runtime_env(rig, task, RuntimeEnv(env=submitted, with_node_env=True)))
         env = dict(line.partition("=")[::2] for line in rig.output(1).decode().splitlines())
         assert env.keys().isdisjoint(("NOTIFY_SOCKET", "OLDPWD", "_"))
         assert env["MAKEFLAGS"].split() == ["k", "--", "A=1"]
@@ -124,7 +124,7 @@ async def test_variables_of_other_processes_are_left_out_unless_the_user_sets_th
         chosen = {"PWD": "/a", "OLDPWD": "/b", "PYTHONUNBUFFERED": ""}
         task = assignment(2, "shell", "printenv", *chosen)
         task = with_runtime_env(
-            rig, task, Surroundings(env={k.encode(): v.encode() for k, v in chosen.items()})
+            rig, task, RuntimeEnv(env={k.encode(): v.encode() for k, v in chosen.items()})
         )
         end = await rig.run(replace(task, env={**task.env, **dict.fromkeys(chosen, "")}))
         assert end.result == b"/a\n/b\n\n"

@@ -17,14 +17,14 @@ from raftd.spec.file_names import (
     NOT_IN_BACKUP,
     PROJECT,
     RELOADS_VARIABLE,
-    SURROUNDINGS,
-    SURROUNDINGS_VARIABLE,
+    RUNTIME_ENV,
+    RUNTIME_ENV_VARIABLE,
 )
 from raftd.tasks import cipher
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.surroundings import (
+from raftd.tasks.runtime_env import (
     MainProgram,
-    Surroundings,
+    RuntimeEnv,
     own_modules,
 )
 from tests.raftd.executor.fakes import Rig, assignment
@@ -36,7 +36,7 @@ async def test_programs_get_variables_in_addition_to_those_of_the_node(tmp_path:
     shared = tmp_path / "shared"
     shared.mkdir()
     node = {**os.environ, "BOTH": "node", "NODE": "yes"}
-    found = Surroundings(env={b"BOTH": b"client", b"CLIENT": b"yes"}, with_node_env=True)
+    found = RuntimeEnv(env={b"BOTH": b"client", b"CLIENT": b"yes"}, with_node_env=True)
     async with Rig(tmp_path / "node", task_env=node) as rig:
         program = ("sh", "-c", "echo $BOTH $NODE $CLIENT; pwd")
         end = await rig.run(with_runtime_env(rig, assignment(1, "shell", *program), found))
@@ -46,7 +46,7 @@ async def test_programs_get_variables_in_addition_to_those_of_the_node(tmp_path:
         assert directory.startswith(str(tmp_path / "node"))
 
         for number, inode, expected in ((2, 0, shared), (3, shared.stat().st_ino, shared), (4, 1, None)):
-            found = Surroundings(cwd=str(shared), cwd_inode=inode, with_node_env=True)
+            found = RuntimeEnv(cwd=str(shared), cwd_inode=inode, with_node_env=True)
             end = await rig.run(with_runtime_env(rig, assignment(number, "shell", "pwd"), found))
             assert isinstance(end.result, bytes)
             assert (end.result.decode() == f"{shared}\n") is (expected is not None)
@@ -55,7 +55,7 @@ async def test_programs_get_variables_in_addition_to_those_of_the_node(tmp_path:
             (5, 0, "this node cannot use the working directory /nowhere"),
             (7, 1, "the directory /nowhere was deleted or replaced before the task started"),
         ):
-            found = Surroundings(cwd="/nowhere", cwd_inode=inode, cwd_required=True, with_node_env=True)
+            found = RuntimeEnv(cwd="/nowhere", cwd_inode=inode, cwd_required=True, with_node_env=True)
             end = await rig.run(with_runtime_env(rig, assignment(number, "shell", "pwd"), found))
             assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, reason)
             task = with_runtime_env(rig, assignment(number + 1, "shell", "touch", "a"), found)
@@ -77,7 +77,7 @@ async def test_functions_import_the_modules_that_their_program_has_sent(tmp_path
         "pack/a b.txt": b"data",
     }
     payload = cloudpickle.dumps((look, (), {}))
-    found = Surroundings(env={b"BOTH": b"client"}, with_node_env=True)
+    found = RuntimeEnv(env={b"BOTH": b"client"}, with_node_env=True)
     async with Rig(tmp_path, kinds=("python",)) as rig:
         for number, value in ((1, 1), (2, 1), (3, 2)):
             edited = modules | {"late.py": f"VALUE = {value}".encode()}
@@ -89,7 +89,7 @@ async def test_functions_import_the_modules_that_their_program_has_sent(tmp_path
             assert cloudpickle.loads(end.result) == (value, "data", "client")
 
         task = assignment(4, "python", PYTHON_VERSION, payload=payload, program="another one")
-        end = await rig.run(with_runtime_env(rig, task, Surroundings(with_node_env=True)))
+        end = await rig.run(with_runtime_env(rig, task, RuntimeEnv(with_node_env=True)))
         assert describe_reason(end.reason) == "ModuleNotFoundError: No module named 'late'"
 
 
@@ -110,7 +110,7 @@ async def test_a_nested_call_sends_the_version_of_a_module_that_its_own_program_
     async with Rig(tmp_path / "node", kinds=("python",)) as rig:
         for number, text in ((1, "old"), (2, "other")):  # two programs, one after the other
             sources = {file: f"TEXT = '{text}'".encode()}
-            found = Surroundings(path=(str(tmp_path),), sources=sources)
+            found = RuntimeEnv(path=(str(tmp_path),), sources=sources)
             end = await rig.run(
                 with_runtime_env(
                     rig, assignment(number, "python", PYTHON_VERSION, payload=payload, program=text), found
@@ -126,15 +126,15 @@ async def test_a_node_gives_back_tasks_that_it_cannot_read(tmp_path: Path) -> No
     own = f"raftd {__version__} on this node cannot"
     async with Rig(tmp_path / "node", kinds=("shell", "python")) as rig:
         key, blob = cipher.encrypt(later)
-        task = assignment(1, "shell", "true", env={SURROUNDINGS_VARIABLE: key})
-        end = await rig.run(replace(task, files={SURROUNDINGS: rig.store.add(blob)}))
+        task = assignment(1, "shell", "true", env={RUNTIME_ENV_VARIABLE: key})
+        end = await rig.run(replace(task, files={RUNTIME_ENV: rig.store.add(blob)}))
         assert end.outcome is AttemptOutcome.NOT_STARTED
         assert describe_reason(end.reason).startswith(
             f"{own} read the environment sent by version 12.3.4: Expected `object`"
         )
 
-        task = with_runtime_env(rig, assignment(2, "shell", "true"), Surroundings())
-        end = await rig.run(replace(task, env={SURROUNDINGS_VARIABLE: "a key in a later format"}))
+        task = with_runtime_env(rig, assignment(2, "shell", "true"), RuntimeEnv())
+        end = await rig.run(replace(task, env={RUNTIME_ENV_VARIABLE: "a key in a later format"}))
         assert (end.outcome, describe_reason(end.reason)) == (
             AttemptOutcome.NOT_STARTED,
             f"{own} decrypt the runtime environment",
@@ -150,10 +150,10 @@ async def test_a_node_gives_back_tasks_that_it_cannot_read(tmp_path: Path) -> No
 
 async def test_kinds_that_accept_no_variables_refuse_those_of_the_submitter(tmp_path: Path) -> None:
     """Otherwise, a variable could make Mitsuba load any library."""
-    found = Surroundings(env={b"DRJIT_LIBLLVM_PATH": b"/tmp/library.so"}, with_node_env=True)
+    found = RuntimeEnv(env={b"DRJIT_LIBLLVM_PATH": b"/tmp/library.so"}, with_node_env=True)
     async with Rig(tmp_path, kinds=("render-tile",)) as rig:
         task = with_runtime_env(rig, assignment(1, "render-tile", "0"), found)
-        refused = "InvalidArguments: render-tile accepts no environment variables, got RAFTD_SURROUNDINGS"
+        refused = "InvalidArguments: render-tile accepts no environment variables, got RAFTD_RUNTIME_ENV"
         assert refused in describe_reason((await rig.run(task)).reason)
         end = await rig.run(replace(task, task_id=3, token=assignment(3).token, env={}))
         assert describe_reason(end.reason) == (
@@ -162,15 +162,15 @@ async def test_kinds_that_accept_no_variables_refuse_those_of_the_submitter(tmp_
 
 
 async def test_programs_do_not_start_without_the_environment_of_their_submitter(tmp_path: Path) -> None:
-    found = Surroundings(env={b"SECRET": b"tiger"}, with_node_env=True)
+    found = RuntimeEnv(env={b"SECRET": b"tiger"}, with_node_env=True)
     async with Rig(tmp_path / "node") as rig:
         end = await rig.run(
             with_runtime_env(rig, assignment(1, "shell", "sh", "-c", "echo $SECRET; env"), found)
         )
         assert isinstance(end.result, bytes)
         assert end.result.startswith(b"tiger\n")
-        assert SURROUNDINGS_VARIABLE.encode() not in end.result, "it contains a key"
-        end = await rig.run(assignment(2, "shell", "true", env={SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}))
+        assert RUNTIME_ENV_VARIABLE.encode() not in end.result, "it contains a key"
+        end = await rig.run(assignment(2, "shell", "true", env={RUNTIME_ENV_VARIABLE: NOT_IN_BACKUP}))
         assert end.outcome is AttemptOutcome.FAILED
         assert "the runtime environment is not in the restored backup" in describe_reason(end.reason)
 
@@ -199,7 +199,7 @@ def test_objects_among_the_modules_that_have_every_attribute_are_ignored() -> No
 async def test_a_node_that_allows_no_programs_and_functions_runs_no_code_of_users(tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     program = MainProgram(decimal_context=f"cos\nmkdir\n(V{mark}\ntR.".encode())
-    found = Surroundings(env={b"LD_PRELOAD": b"/evil.so"}, with_node_env=True, main=program)
+    found = RuntimeEnv(env={b"LD_PRELOAD": b"/evil.so"}, with_node_env=True, main=program)
     kinds = {"noop": (), "test-bytes": ("1",)}
     async with Rig(tmp_path / "node", kinds=tuple(kinds), task_env=with_test_kinds()) as rig:
         for number, (kind, args) in enumerate(kinds.items(), 1):

@@ -13,7 +13,7 @@ from raftd.slot.log_files import LogFiles
 from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
-from raftd.tasks.surroundings import Surroundings
+from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import Rig, assignment
 from tests.raftd.slot.assignments import with_runtime_env
 
@@ -65,7 +65,7 @@ async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(
     theirs = tmp_path / "theirs"
     theirs.mkdir()
     (theirs / "data").write_text("unchanged")
-    found = Surroundings(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"})
+    found = RuntimeEnv(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"})
     async with Rig(tmp_path, kinds=("shell", "python")) as rig:
         digest = (await rig.store.put(b"input")).digest
         end = await rig.run(
@@ -97,7 +97,7 @@ async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(
 async def test_the_output_of_a_program_goes_to_files_and_to_its_logs(tmp_path: Path) -> None:
     theirs = tmp_path / "theirs"
     theirs.mkdir()
-    found = Surroundings(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}, umask=0o077)
+    found = RuntimeEnv(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}, umask=0o077)
     async with Rig(tmp_path) as rig:
         task = replace(sh(1, "seq 300000; echo err >&2", {}), stdout="new dir/out", stderr="err")
         end = await rig.run(with_runtime_env(rig, task, found))

@@ -6,14 +6,14 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 from raftd.base.digests import digest_of
-from raftd.spec.file_names import SURROUNDINGS_VARIABLE
-from raftd.tasks.surroundings import Surroundings, read
+from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
+from raftd.tasks.runtime_env import RuntimeEnv, read
 
 
-def decode_runtime_env(variable: str, blob: bytes) -> Surroundings:
+def decode_runtime_env(variable: str, blob: bytes) -> RuntimeEnv:
     """Decrypt a task's runtime environment as a slot would."""
     with NamedTemporaryFile() as file:
         Path(file.name).write_bytes(blob)
-        runtime_env = read({SURROUNDINGS_VARIABLE: variable}, digest_of(blob), lambda _: Path(file.name))
+        runtime_env = read({RUNTIME_ENV_VARIABLE: variable}, digest_of(blob), lambda _: Path(file.name))
     assert runtime_env is not None
     return runtime_env

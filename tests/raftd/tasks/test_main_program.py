@@ -21,8 +21,8 @@ import sys
 from msgspec import msgpack
 from raftctl.client.program.main_program import MAIN_TRACKER
 from raftctl.client.pickling import dump_call
-from raftd.tasks.surroundings import Surroundings
-found = Surroundings(main=MAIN_TRACKER.refresh(), path=tuple(sys.path))
+from raftd.tasks.runtime_env import RuntimeEnv
+found = RuntimeEnv(main=MAIN_TRACKER.refresh(), path=tuple(sys.path))
 sys.stdout.buffer.write(msgpack.encode((found, dump_call(function, (), {}))))
 """
 
@@ -30,9 +30,9 @@ SLOT = """
 import sys
 from pathlib import Path
 from msgspec import msgpack
-from raftd.tasks import surroundings
-found, call = msgpack.decode(sys.stdin.buffer.read(), type=tuple[surroundings.Surroundings, bytes])
-surroundings.enter(found, Path("modules"), Path)
+from raftd.tasks import runtime_env
+found, call = msgpack.decode(sys.stdin.buffer.read(), type=tuple[runtime_env.RuntimeEnv, bytes])
+runtime_env.enter(found, Path("modules"), Path)
 from raftd.tasks.main_program import enter, load
 enter(found.main, None)
 function, args, named = load(call)

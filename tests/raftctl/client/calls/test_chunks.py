@@ -185,7 +185,7 @@ def test_a_chunk_starts_no_call_after_its_time_and_gives_each_its_own_function(
 
 @pytest.mark.usefixtures("slots")
 @pytest.mark.parametrize("changed", ["directory", "deleted directory", "environment", "stdout"])
-def test_no_call_inherits_the_surroundings_that_the_call_before_it_has_changed(
+def test_no_call_inherits_the_runtime_env_that_the_call_before_it_has_changed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, changed: str
 ) -> None:
     def change(what: str) -> None:

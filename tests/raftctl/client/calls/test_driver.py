@@ -25,7 +25,7 @@ from raftctl.client.calls import run_stream as connection
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import encode_submission, new_request_id
 from raftctl.client.models import Submission
-from raftctl.client.program.runtime_env import RuntimeEnv
+from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
@@ -33,7 +33,7 @@ from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.services.scheduler import run_stream
-from raftd.spec.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import INLINE_BYTES, RUNTIME_ENV_VARIABLE
 from tests.raftctl.harness.clients import make_client, shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
@@ -94,7 +94,7 @@ def test_all_calls_of_a_map_get_the_same_environment(
 
     def keys(futures: list[Future[int]]) -> set[str]:
         client.gather(futures, timeout=DEADLINE_S)
-        return {dict(cluster.spec(future.task_id or "").env)[SURROUNDINGS_VARIABLE] for future in futures}
+        return {dict(cluster.spec(future.task_id or "").env)[RUNTIME_ENV_VARIABLE] for future in futures}
 
     assert len(keys(client.map(abs, languages()))) == 1
     assert len(keys([client.call(abs, number) for number in languages()])) == 3
@@ -106,7 +106,7 @@ def test_if_the_program_cannot_be_described_each_future_says_why(
     def refuse(_: object) -> None:
         raise OSError("the disk is full")
 
-    monkeypatch.setattr(RuntimeEnv, "pack", refuse)
+    monkeypatch.setattr(RuntimeEnvPacker, "pack", refuse)
     for future in client.map(abs, range(2)):
         with pytest.raises(OSError, match="the disk is full"):
             future.result(DEADLINE_S)

@@ -17,7 +17,7 @@ from raftctl.client.calls.requests import (
     split_batches,
 )
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.program.runtime_env import RuntimeEnv
+from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftd.errors import PayloadTooLarge
 from raftd.pb import scheduler_pb2 as pb
 
@@ -61,7 +61,7 @@ def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
 def test_a_submission_that_fits_into_no_message_is_refused_alone() -> None:
     """A node would close the connection, on which other submissions wait for answers."""
     large = Submission("noop", payload=bytes(MAX_SUBMISSION_BYTES))
-    messages, invalid, _ = encode_submissions([Submission("noop"), large], RuntimeEnv(None, ""))
+    messages, invalid, _ = encode_submissions([Submission("noop"), large], RuntimeEnvPacker(None, ""))
     assert [len(one.payload) for one in messages] == [0]
     assert isinstance(invalid[1], PayloadTooLarge)
 

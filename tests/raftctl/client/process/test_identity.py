@@ -10,7 +10,7 @@ import pytest
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.process.identity import current_program_id
 from raftctl.client.sync_client import Client
-from raftd.tasks import surroundings
+from raftd.tasks import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 
@@ -34,7 +34,7 @@ def test_every_submission_names_the_program(
     with FunctionRunner(cluster), Client(cluster.endpoints) as client:
         assert submit() == {current_program_id()}
     # In a slot, functions belong to the program that has submitted the function which calls them.
-    monkeypatch.setattr(surroundings._program, "name", "program.7")
+    monkeypatch.setattr(runtime_env._program, "name", "program.7")
     with FunctionRunner(cluster), Client(cluster.endpoints) as client:
         assert submit() == {"program.7"}
 

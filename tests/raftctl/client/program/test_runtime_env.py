@@ -16,15 +16,15 @@ from msgspec import msgpack
 from raftctl.base.mounts import file_system_type
 from raftctl.client.models import Accepted, Submission
 from raftctl.client.program import modules as program_module
-from raftctl.client.program import runtime_env as surroundings_module
+from raftctl.client.program import runtime_env as runtime_env_module
 from raftctl.client.program.modules import ModuleTracker
-from raftctl.client.program.runtime_env import RuntimeEnv
+from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.tasks.surroundings import Surroundings, own_places
+from raftd.spec.file_names import PROJECT, RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.tasks.runtime_env import RuntimeEnv, own_places
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.raftd.tasks.runtime_env import decode_runtime_env
@@ -33,23 +33,23 @@ DEADLINE_S = 20
 
 
 def attach_env(
-    surroundings: RuntimeEnv, message: pb.Submission, submission: Submission
+    packer: RuntimeEnvPacker, message: pb.Submission, submission: Submission
 ) -> Mapping[str, bytes]:
     """Attach a task's runtime environment to its message. Return the blobs to upload, or raise."""
-    blobs, failed = surroundings.add_to_all({0: message}, [submission])
+    blobs, failed = packer.add_to_all({0: message}, [submission])
     for error in failed.values():
         raise error
     return blobs
 
 
-def capture_env(kind: str = "shell", **fields: Any) -> Surroundings | None:
+def capture_env(kind: str = "shell", **fields: Any) -> RuntimeEnv | None:
     """Return the runtime environment that a remote task would receive, or None if it is empty."""
     message = pb.Submission()
-    blobs = attach_env(RuntimeEnv(None, ""), message, Submission(kind, **fields))
+    blobs = attach_env(RuntimeEnvPacker(None, ""), message, Submission(kind, **fields))
     if not blobs:
         return None
-    blob = blobs[message.files[SURROUNDINGS]]
-    return decode_runtime_env(message.env[SURROUNDINGS_VARIABLE], blob)
+    blob = blobs[message.files[RUNTIME_ENV]]
+    return decode_runtime_env(message.env[RUNTIME_ENV_VARIABLE], blob)
 
 
 def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
@@ -79,43 +79,41 @@ def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
 def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    state, options = tmp_path / "state", surroundings_module._extract_options(Submission("shell", ("pwd",)))
+    state, options = tmp_path / "state", runtime_env_module._extract_options(Submission("shell", ("pwd",)))
     state.mkdir()
     # A task may submit others from its private directory, which the node deletes when that task has ended.
     for directory, is_required in ((tmp_path / "project", True), (state / "n1/work/slot-1", False)):
         directory.mkdir(parents=True)
         monkeypatch.chdir(directory)
-        surroundings = RuntimeEnv(state, "c", options)
-        stored = surroundings.pack()
-        found = decode_runtime_env(
-            stored.env[SURROUNDINGS_VARIABLE], stored.blobs[stored.files[SURROUNDINGS]]
-        )
+        packer = RuntimeEnvPacker(state, "c", options)
+        stored = packer.pack()
+        found = decode_runtime_env(stored.env[RUNTIME_ENV_VARIABLE], stored.blobs[stored.files[RUNTIME_ENV]])
         assert found.is_local
         assert (found.cwd, found.cwd_inode) == (str(directory), directory.stat().st_ino)
         assert found.cwd_required is is_required
         directory.rmdir()
         with pytest.raises(InvalidRequest, match=f"the current directory {directory} was deleted") as raised:
-            surroundings.pack()
+            packer.pack()
         assert raised.value.parameter == "cwd"
-    assert RuntimeEnv(None, "").pack().env, "other machines have other directories anyway"
+    assert RuntimeEnvPacker(None, "").pack().env, "other machines have other directories anyway"
 
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
     tmp_path: Path, is_local: bool
 ) -> None:
-    surroundings = RuntimeEnv(tmp_path if is_local else None, "c")
+    packer = RuntimeEnvPacker(tmp_path if is_local else None, "c")
     message = pb.Submission()
     for kind in ("noop", "own"):
-        assert not attach_env(surroundings, message, Submission(kind))
+        assert not attach_env(packer, message, Submission(kind))
         assert [field.name for field, _ in message.ListFields()] == ["program"]
-    blobs = attach_env(surroundings, message, Submission("own", env={"SECRET": "tiger"}))
+    blobs = attach_env(packer, message, Submission("own", env={"SECRET": "tiger"}))
     assert message.env["SECRET"] == "", "the record of the task contains only the name"
-    found = decode_runtime_env(message.env[SURROUNDINGS_VARIABLE], blobs[message.files[SURROUNDINGS]])
-    assert found == Surroundings(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
+    found = decode_runtime_env(message.env[RUNTIME_ENV_VARIABLE], blobs[message.files[RUNTIME_ENV]])
+    assert found == RuntimeEnv(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
     for option in ({"cwd": "/"}, {"inherit_env": ("HOME",)}):
         with pytest.raises(InvalidRequest, match="own tasks do not inherit"):
-            attach_env(surroundings, message, Submission("own", **option))
+            attach_env(packer, message, Submission("own", **option))
 
 
 @pytest.mark.parametrize(
@@ -235,15 +233,15 @@ def test_a_program_can_come_from_the_standard_input(directory: Path, monkeypatch
 
 def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program_module, "MAX_MODULES_BYTES", 10)
-    surroundings = RuntimeEnv(None, "")
+    packer = RuntimeEnvPacker(None, "")
     for _ in range(2):
         with pytest.raises(InvalidRequest, match="local modules") as raised:
-            surroundings.pack()
+            packer.pack()
         assert raised.value.parameter == "project"
-    assert SURROUNDINGS in surroundings.with_options(send_modules=False).pack().files
+    assert RUNTIME_ENV in packer.with_options(send_modules=False).pack().files
 
 
-def test_calls_share_the_blobs_with_their_surroundings(
+def test_calls_share_the_blobs_with_their_runtime_env(
     cluster: ThreadedCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TZ", "UTC")
@@ -258,12 +256,12 @@ def test_calls_share_the_blobs_with_their_surroundings(
         future = client.with_options(files={PROJECT: cluster.put_blob(b"a project")}).call(abs, 1)
         assert future.result(DEADLINE_S) == 1
         task = cluster.tasks[future.task_id or ""]
-        assert task.files.keys() == {SURROUNDINGS, PROJECT}, "the functions import the modules of the project"
+        assert task.files.keys() == {RUNTIME_ENV, PROJECT}, "the functions import the modules of the project"
         found = cluster.runtime_env(task.task_id)
         assert (found.env[b"TZ"], found.modules) == (b"CET", "")
 
 
-def test_submissions_with_equal_surroundings_share_one_blob(
+def test_submissions_with_equal_runtime_env_share_one_blob(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The environment is encrypted with a new key only if it has changed."""
@@ -321,8 +319,8 @@ def test_an_explicit_cwd_follows_a_moved_symlink(
     link.symlink_to("v1")
     monkeypatch.chdir(link)
     monkeypatch.setenv("PWD", str(tmp_path / pwd))
-    options = surroundings_module._extract_options(Submission("shell", cwd=cwd.format(tmp_path)))
-    spec = RuntimeEnv(tmp_path / "state", "c", options).capture()
+    options = runtime_env_module._extract_options(Submission("shell", cwd=cwd.format(tmp_path)))
+    spec = RuntimeEnvPacker(tmp_path / "state", "c", options).capture()
     link.unlink()
     link.symlink_to("v2")
     assert Path(spec.directory() or "").resolve().name == expected

@@ -12,7 +12,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import INLINE_BYTES, SURROUNDINGS
+from raftd.spec.file_names import INLINE_BYTES, RUNTIME_ENV
 from raftd.tasks.files import list_files, pack, unpack
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
@@ -214,7 +214,7 @@ def test_a_program_gets_variables_and_a_directory_from_another_machine(
     for task_id, directory, names in (("t1", "", {"b.csv"}), ("t2", str(here), set())):
         found = cluster.runtime_env(task_id)
         assert (found.env[b"SECRET"], found.env[b"A"], found.cwd) == (b"tiger", b"1", directory)
-        assert cluster.tasks[task_id].files.keys() == {SURROUNDINGS, *names}
+        assert cluster.tasks[task_id].files.keys() == {RUNTIME_ENV, *names}
         assert list(cluster.tasks[task_id].env_names) == ["A"]
         info = shell("task", "info", task_id).out + shell("task", "info", task_id, "-o", "json").out
         assert "tiger" not in info

@@ -12,7 +12,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection, TaskChange, TaskChanged
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encode
-from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.spec.records import Backoff
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
@@ -302,8 +302,8 @@ def test_a_request_can_be_repeated_after_the_environment_of_its_client_has_chang
     """The client then sends another file, or a blob with another key."""
 
     def spec(value: str) -> TaskSpec:
-        files = (("a", "0" * 64), (SURROUNDINGS, value * 64))
-        return TaskSpec("shell", env=(("A", ""), (SURROUNDINGS_VARIABLE, value)), files=files)
+        files = (("a", "0" * 64), (RUNTIME_ENV, value * 64))
+        return TaskSpec("shell", env=(("A", ""), (RUNTIME_ENV_VARIABLE, value)), files=files)
 
     first, second = spec("1"), spec("2")
     assert request_digest(first) == request_digest(second)

@@ -17,7 +17,7 @@ from raftd.scheduler.state.commands import SetSettings, Submit
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.services.scheduler.submissions import SubmissionHandler
-from raftd.spec.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import ready, submit
@@ -94,8 +94,8 @@ async def test_a_small_request_does_not_overtake_a_large_one(tmp_path: Path) -> 
 
 def test_the_digest_does_not_depend_on_the_submission_before() -> None:
     common = {
-        "env": {"A": "", SURROUNDINGS_VARIABLE: "key"},
-        "files": {SURROUNDINGS: "ab" * 32},
+        "env": {"A": "", RUNTIME_ENV_VARIABLE: "key"},
+        "files": {RUNTIME_ENV: "ab" * 32},
         "program": "p",
     }
     for args, payload in [(("1",), b"x"), ((), b""), (("1", "2"), b"")]:

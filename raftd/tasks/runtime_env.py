@@ -2,7 +2,7 @@
 
 Environment variables can hold secrets, so they must not appear in the log or in any response. The client stores the
 runtime environment as a blob, encrypted because any token holder can read blobs. The key exists only in the task record
-(``raftd.spec.file_names.SURROUNDINGS_VARIABLE``), and no response includes it.
+(``raftd.spec.file_names.RUNTIME_ENV_VARIABLE``), and no response includes it.
 
 Calls need the program's own modules as they were at its first call. On a local cluster, the same blob therefore
 includes their source, excluding installed packages. Remote nodes cannot read the program's directory, so they receive
@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.base.paths import exists
-from raftd.spec.file_names import SURROUNDINGS_VARIABLE, split_surroundings
+from raftd.spec.file_names import RUNTIME_ENV_VARIABLE, split_runtime_env
 from raftd.tasks.context import NotStarted, TaskFailed
 
 
@@ -88,7 +88,7 @@ class MainProgram(Struct):
     forwarding: Forwarding | None = None
 
 
-class Surroundings(Struct):
+class RuntimeEnv(Struct):
     """A task's runtime environment.
 
     Attributes:
@@ -159,21 +159,21 @@ class Surroundings(Struct):
         return node_env | self.env if self.with_node_env else self.env
 
 
-def encode(runtime: Surroundings) -> bytes:
+def encode(runtime: RuntimeEnv) -> bytes:
     """Serialize a runtime environment, tagged with our version."""
     return msgpack.encode(replace(runtime, version=__version__))
 
 
 class _VersionHeader(Struct):
-    """The subset of ``Surroundings`` that every version can decode."""
+    """The subset of ``RuntimeEnv`` that every version can decode."""
 
     version: str = ""
 
 
-def _decode(data: bytes) -> Surroundings:
+def _decode(data: bytes) -> RuntimeEnv:
     """Deserialize a runtime environment. Raises ``NotStarted`` if it comes from an incompatible version."""
     try:
-        return msgpack.decode(data, type=Surroundings)
+        return msgpack.decode(data, type=RuntimeEnv)
     except ValidationError as error:
         version = msgpack.decode(data, type=_VersionHeader).version or "(unknown)"
         raise NotStarted(
@@ -181,7 +181,7 @@ def _decode(data: bytes) -> Surroundings:
         ) from None
 
 
-def encrypt(runtime: Surroundings) -> tuple[str, bytes]:
+def encrypt(runtime: RuntimeEnv) -> tuple[str, bytes]:
     """Serialize and encrypt a runtime environment. Return the key for ``read`` and the blob contents."""
     from raftd.tasks import cipher  # lazy: expensive to import
 
@@ -192,12 +192,12 @@ FindBlob = Callable[[str], Path]
 """Maps a blob digest to a local path."""
 
 
-def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Surroundings | None:
+def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> RuntimeEnv | None:
     """Fetch and decrypt a task's runtime environment, or return None if it has none.
 
     Args:
-        variables: the environment variables in the task record. ``SURROUNDINGS_VARIABLE`` holds ``KEY``, or
-            ``KEY:INDEX`` with an index into ``Surroundings.further_env``.
+        variables: the environment variables in the task record. ``RUNTIME_ENV_VARIABLE`` holds ``KEY``, or
+            ``KEY:INDEX`` with an index into ``RuntimeEnv.further_env``.
         digest: the blob's digest, if any.
         find_blob: called on a cache miss. Its errors propagate.
 
@@ -205,12 +205,12 @@ def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Surr
         ValueError: the blob or its key is missing.
         NotStarted: the blob comes from an incompatible client version.
     """
-    value = variables.get(SURROUNDINGS_VARIABLE, "")
+    value = variables.get(RUNTIME_ENV_VARIABLE, "")
     if not digest and not value:
         return None
     if not digest:
         raise ValueError("the runtime environment is not in the restored backup")
-    key, position = split_surroundings(value)
+    key, position = split_runtime_env(value)
     # The cache key must include the encryption key. Otherwise a task could read another task's environment just by
     # naming its digest.
     runtime = _cache.get((digest, key))
@@ -224,7 +224,7 @@ def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Surr
     return replace(runtime, env=runtime.env | runtime.further_env[int(position)]) if position else runtime
 
 
-_cache: dict[tuple[str, str], Surroundings] = {}
+_cache: dict[tuple[str, str], RuntimeEnv] = {}
 """The last two runtime environments decoded, by (digest, encryption key)."""
 
 
@@ -290,13 +290,13 @@ class _Program:
     Attributes:
         name: see ``TaskSpec.program``.
         runtime: None until ``enter`` is called.
-        modules: see ``Surroundings.modules``.
+        modules: see ``RuntimeEnv.modules``.
         path: its ``sys.path``; None until ``enter`` is called.
     """
 
     def __init__(self) -> None:
         self.name = ""
-        self.runtime: Surroundings | None = None
+        self.runtime: RuntimeEnv | None = None
         self.main: MainProgram | None = None
         self.modules = ""
         self.path: Sequence[str] | None = None
@@ -304,7 +304,7 @@ class _Program:
         self._base_path: tuple[str, ...] = ()
 
     def set_modules(self, path: Sequence[str], sources: Mapping[str, bytes]) -> None:
-        """Make the program's modules importable. The arguments are as in ``Surroundings``."""
+        """Make the program's modules importable. The arguments are as in ``RuntimeEnv``."""
         if self.path is None:
             self._base_path = tuple(sys.path)
             sys.meta_path.insert(0, _SourceFinder())
@@ -370,7 +370,7 @@ class _SourceLoader(SourceFileLoader):
 
 
 def enter(
-    runtime: Surroundings,
+    runtime: RuntimeEnv,
     directory: Path,
     find_blob: FindBlob,
     *,
