@@ -16,10 +16,10 @@ __all__ = [
     "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask",
     "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal",
     "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken",
-    "Needs", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict",
+    "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict",
     "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded",
     "PayloadTooLarge", "PeerProgress", "PermissionDenied", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor",
-    "RaftUpdate", "RaftdError", "ReadInfo", "Rejected", "RequestExpired", "RequestIdConflict", "Requeued",
+    "RaftUpdate", "RaftdError", "ReadInfo", "Rejected", "RequestExpired", "RequestIdConflict", "Requeued", "Resources",
     "ResultUnreadable", "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError",
     "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult", "TaskState",
     "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat",
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from raftctl.client.models import (
         Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition,
         Dependency, ExecutingRow, Explanation, ExplanationCode, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask,
-        Job, JobRow, LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Schedule,
+        Job, JobRow, LogChunk, Resources, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Schedule,
         Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (

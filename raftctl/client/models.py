@@ -232,7 +232,7 @@ def _to_dependency(value: "Dependency | Selector") -> Dependency:
     return Dependency(target_id, coerce_argument("Submission", "after", condition or "ok", Condition))
 
 
-class Needs(Record):
+class Resources(Record):
     """A task's normalized resource requests: memory, GPUs (in thousandths) and concurrency limits."""
 
     memory_mib: int = 0
@@ -477,7 +477,7 @@ class Task(ReadResult):
         values: its parameter values in an `ArrayRange.each` sweep.
         changed_index: the log index of its last change.
         hidden: whether its arguments, files, result and reasons are redacted because it has another owner.
-        needs: resource requests other than slots, or None.
+        resources: resource requests other than slots, or None.
         schedule: None unless it was submitted with `cron`.
         schedule_id: for a scheduled run, the schedule that created it.
         scheduled_at_ms: for a scheduled run, its due time.
@@ -523,7 +523,7 @@ class Task(ReadResult):
     values: tuple[Value, ...] = ()
     inputs: tuple[str, ...] = ()
     hidden: bool = False
-    needs: Needs | None = None
+    resources: Resources | None = None
     grace_ms: int = 0
     cron: str = ""
     zone: str = ""
@@ -749,8 +749,8 @@ class Status(Record):
         failures: recently failed tasks, newest first.
         jobs: the oldest unfinished jobs, out of `job_count` in total.
         schedules: the schedules due next, out of `scheduled` in total.
-        needs_memory: whether any running or runnable task requests memory.
-        needs_gpus: likewise for GPUs.
+        memory_requested: whether any running or runnable task requests memory.
+        gpus_requested: likewise for GPUs.
         under_replicated_blobs: the number of blobs stored on less than a majority of voters, excluding lost ones.
         lost_blobs: the number of blobs with no replica.
         unreadable_blobs: the number of blobs with only unreadable replicas. Tasks that need them wait.
@@ -777,8 +777,8 @@ class Status(Record):
     job_count: int = 0
     schedules: tuple[Task, ...] = ()
     scheduled: int = 0
-    needs_memory: bool = False
-    needs_gpus: bool = False
+    memory_requested: bool = False
+    gpus_requested: bool = False
     paused: int = 0
     under_replicated_blobs: int = 0
     lost_blobs: int = 0

@@ -10,7 +10,7 @@ from raftctl.client.routing.sender import Sender
 from raftctl.client.wire import decode_error
 from raftd.errors import EVICTED, Rejected
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.resources import new_needs
+from raftd.spec.resources import new_resources
 from raftd.wire.proto_mapper import ProtoMapper
 
 _REQUEUED = ProtoMapper(m.Requeued, pb.RetryResult, only_record=["id", "error"], only_message=["skip_error"])
@@ -38,7 +38,7 @@ def _set_ages(request: pb.RetryRequest) -> None:
 
 def _encode_item(ident: str, request_id: str, mem: str) -> pb.RetryItem:
     item = pb.RetryItem(job_id=ident) if is_job(ident) else pb.RetryItem(task_id=ident)
-    item.request_id, item.memory_mib = request_id, new_needs(mem, 0, {}).memory_mib
+    item.request_id, item.memory_mib = request_id, new_resources(mem, 0, {}).memory_mib
     return item
 
 

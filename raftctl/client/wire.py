@@ -23,7 +23,7 @@ from raftd.errors import InvalidRequest, PermissionDenied, RaftdError, from_code
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.placeholders import fill
-from raftd.spec.resources import Needs, check_max_running, new_needs
+from raftd.spec.resources import Resources, check_max_running, new_resources
 from raftd.wire.proto_mapper import ProtoMapper
 
 # `runtime_env` attaches the environment separately, to keep its values out of the Raft log.
@@ -46,12 +46,12 @@ _SUBMISSION = ProtoMapper(
         "request_age_ms",
         "program",
         "shell",
-        "needs",
+        "resources",
         "refuse_other_python",
         *(f"{name}_ms" for name in m.SUBMISSION_DURATIONS),
     ],
 )
-_NEEDS = ProtoMapper(Needs, pb.Needs)
+_RESOURCES = ProtoMapper(Resources, pb.Resources)
 _GRAPH = ProtoMapper(m.Graph, pb.Graph, only_message=["request_age_ms"])
 _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"])
 _AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["error"])
@@ -161,8 +161,8 @@ def _add_resources(submission: m.Submission, message: pb.Submission) -> None:
             raise InvalidRequest("cpus is an alias for slots, but their values differ", "omit one of them")
         message.slots = submission.cpus
     if submission.mem or submission.gpus or submission.limits:
-        needs = new_needs(submission.mem, submission.gpus, submission.limits)
-        message.needs.CopyFrom(_NEEDS.to_message(needs))
+        resources = new_resources(submission.mem, submission.gpus, submission.limits)
+        message.resources.CopyFrom(_RESOURCES.to_message(resources))
 
 
 def submission_type_error(value: object, *args: object) -> TypeError:

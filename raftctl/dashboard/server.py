@@ -111,7 +111,7 @@ class Dashboard:
         details = {
             "waits": explanation and format_summary(explanation),
             "command": shlex.join(argv),
-            "resources": task.needs and resources.format_requests(task.needs),
+            "resources": task.resources and resources.format_requests(task.resources),
         }
         return JSONResponse(data.dump_task(task) | details)
 

@@ -55,7 +55,7 @@ def _is_schedulable(row: NodeRow, absent: Mapping[str, str]) -> bool:
 def _dump_free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]:
     """Return (label, amount) pairs for free memory and GPUs, if any task requests them."""
     memory, gpus = resources.format_free(rows)
-    return [("memory", memory)] * status.needs_memory + [("GPUs", gpus)] * status.needs_gpus
+    return [("memory", memory)] * status.memory_requested + [("GPUs", gpus)] * status.gpus_requested
 
 
 def _dump_node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:

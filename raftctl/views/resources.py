@@ -3,15 +3,17 @@
 from collections.abc import Sequence
 
 from raftctl.base.text import pluralize
-from raftctl.client.models import Needs, NodeRow, Task
+from raftctl.client.models import NodeRow, Resources, Task
 from raftd.spec.resources import WHOLE_GPU, format_gpus, format_memory
 
 
-def format_requests(needs: Needs) -> str:
+def format_requests(resources: Resources) -> str:
     """Format resource requests as CLI flags: ``--mem 8G --gpus 1 --limit db=2``."""
-    flags = [f"--mem {format_memory(needs.memory_mib)}"] if needs.memory_mib else []
-    flags += [f"--gpus {format_gpus(needs.milli_gpus)}"] if needs.milli_gpus else []
-    return " ".join([*flags, *(f"--limit {name}={limit}" for name, limit in sorted(needs.limits.items()))])
+    flags = [f"--mem {format_memory(resources.memory_mib)}"] if resources.memory_mib else []
+    flags += [f"--gpus {format_gpus(resources.milli_gpus)}"] if resources.milli_gpus else []
+    return " ".join(
+        [*flags, *(f"--limit {name}={limit}" for name, limit in sorted(resources.limits.items()))]
+    )
 
 
 def format_free(nodes: Sequence[NodeRow]) -> tuple[str, str]:
@@ -23,8 +25,8 @@ def format_free(nodes: Sequence[NodeRow]) -> tuple[str, str]:
 
 def explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:
     """Compare an oversized task's requests with the largest node. Returns an empty string if any node fits."""
-    needs = task.needs or Needs()
-    request = (task.slots, needs.memory_mib, needs.milli_gpus / WHOLE_GPU)
+    resources = task.resources or Resources()
+    request = (task.slots, resources.memory_mib, resources.milli_gpus / WHOLE_GPU)
 
     def get_capacity(node: NodeRow) -> tuple[float, ...]:
         return node.slots, node.memory_mib, node.gpus
@@ -35,8 +37,8 @@ def explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:
 
     def describe(slots: float, memory_mib: float, gpus: float) -> str:
         parts = [pluralize(int(slots), "slot")] if task.slots > 1 else []
-        parts += [f"{format_memory(memory_mib)} of memory"] if needs.memory_mib else []
-        parts += [f"{gpus:g} GPU{'s' * (gpus != 1)}"] if needs.milli_gpus else []
+        parts += [f"{format_memory(memory_mib)} of memory"] if resources.memory_mib else []
+        parts += [f"{gpus:g} GPU{'s' * (gpus != 1)}"] if resources.milli_gpus else []
         return " and ".join(parts)
 
     if not any(node.slots for node in nodes):

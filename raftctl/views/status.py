@@ -27,8 +27,8 @@ from raftctl.client.models import (
     Explanation,
     ExplanationCode,
     JobRow,
-    Needs,
     NodeRow,
+    Resources,
     Status,
     Task,
 )
@@ -65,12 +65,12 @@ class Details(Record):
     Attributes:
         user: the current user's owner name.
         explanations: explanations for jobs with no running tasks, by job id. Standalone tasks use the empty key.
-        needs: the running tasks' resource requests, by task id.
+        resources: the running tasks' resource requests, by task id.
     """
 
     user: str = ""
     explanations: Mapping[str, tuple[Explanation, ...]] = field(default_factory=dict)
-    needs: Mapping[str, Needs] = field(default_factory=dict)
+    resources: Mapping[str, Resources] = field(default_factory=dict)
 
     def has_other_owner(self, work: Task | JobRow | ExecutingRow) -> bool:
         """Return whether a task or job belongs to another user."""
@@ -298,22 +298,22 @@ def render_executing(view: ClusterView, details: Details, age_ms: int = 0, *, wi
     slots = Counter(row.task_id for row in running)
 
     def render_row(row: ExecutingRow) -> tuple[str | Text, ...]:
-        needs = details.needs.get(row.task_id, Needs())
-        fallback = "?" if view.stale and row.task_id not in details.needs else "-"
+        resources = details.resources.get(row.task_id, Resources())
+        fallback = "?" if view.stale and row.task_id not in details.resources else "-"
         percent = "" if wide or row.progress is None else f"  {row.progress:.0%}"
         prefix = "stopping: " if row.stopping else f"attempt {row.attempt}: " * (row.attempt > 1)
         return (
             *(Text(row.node, "bold"), row.task_id, format_elapsed(row.elapsed_ms + age_ms)),
             *(row.owner or "-", str(slots[row.task_id])),
-            format_memory(needs.memory_mib) if needs.memory_mib else fallback,
-            format_gpus(needs.milli_gpus) if needs.milli_gpus else fallback,
+            format_memory(resources.memory_mib) if resources.memory_mib else fallback,
+            format_gpus(resources.milli_gpus) if resources.milli_gpus else fallback,
             style.render_progress(row.progress, row.message[:24]),
             Text.assemble((prefix, "yellow"), sanitize(row.task), (percent, "dim")),
         )
 
     columns: dict[str, str | bool] = {"NODE": True, "ID": True, ">TIME": True}
     columns["OWNER"] = _is_shared(status, details)
-    columns |= {">SLOTS": "1", ">MEM": status.needs_memory, ">GPUS": status.needs_gpus}
+    columns |= {">SLOTS": "1", ">MEM": status.memory_requested, ">GPUS": status.gpus_requested}
     columns |= {"PROGRESS": wide and "-", "TASK": True}
     rows = [render_row(row) for row in {row.task_id: row for row in running}.values()]
     return Section("Executing", columns, rows, placeholder="nothing")
@@ -327,7 +327,12 @@ def render_free_nodes(view: ClusterView, *, wide: bool = True) -> Section:
     for row in classify_nodes(view).free:
         amounts = [amount if wide else amount.split("/")[0] for amount in free[row.node]]
         rows.append((Text(row.node, "bold"), str(row.slots_free), *amounts))
-    columns = {"NODE": True, ">SLOTS": True, ">MEMORY": status.needs_memory, ">GPUS": status.needs_gpus}
+    columns = {
+        "NODE": True,
+        ">SLOTS": True,
+        ">MEMORY": status.memory_requested,
+        ">GPUS": status.gpus_requested,
+    }
     return Section("Free Nodes", columns, rows, placeholder="none")
 
 

@@ -173,7 +173,7 @@ def render_task(task: Task, now: int) -> Group:
         ("waiting for", " ".join(map(_format_dependency, task.waiting_for)) or None),
         ("requires", " ".join(f"{key}={value}" for key, value in sorted(task.require.items())) or None),
         ("slots", str(task.slots) if task.slots > 1 else None),
-        ("needs", None if task.needs is None else resources.format_requests(task.needs)),
+        ("resources", None if task.resources is None else resources.format_requests(task.resources)),
         ("gpus", ",".join(task.attempts[-1].gpus) or None if task.attempts else None),
         ("grace", format_duration(task.grace_ms) if task.grace_ms else None),
         ("job", _format_job(task)),

@@ -467,7 +467,7 @@ class Submission(_message.Message):
     SHELL_FIELD_NUMBER: _builtins.int
     COMPLETE_OUTPUT_FIELD_NUMBER: _builtins.int
     INPUTS_FIELD_NUMBER: _builtins.int
-    NEEDS_FIELD_NUMBER: _builtins.int
+    RESOURCES_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
     CRON_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
@@ -565,7 +565,7 @@ class Submission(_message.Message):
         """
 
     @_builtins.property
-    def needs(self) -> Global___Needs: ...
+    def resources(self) -> Global___Resources: ...
     def __init__(
         self,
         *,
@@ -594,7 +594,7 @@ class Submission(_message.Message):
         shell: _builtins.str = ...,
         complete_output: _builtins.bool = ...,
         inputs: _abc.Iterable[_builtins.str] | None = ...,
-        needs: Global___Needs | None = ...,
+        resources: Global___Resources | None = ...,
         grace_ms: _builtins.int = ...,
         cron: _builtins.str = ...,
         zone: _builtins.str = ...,
@@ -603,9 +603,9 @@ class Submission(_message.Message):
         stderr: _builtins.str = ...,
         refuse_other_python: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "needs", b"needs", "request_age_ms", b"request_age_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "request_age_ms", b"request_age_ms", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "shell", b"shell", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "resources", b"resources", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "shell", b"shell", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -614,7 +614,7 @@ class Submission(_message.Message):
 Global___Submission: _TypeAlias = Submission  # noqa: Y015
 
 @_typing.final
-class Needs(_message.Message):
+class Resources(_message.Message):
     """Resource requests other than slots. Nodes advertise memory and GPUs through the labels "mem" and "gpus"."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -663,7 +663,7 @@ class Needs(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Needs: _TypeAlias = Needs  # noqa: Y015
+Global___Resources: _TypeAlias = Resources  # noqa: Y015
 
 @_typing.final
 class SubmitRequest(_message.Message):
@@ -1852,7 +1852,7 @@ class Task(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     INPUTS_FIELD_NUMBER: _builtins.int
     HIDDEN_FIELD_NUMBER: _builtins.int
-    NEEDS_FIELD_NUMBER: _builtins.int
+    RESOURCES_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
     CRON_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
@@ -1952,7 +1952,7 @@ class Task(_message.Message):
         """as in Submission"""
 
     @_builtins.property
-    def needs(self) -> Global___Needs: ...
+    def resources(self) -> Global___Resources: ...
     @_builtins.property
     def schedule(self) -> Global___Schedule:
         """present if it is or was a schedule"""
@@ -2001,7 +2001,7 @@ class Task(_message.Message):
         values: _abc.Iterable[Global___Value] | None = ...,
         inputs: _abc.Iterable[_builtins.str] | None = ...,
         hidden: _builtins.bool = ...,
-        needs: Global___Needs | None = ...,
+        resources: Global___Resources | None = ...,
         grace_ms: _builtins.int = ...,
         cron: _builtins.str = ...,
         zone: _builtins.str = ...,
@@ -2013,9 +2013,9 @@ class Task(_message.Message):
         paused: _builtins.bool = ...,
         shell: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "resources", b"resources", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "request_id", b"request_id", "require", b"require", "resources", b"resources", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015
@@ -3315,8 +3315,8 @@ class StatusResponse(_message.Message):
     SCHEDULES_FIELD_NUMBER: _builtins.int
     SCHEDULED_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
-    NEEDS_MEMORY_FIELD_NUMBER: _builtins.int
-    NEEDS_GPUS_FIELD_NUMBER: _builtins.int
+    MEMORY_REQUESTED_FIELD_NUMBER: _builtins.int
+    GPUS_REQUESTED_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     UNDER_REPLICATED_BLOBS_FIELD_NUMBER: _builtins.int
     LOST_BLOBS_FIELD_NUMBER: _builtins.int
@@ -3334,9 +3334,9 @@ class StatusResponse(_message.Message):
     """total number of unfinished jobs"""
     scheduled: _builtins.int
     """total number of schedules"""
-    needs_memory: _builtins.bool
+    memory_requested: _builtins.bool
     """whether any running or runnable task requests memory"""
-    needs_gpus: _builtins.bool
+    gpus_requested: _builtins.bool
     """likewise for GPUs"""
     paused: _builtins.int
     """how many of the pending tasks are paused"""
@@ -3396,8 +3396,8 @@ class StatusResponse(_message.Message):
         schedules: _abc.Iterable[Global___Task] | None = ...,
         scheduled: _builtins.int = ...,
         failures: _abc.Iterable[Global___Task] | None = ...,
-        needs_memory: _builtins.bool = ...,
-        needs_gpus: _builtins.bool = ...,
+        memory_requested: _builtins.bool = ...,
+        gpus_requested: _builtins.bool = ...,
         paused: _builtins.int = ...,
         under_replicated_blobs: _builtins.int = ...,
         lost_blobs: _builtins.int = ...,
@@ -3405,7 +3405,7 @@ class StatusResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quorum", b"quorum", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "lost_blobs", b"lost_blobs", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "paused", b"paused", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term", "under_replicated_blobs", b"under_replicated_blobs", "unreadable_blobs", b"unreadable_blobs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "gpus_requested", b"gpus_requested", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "lost_blobs", b"lost_blobs", "memory_requested", b"memory_requested", "next_pending", b"next_pending", "nodes", b"nodes", "paused", b"paused", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term", "under_replicated_blobs", b"under_replicated_blobs", "unreadable_blobs", b"unreadable_blobs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

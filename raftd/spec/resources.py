@@ -37,8 +37,8 @@ _UNITS_MIB = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
 _NAME = r"(?a)\w[\w.:/-]{0,63}"
 
 
-class Needs(Record):
-    """A task's resource requests other than slots. ``check_needs`` validates them.
+class Resources(Record):
+    """A task's resource requests other than slots. ``check_resources`` validates them.
 
     Attributes:
         milli_gpus: thousandths of a GPU: either whole GPUs or a fraction of one.
@@ -85,7 +85,7 @@ def format_gpus(milli_gpus: int) -> str:
     return f"{milli_gpus / WHOLE_GPU:g}"
 
 
-def new_needs(mem: str, gpus: float, limits: Mapping[str, int]) -> Needs:
+def new_resources(mem: str, gpus: float, limits: Mapping[str, int]) -> Resources:
     """Build a resource request from ``--mem``, ``--gpus`` and ``--limit``.
 
     Raises:
@@ -97,27 +97,27 @@ def new_needs(mem: str, gpus: float, limits: Mapping[str, int]) -> Needs:
     if gpus and not 1 / WHOLE_GPU <= gpus <= MAX_GPUS:
         raise _invalid_gpus(str(gpus))
     milli_gpus = int(round(gpus * WHOLE_GPU, 6))  # round down, so that six tasks with 1/6 share a GPU
-    needs = Needs(rounded_up(memory_mib), milli_gpus, tuple(sorted(limits.items())))
-    check_needs(needs)
-    return needs
+    resources = Resources(rounded_up(memory_mib), milli_gpus, tuple(sorted(limits.items())))
+    check_resources(resources)
+    return resources
 
 
-def check_needs(needs: Needs) -> None:
+def check_resources(resources: Resources) -> None:
     """Raise `InvalidRequest` if a resource request is invalid."""
-    if not 0 <= needs.memory_mib <= MAX_MEMORY_MIB:
+    if not 0 <= resources.memory_mib <= MAX_MEMORY_MIB:
         raise InvalidRequest(
             f"a task can request at most {format_memory(MAX_MEMORY_MIB)} of memory",
             "a size such as 8G",
             parameter="mem",
         )
-    whole, share = divmod(needs.milli_gpus, WHOLE_GPU)
+    whole, share = divmod(resources.milli_gpus, WHOLE_GPU)
     if not 0 <= whole <= MAX_GPUS or (whole and share):
-        raise _invalid_gpus(format_gpus(needs.milli_gpus))
-    if len(dict(needs.limits)) < len(needs.limits) or len(needs.limits) > MAX_LIMITS:
+        raise _invalid_gpus(format_gpus(resources.milli_gpus))
+    if len(dict(resources.limits)) < len(resources.limits) or len(resources.limits) > MAX_LIMITS:
         raise InvalidRequest(
             f"a task can have at most {MAX_LIMITS} limits, without duplicates", parameter="limits"
         )
-    for name, maximum in needs.limits:
+    for name, maximum in resources.limits:
         if not re.fullmatch(_NAME, name) or not 1 <= maximum <= MAX_LIMIT:
             raise InvalidRequest(
                 f"invalid limit {name[:80]!r}={maximum}",

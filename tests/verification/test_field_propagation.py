@@ -55,7 +55,7 @@ from raftd.scheduler.state.wall_clock import Dates
 from raftd.spec.arrays import ArraySpec, Parameter, Value
 from raftd.spec.encoding import Record, SparseRecord
 from raftd.spec.records import Backoff, BlobRef, FencingToken
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.scheduler.invariants import state_hash
@@ -71,7 +71,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     TaskSpec: {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
         "outputs inputs": (f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}"),
-        "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "backoff resources grace_ms cron zone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
         "payload delay_ms complete_output": f"log digest {STORAGE_STEPS} packed",
         "schedule_id scheduled_date_ms paused": f"log {STORAGE_STEPS} packed {CLIENT_STEPS}",
         "program shell payload_ref received": f"log {STORAGE_STEPS} packed",
@@ -153,7 +153,7 @@ PARTS = {
     model.RetryResult,
     ArraySpec,
     Backoff,
-    Needs,
+    Resources,
     Usage,
     Parameter,
     model.Schedule,

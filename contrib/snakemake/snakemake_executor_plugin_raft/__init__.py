@@ -128,11 +128,11 @@ class Executor(RemoteExecutor):
 
     def _warn_if_unschedulable(self, task: Task) -> None:
         """Warn if no node can run a task. Checks once per rule and resource request."""
-        needs = (task.name, task.slots, repr(task.needs))
-        if task.state != "pending" or needs in self._checked_requests:
+        resources = (task.name, task.slots, repr(task.resources))
+        if task.state != "pending" or resources in self._checked_requests:
             return
         explanation = self._client.explain(task.task_id)
-        self._checked_requests.add(needs)
+        self._checked_requests.add(resources)
         if explanation.task.state == "pending" and not any(node.fits for node in explanation.nodes):
             self.logger.warning(
                 f"No node can run {task.name} now, so it waits.\ntry: raftctl task explain {task.task_id}"

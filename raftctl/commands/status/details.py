@@ -34,12 +34,12 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
     job_ids += [""] * (count_standalone(status) != 0)
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            needs = {}
-            if status.needs_memory or status.needs_gpus:
+            resources = {}
+            if status.memory_requested or status.gpus_requested:
                 running = client.tasks(states="running", limit=MAX_RUNNING)
-                needs = {task.task_id: task.needs async for task in running if task.needs}
+                resources = {task.task_id: task.resources async for task in running if task.resources}
             user = previous.user or (await client.whoami()).owner
-            return Details(user, {job_id: await explain(job_id) for job_id in job_ids}, needs)
+            return Details(user, {job_id: await explain(job_id) for job_id in job_ids}, resources)
     except (TimeoutError, Unavailable):
         return previous
 

@@ -10,7 +10,7 @@ from raftctl.cli.input_files import read_file, read_stdin
 from raftctl.client.models import ArrayRange, Backoff, Submission
 from raftctl.errors import UsageError
 from raftd.errors import InvalidRequest
-from raftd.spec.resources import new_needs
+from raftd.spec.resources import new_resources
 
 _INDEXES_PATTERN = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::0*([1-9]\d{0,17}))?)?"
 _MAX_INDEXES = 1_000_000
@@ -106,6 +106,6 @@ def parse_limits(specs: Iterable[str]) -> dict[str, int]:
 def check_resources(submission: Submission) -> None:
     """Raise UsageError for invalid memory, GPU or limit requests, before any file is uploaded."""
     try:
-        new_needs(submission.mem, submission.gpus, submission.limits)
+        new_resources(submission.mem, submission.gpus, submission.limits)
     except InvalidRequest as error:
         raise UsageError(error.message, error.hint, error.parameter) from None

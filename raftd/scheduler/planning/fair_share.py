@@ -276,10 +276,10 @@ class BlockedTasks:
         max_id = max(task.id for task, *_ in self._tasks)  # newer tasks are irrelevant and may be numerous
         for task_id in sorted([id_ for id_ in chain(started, *running) if id_ < max_id], reverse=True):
             spec = self._state.tasks[task_id].spec
-            for name in (bottleneck(spec), *dict(spec.needs.limits if spec.needs else ())):
+            for name in (bottleneck(spec), *dict(spec.resources.limits if spec.resources else ())):
                 oldest[spec.owner, name] = task_id
         return oldest
 
 
 def _milli_gpus(spec: TaskClass | TaskSpec) -> int:
-    return 0 if spec.needs is None else spec.needs.milli_gpus
+    return 0 if spec.resources is None else spec.resources.milli_gpus

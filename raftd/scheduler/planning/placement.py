@@ -23,13 +23,13 @@ from raftd.scheduler.state.indexes import node_load
 from raftd.scheduler.state.model import Node, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from raftd.spec.settings import Placement
 
 SlotTarget = tuple[str, int, int, tuple[int, ...]]
 """Node name, incarnation, slot and extra slots, in ``Occupy`` field order."""
 
-_NO_NEEDS = Needs()
+_NO_RESOURCES = Resources()
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +74,11 @@ class _NegativeCache:
 
 def _shape(task_class: TaskClass) -> tuple[tuple[TaskClass, int], int]:
     """Return the properties that determine where a class fits, as (everything but memory, memory)."""
-    needs = task_class.needs or _NO_NEEDS
-    return (replace(task_class, needs=None, owner="", program=""), needs.milli_gpus), needs.memory_mib
+    resources = task_class.resources or _NO_RESOURCES
+    return (
+        replace(task_class, resources=None, owner="", program=""),
+        resources.milli_gpus,
+    ), resources.memory_mib
 
 
 class _CandidateQueue:
@@ -168,8 +171,8 @@ class Ranking:
         self._planned_limits: Counter[str] = Counter()
         self._unplaceable, self._unholdable = _NegativeCache(), _NegativeCache()
         for task, name in placing:
-            if task.spec.needs is not None and name in state.nodes:
-                self._charge(name, task.spec.needs)
+            if task.spec.resources is not None and name in state.nodes:
+                self._charge(name, task.spec.resources)
 
     def allocate(
         self, task_class: TaskClass, avoided: AbstractSet[str] = frozenset(), max_nodes: float = math.inf
@@ -191,8 +194,8 @@ class Ranking:
         slots = self._free_slots(name)[: task_class.slots]
         self._planned.setdefault(name, set()).update(slots)
         self.touched.append(name)
-        if task_class.needs is not None:
-            self._charge(name, task_class.needs)
+        if task_class.resources is not None:
+            self._charge(name, task_class.resources)
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
 
     def hold(self, task_class: TaskClass, task_id: int) -> Hold | None:
@@ -208,48 +211,54 @@ class Ranking:
         Returns:
             The hold, or None if none was made.
         """
-        needs = task_class.needs or _NO_NEEDS
+        resources = task_class.resources or _NO_RESOURCES
         is_at_limit = self.is_at_limit(task_class)
-        if is_at_limit and len(needs.limits) == 1:
+        if is_at_limit and len(resources.limits) == 1:
             return None  # it is next in line for its only limit anyway
         resource = "limits" if is_at_limit else bottleneck(task_class)
-        if resource in self.holds or task_class in self._unholdable or self._waiters_exhaust_limit(needs):
+        if resource in self.holds or task_class in self._unholdable or self._waiters_exhaust_limit(resources):
             return None
         feasible = [
             node.name
             for node in self._prefilter(task_class)
             if self._is_feasible(node, task_class)
-            and free_capacity(self._state, node, node.waiting).try_fit(needs) is not None
+            and free_capacity(self._state, node, node.waiting).try_fit(resources) is not None
         ]
         if not feasible:
             self._unholdable.add(task_class)
             return None
         if is_at_limit:
             hold = Hold(task_id, task_class)
-            self._charge("", Needs(limits=needs.limits))
+            self._charge("", Resources(limits=resources.limits))
         else:
             name = max(sorted(feasible), key=lambda name: self._free_shares(name, task_class))
             hold = Hold(task_id, task_class, name, all(self._free_shares(name, task_class)))
             self._held_slots[name] = self._held_slots.get(name, 0) + task_class.slots
-            self._charge(name, needs)
+            self._charge(name, resources)
         self.holds[resource] = hold
         return hold
 
     def is_at_limit(self, task_class: TaskClass) -> bool:
         """Return whether any of the class's named limits is exhausted."""
-        return task_class.needs is not None and bool(self._exhausted_limits(task_class.needs))
+        return task_class.resources is not None and bool(self._exhausted_limits(task_class.resources))
 
-    def _exhausted_limits(self, needs: Needs) -> list[str]:
+    def _exhausted_limits(self, resources: Resources) -> list[str]:
         limits, planned = self._state.indexes.limits, self._planned_limits
-        return [name for name, limit in needs.limits if len(limits[name].running) + planned[name] >= limit]
+        return [
+            name for name, limit in resources.limits if len(limits[name].running) + planned[name] >= limit
+        ]
 
     def blocker(self, task_class: TaskClass) -> str:
         """Return what blocks a class: the name of an exhausted limit, or else its ``bottleneck``."""
-        return min(self._exhausted_limits(task_class.needs or _NO_NEEDS), default=bottleneck(task_class))
+        return min(
+            self._exhausted_limits(task_class.resources or _NO_RESOURCES), default=bottleneck(task_class)
+        )
 
     def has_spare_slot(self, task_class: TaskClass) -> bool:
         """Return whether an unconstrained single-slot task of the same kind would fit."""
-        return self._select_node(replace(task_class, require=(), slots=1, needs=None), math.inf) is not None
+        return (
+            self._select_node(replace(task_class, require=(), slots=1, resources=None), math.inf) is not None
+        )
 
     def has_feasible_node(self, task_class: TaskClass) -> bool:
         """Return whether any node could run the class if it were idle."""
@@ -281,9 +290,9 @@ class Ranking:
 
     def fits_except_slots(self, node: Node, task_class: TaskClass) -> bool:
         """Return whether a task of this class would fit on the node now, given enough free slots."""
-        needs = task_class.needs
+        resources = task_class.resources
         return self._is_feasible(node, task_class) and (
-            needs is None or self._capacity(node.name).try_fit(needs) is not None
+            resources is None or self._capacity(node.name).try_fit(resources) is not None
         )
 
     def _capacity(self, name: str) -> FreeCapacity:
@@ -291,10 +300,10 @@ class Ranking:
             self._capacities[name] = free_capacity(self._state, self._state.nodes[name])
         return self._capacities[name]
 
-    def _charge(self, name: str, needs: Needs) -> None:
-        if needs.memory_mib or needs.milli_gpus:
-            self._capacity(name).allocate(needs)
-        for limit, _ in needs.limits:
+    def _charge(self, name: str, resources: Resources) -> None:
+        if resources.memory_mib or resources.milli_gpus:
+            self._capacity(name).allocate(resources)
+        for limit, _ in resources.limits:
             self._planned_limits[limit] += 1
 
     def _free_shares(self, name: str, task_class: TaskClass) -> tuple[float, float]:
@@ -302,18 +311,20 @@ class Ranking:
 
         Later tasks cannot reduce these on a node with a hold, so the next plan picks the same node or a better one.
         """
-        needs, capacity, shares = task_class.needs or _NO_NEEDS, self._capacity(name), [1.0]
-        if needs.memory_mib:
-            shares.append(max(capacity.memory_mib, 0) / needs.memory_mib)
-        if needs.milli_gpus:
-            shares.append(capacity.free_share(capacity.best_gpus(needs), needs) / needs.milli_gpus)
+        resources, capacity, shares = task_class.resources or _NO_RESOURCES, self._capacity(name), [1.0]
+        if resources.memory_mib:
+            shares.append(max(capacity.memory_mib, 0) / resources.memory_mib)
+        if resources.milli_gpus:
+            shares.append(
+                capacity.free_share(capacity.best_gpus(resources), resources) / resources.milli_gpus
+            )
         return min(shares), min(max(self.spare_slots(name), 0) / task_class.slots, 1.0)
 
-    def _waiters_exhaust_limit(self, needs: Needs) -> bool:
+    def _waiters_exhaust_limit(self, resources: Resources) -> bool:
         state = self._state
         return any(
             len(filter_waiting(state, state.indexes.limits[name].running)) >= limit
-            for name, limit in needs.limits
+            for name, limit in resources.limits
         )
 
     def _select_node(self, task_class: TaskClass, max_nodes: float) -> str | None:
@@ -370,7 +381,7 @@ class Ranking:
 
 def bottleneck(task_class: TaskClass | TaskSpec) -> str:
     """Return the scarcest type of resource that a task requests, ignoring named limits."""
-    needs = task_class.needs or _NO_NEEDS
-    if needs.milli_gpus or needs.memory_mib:
-        return "GPUs" if needs.milli_gpus else "memory"
+    resources = task_class.resources or _NO_RESOURCES
+    if resources.milli_gpus or resources.memory_mib:
+        return "GPUs" if resources.milli_gpus else "memory"
     return "slots" if task_class.slots > 1 else "one slot"

@@ -451,7 +451,11 @@ def _prevent_starvation(
     Args:
         is_top_owner: whether other owners are waiting, but none occupies more slots than this task's owner.
     """
-    hold = ranking.hold(task_class, task.id) if task_class.slots > 1 or task_class.needs is not None else None
+    hold = (
+        ranking.hold(task_class, task.id)
+        if task_class.slots > 1 or task_class.resources is not None
+        else None
+    )
     if prefetcher is None:
         return
     # A slot never becomes free while tasks keep being prefetched to it.
@@ -517,7 +521,8 @@ def place_new_tasks(
         and not command.after
         and not command.spec.inputs
         and not command.spec.delay_ms
-        and command.spec.needs is None  # ``InFlight`` tracks resources by task id, which is not yet assigned
+        and command.spec.resources
+        is None  # ``InFlight`` tracks resources by task id, which is not yet assigned
         and not command.spec.cron
     ]
     if not submits:

@@ -288,7 +288,7 @@ def _may_prefetch(task: Task) -> bool:
     """
     return (
         task.spec.slots == 1
-        and task.spec.needs is None
+        and task.spec.resources is None
         and (all(attempt.outcome is AttemptOutcome.RETRACTED for attempt in task.attempts_since_retry))
     )
 

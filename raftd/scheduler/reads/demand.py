@@ -19,7 +19,7 @@ from raftd.scheduler.state.model import Eligibility, Health, Node, NodeRole, Tas
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass
 from raftd.spec.limits import MAX_LABELS, MAX_SLOTS
-from raftd.spec.resources import Needs, check_labels
+from raftd.spec.resources import Resources, check_labels
 
 MAX_WORKERS = 32
 """Cap on the estimate, because computing it blocks the node. Pools request only a few workers at a time anyway."""
@@ -97,8 +97,8 @@ def estimate_demand(state: State, offer: WorkerOffer, now_ms: int) -> Demand:
 
 def _pack_order(cls: TaskClass) -> tuple[int, int, int]:
     """Return the size key for packing largest first, so that small tasks fill the gaps."""
-    needs = cls.needs or Needs()
-    return needs.milli_gpus, cls.slots, needs.memory_mib
+    resources = cls.resources or Resources()
+    return resources.milli_gpus, cls.slots, resources.memory_mib
 
 
 def _pack_node(node: Node, backlog: dict[TaskClass, int], headroom: dict[str, int]) -> bool:
@@ -109,19 +109,19 @@ def _pack_node(node: Node, backlog: dict[TaskClass, int], headroom: dict[str, in
     """
     capacity, free_slots = FreeCapacity(node), node.slots
     for cls in tuple(backlog):
-        needs = cls.needs or Needs()
+        resources = cls.resources or Resources()
         while (
             cls in backlog
             and cls.slots <= free_slots
-            and all(headroom[name] > 0 for name, _ in needs.limits)
-            and (gpus := capacity.try_fit(needs)) is not None
+            and all(headroom[name] > 0 for name, _ in resources.limits)
+            and (gpus := capacity.try_fit(resources)) is not None
         ):
-            capacity.allocate(needs, gpus)
+            capacity.allocate(resources, gpus)
             free_slots -= cls.slots
             backlog[cls] -= 1
             if not backlog[cls]:
                 del backlog[cls]
-            for name, _ in needs.limits:
+            for name, _ in resources.limits:
                 headroom[name] -= 1
         if not free_slots:
             break

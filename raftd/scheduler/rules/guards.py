@@ -20,7 +20,7 @@ from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_DURATION_MS, MAX_KIND_CHARS, MAX_LABELS, MAX_SLOTS
-from raftd.spec.resources import check_max_running, check_needs
+from raftd.spec.resources import check_max_running, check_resources
 
 T = TypeVar("T")
 
@@ -60,7 +60,7 @@ def guard_spec(spec: TaskSpec) -> Rejection | None:
             "a shorter name",
             parameter="name",
         )
-    rejection = None if spec.needs is None else validate_with(check_needs, spec.needs)
+    rejection = None if spec.resources is None else validate_with(check_resources, spec.resources)
     return rejection or guard_priority(spec.priority)
 
 

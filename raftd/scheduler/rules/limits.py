@@ -69,7 +69,7 @@ def validate_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: 
     new_limits: dict[str, int] = {}
     new_by_owner: dict[str, set[str]] = {}
     for spec in specs:
-        for name, limit in () if spec.needs is None else spec.needs.limits:
+        for name, limit in () if spec.resources is None else spec.resources.limits:
             maximum = index[name].maximum if name in index else new_limits.setdefault(name, limit)
             conflict = ""
             if maximum != limit:

@@ -53,7 +53,7 @@ from raftd.scheduler.state.replies import (
 )
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES, MAX_TIME_MS
 from raftd.spec.records import Backoff, BlobRef, FencingToken
-from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Needs
+from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Resources
 from raftd.spec.settings import Settings
 
 # --- state transitions and retry policy -------------------------------------------------------------------------------
@@ -275,9 +275,11 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         rejection = _validate_prefetch(state, slots, command.slot)
         if rejection is not None:
             return rejection
-    needs = task.spec.needs
+    resources = task.spec.resources
     gpus = (
-        () if needs is None else _pick_gpus(state, slots, needs, command.slot // task.spec.slots, is_prefetch)
+        ()
+        if resources is None
+        else _pick_gpus(state, slots, resources, command.slot // task.spec.slots, is_prefetch)
     )
     if isinstance(gpus, Rejection):
         return gpus
@@ -559,13 +561,13 @@ def _validate_prefetch(state: State, slots: NodeSlots, slot: int) -> Rejection |
 
 
 def _pick_gpus(
-    state: State, slots: NodeSlots, needs: Needs, position: int, is_prefetch: bool
+    state: State, slots: NodeSlots, resources: Resources, position: int, is_prefetch: bool
 ) -> tuple[str, ...] | Rejection:
     """Check a new attempt's resource requests, and return the GPUs to assign to it."""
     if is_prefetch:
         # The executor starts prefetched attempts on its own, so resources could not be checked at start time.
         return _retryable("cannot prefetch a task that requests memory, GPUs or a named limit")
-    gpus = free_capacity(state, slots.node, slots.executing).try_fit(needs, position)
+    gpus = free_capacity(state, slots.node, slots.executing).try_fit(resources, position)
     if gpus is None:
         return _retryable(f"node {slots.node.name!r} has insufficient free memory or GPUs")
     return gpus

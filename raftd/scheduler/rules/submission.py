@@ -183,7 +183,7 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
         rejection = validate_fan_in(fan_in, settings)
         rejection = rejection or validate_edges(state, created * fan_in)
     rejection = rejection or validate_inputs(spec, settings, count)
-    if spec.needs is not None:
+    if spec.resources is not None:
         existing = find_schedule(state, spec) if command.replaces else None
         rejection = rejection or validate_named_limits(state, (spec,), existing[0].id if existing else 0)
     rejection = rejection or validate_queue(state, count)

@@ -21,7 +21,7 @@ from raftd.spec.resources import (
     MEMORY_LABEL,
     PYTHON_LABEL,
     WHOLE_GPU,
-    Needs,
+    Resources,
     format_memory,
     parse_gpus,
     parse_memory_mib,
@@ -48,16 +48,16 @@ class FreeCapacity:
         """Free milli-GPUs, summed over all GPUs."""
         return sum([max(free, 0) for free in self.gpus.values()])
 
-    def try_fit(self, needs: Needs, position: int = 0) -> tuple[str, ...] | None:
+    def try_fit(self, resources: Resources, position: int = 0) -> tuple[str, ...] | None:
         """Return ``best_gpus`` for a request, or None if there is not enough free memory or GPU capacity."""
-        if needs.memory_mib > max(self.memory_mib, 0):
+        if resources.memory_mib > max(self.memory_mib, 0):
             return None
-        if not needs.milli_gpus:
+        if not resources.milli_gpus:
             return ()
-        gpus = self.best_gpus(needs, position)
-        return gpus if self.free_share(gpus, needs) == needs.milli_gpus else None
+        gpus = self.best_gpus(resources, position)
+        return gpus if self.free_share(gpus, resources) == resources.milli_gpus else None
 
-    def best_gpus(self, needs: Needs, position: int = 0) -> tuple[str, ...]:
+    def best_gpus(self, resources: Resources, position: int = 0) -> tuple[str, ...]:
         """Choose GPUs for a request by best fit, whether or not they are free.
 
         The fullest GPUs that fit come first, which keeps whole GPUs free, followed by those with the smallest deficit.
@@ -66,41 +66,41 @@ class FreeCapacity:
             position: how many such tasks fit in the preceding slots. Breaks ties so that a slot tends to be allocated
                 the same GPUs again and can reuse its warm interpreter.
         """
-        share, names = _per_gpu_share(needs), list(self.gpus)
-        start = position * needs.milli_gpus // WHOLE_GPU % max(len(names), 1)
+        share, names = _per_gpu_share(resources), list(self.gpus)
+        start = position * resources.milli_gpus // WHOLE_GPU % max(len(names), 1)
         order = sorted(
             names[start:] + names[:start],
             key=lambda name: (self.gpus[name] < share, abs(self.gpus[name] - share)),
         )
-        return tuple(order[: _gpu_count(needs)])
+        return tuple(order[: _gpu_count(resources)])
 
-    def free_share(self, gpus: Iterable[str], needs: Needs) -> int:
+    def free_share(self, gpus: Iterable[str], resources: Resources) -> int:
         """Return how many of the requested milli-GPUs are available on ``gpus``."""
-        return sum([min(max(self.gpus[name], 0), _per_gpu_share(needs)) for name in gpus])
+        return sum([min(max(self.gpus[name], 0), _per_gpu_share(resources)) for name in gpus])
 
-    def allocate(self, needs: Needs, gpus: Iterable[str] | None = None) -> None:
+    def allocate(self, resources: Resources, gpus: Iterable[str] | None = None) -> None:
         """Allocate a request on ``gpus``, which default to ``best_gpus``."""
-        self.memory_mib -= needs.memory_mib
-        for name in self.best_gpus(needs) if gpus is None else gpus:
+        self.memory_mib -= resources.memory_mib
+        for name in self.best_gpus(resources) if gpus is None else gpus:
             if name in self.gpus:  # it may have been removed from the label
-                self.gpus[name] -= _per_gpu_share(needs)
+                self.gpus[name] -= _per_gpu_share(resources)
 
 
-def _per_gpu_share(needs: Needs) -> int:
+def _per_gpu_share(resources: Resources) -> int:
     """Return the milli-GPUs requested on each GPU."""
-    return min(needs.milli_gpus, WHOLE_GPU)
+    return min(resources.milli_gpus, WHOLE_GPU)
 
 
-def _gpu_count(needs: Needs) -> int:
-    return -(-needs.milli_gpus // WHOLE_GPU)
+def _gpu_count(resources: Resources) -> int:
+    return -(-resources.milli_gpus // WHOLE_GPU)
 
 
 def free_capacity(state: State, node: Node, task_ids: Iterable[int | None] | None = None) -> FreeCapacity:
     """Return a node's capacity minus the allocations of ``task_ids``, which default to its running tasks."""
     capacity = FreeCapacity(node)
     for task_id in dict.fromkeys(node.executing if task_ids is None else task_ids):
-        if task_id is not None and (task := state.tasks[task_id]).spec.needs is not None:
-            capacity.allocate(task.spec.needs, task.attempts[-1].gpus)
+        if task_id is not None and (task := state.tasks[task_id]).spec.resources is not None:
+            capacity.allocate(task.spec.resources, task.attempts[-1].gpus)
     return capacity
 
 
@@ -177,13 +177,15 @@ def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[st
         yield from _label_mismatches(node, task_class)
     if node.slots < task_class.slots:
         yield _format_shortfall("slot", node.slots, task_class.slots)
-    if task_class.needs is not None:
-        (memory_mib, gpus), needs = total_capacity(node), task_class.needs
-        if memory_mib < needs.memory_mib:
-            reason = f"has {format_memory(memory_mib)} of memory, {format_memory(needs.memory_mib)} requested"
+    if task_class.resources is not None:
+        (memory_mib, gpus), resources = total_capacity(node), task_class.resources
+        if memory_mib < resources.memory_mib:
+            reason = (
+                f"has {format_memory(memory_mib)} of memory, {format_memory(resources.memory_mib)} requested"
+            )
             yield reason if memory_mib else "offers no memory"
-        if len(gpus) < _gpu_count(needs):
-            yield _format_shortfall("GPU", len(gpus), _gpu_count(needs))
+        if len(gpus) < _gpu_count(resources):
+            yield _format_shortfall("GPU", len(gpus), _gpu_count(resources))
 
 
 def _label_mismatches(node: Node, task_class: TaskClass) -> Iterator[str]:

@@ -28,7 +28,7 @@ class Limit:
 
 @dataclass(slots=True)
 class NamedLimit(Limit):
-    """A limit in ``Needs.limits``, and the unfinished tasks subject to it. They all specify the same maximum."""
+    """A limit in ``Resources.limits``, and the unfinished tasks subject to it. They all specify the same maximum."""
 
     task_ids: OrderedKeys[int]
 

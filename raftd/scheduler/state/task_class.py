@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.scheduler.state.model import TaskSpec
 from raftd.spec.encoding import Record
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 
 _TIME_STEPS_MS = (86_400_000, 3_600_000, 600_000, 60_000, 10_000)
 
@@ -23,7 +23,7 @@ class TaskClass(Record):
     kind: str
     require: tuple[tuple[str, str], ...] = ()
     slots: int = 1
-    needs: Needs | None = None
+    resources: Resources | None = None
     owner: str = ""
     time_ms: int = 0
     python: str = ""
@@ -36,9 +36,16 @@ def classify(spec: TaskSpec) -> TaskClass:
     time_ms = spec.run_timeout_ms and _quantize(spec.run_timeout_ms + spec.grace_ms)
     if spec.kind == "python" and spec.args:
         return TaskClass(
-            spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms, spec.args[0], spec.program
+            spec.kind,
+            spec.require,
+            spec.slots,
+            spec.resources,
+            spec.owner,
+            time_ms,
+            spec.args[0],
+            spec.program,
         )
-    return TaskClass(spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms)
+    return TaskClass(spec.kind, spec.require, spec.slots, spec.resources, spec.owner, time_ms)
 
 
 def _quantize(time_ms: int) -> int:

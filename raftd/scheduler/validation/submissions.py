@@ -27,7 +27,7 @@ from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.limits import MAX_FILES, MAX_GRACE_MS, MAX_KIND_CHARS, MAX_LABELS
-from raftd.spec.resources import Needs, check_needs
+from raftd.spec.resources import Resources, check_resources
 
 MAX_REQUEST_ID_CHARS = 128
 MAX_RETRIES = 1_000_000
@@ -74,7 +74,7 @@ def validate_graph(command: SubmitGraph) -> Rejection | None:
 
 def validate_retry(command: Retry) -> Rejection | None:
     """Validate a retry's request id and memory request."""
-    return _validate_request_ids((command,)) or validate_with(check_needs, Needs(command.memory_mib))
+    return _validate_request_ids((command,)) or validate_with(check_resources, Resources(command.memory_mib))
 
 
 def _validate_request_ids(requests: Iterable[IdempotentCommand]) -> Rejection | None:

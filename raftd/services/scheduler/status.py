@@ -57,8 +57,10 @@ class ClusterView(MemberService):
         """
         state, status = self._member.state, self._member.node.status()
         counts = queries.count_tasks(state)
-        requests = {group.needs for group in state.indexes.queue}
-        requests |= {state.tasks[id_].spec.needs for node in state.nodes.values() for id_ in node.occupants}
+        requests = {group.resources for group in state.indexes.queue}
+        requests |= {
+            state.tasks[id_].spec.resources for node in state.nodes.values() for id_ in node.occupants
+        }
         blobs = blob_health(state, self._member.cluster_clock.now_ms())
         return pb.StatusResponse(
             cluster_id=f"{state.cluster_id:016x}",
@@ -83,8 +85,8 @@ class ClusterView(MemberService):
             paused=paused_count(state),
             schedules=self._encode_tasks(task for task, _ in islice(state.schedules(), recent_count)),
             scheduled=len(state.indexes.schedules),
-            needs_memory=any(request and request.memory_mib for request in requests),
-            needs_gpus=any(request and request.milli_gpus for request in requests),
+            memory_requested=any(request and request.memory_mib for request in requests),
+            gpus_requested=any(request and request.milli_gpus for request in requests),
             under_replicated_blobs=blobs.degraded_count,
             unreadable_blobs=blobs.unreadable_count,
             lost_blobs=blobs.lost_count,

@@ -16,7 +16,7 @@ from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Command, Header, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply
-from raftd.spec.resources import Needs, new_needs
+from raftd.spec.resources import Resources, new_resources
 from scripts.lib.bench.clusters import print_result
 from tests.raftd.scheduler.world import GENESIS, START_MS, registration, submission
 
@@ -98,8 +98,12 @@ def bench_placement() -> None:
 def bench_classes() -> None:
     """CPU time per plan when pending tasks have many distinct sizes, limits or owners."""
     queues = {
-        "5,000 sizes": [TaskSpec("noop", needs=new_needs(f"{1_000 + 20 * n}M", 0, {})) for n in range(5_000)],
-        "1,000 limits": [TaskSpec("noop", needs=Needs(limits=((f"l{n % 1_000}", 1),))) for n in range(5_000)],
+        "5,000 sizes": [
+            TaskSpec("noop", resources=new_resources(f"{1_000 + 20 * n}M", 0, {})) for n in range(5_000)
+        ],
+        "1,000 limits": [
+            TaskSpec("noop", resources=Resources(limits=((f"l{n % 1_000}", 1),))) for n in range(5_000)
+        ],
         "1,000 owners": [TaskSpec("noop", owner=f"o{n % 1_000}") for n in range(5_000)],
     }
     for nodes in NODES[:2]:

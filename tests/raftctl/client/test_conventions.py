@@ -14,7 +14,7 @@ import pytest
 from raftctl import Client, Condition, Dependency, Graph, GraphTask, Submission, TaskState
 from raftctl.client import pickling
 from raftd import errors
-from raftd.spec.resources import new_needs
+from raftd.spec.resources import new_resources
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
@@ -205,5 +205,5 @@ def test_a_multiprocessing_lock_is_rejected_with_an_alternative() -> None:
 
 def test_n_tasks_that_request_one_nth_share_a_gpu() -> None:
     for n in range(1, 1001):
-        assert new_needs("", 1 / n, {}).milli_gpus == 1000 // n
-        assert new_needs("", n / 1000, {}).milli_gpus == n
+        assert new_resources("", 1 / n, {}).milli_gpus == 1000 // n
+        assert new_resources("", n / 1000, {}).milli_gpus == n

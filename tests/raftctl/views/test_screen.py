@@ -60,8 +60,8 @@ def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
         executing=(replace(found.executing[0], task=odd, owner=odd, message=odd, progress=None),),
         jobs=(replace(found.jobs[0], task=odd, owner=odd),),
         nodes=(*found.nodes, replace(node_row("w1"), name="w" * 63)),
-        needs_gpus=True,
-        needs_memory=True,
+        gpus_requested=True,
+        memory_requested=True,
     )
     lines = render_lines(seen, size, history=history)
     assert (
@@ -98,11 +98,11 @@ def test_rows_and_parts_that_do_not_fit_are_mentioned() -> None:
 
 def test_the_only_owner_is_shown_to_others_and_the_columns_stay() -> None:
     seen, history = (
-        make_view(executing=(replace(view().status.executing[0], owner="ada"),), needs_gpus=True),
+        make_view(executing=(replace(view().status.executing[0], owner="ada"),), gpus_requested=True),
         History(),
     )
     lines = render_lines(
-        seen, details=Details("me", needs={"t17": m.Needs(milli_gpus=2_000)}), history=history
+        seen, details=Details("me", resources={"t17": m.Resources(milli_gpus=2_000)}), history=history
     )
     assert lines[10].split()[1:7] == ["n1", "t17", "4", "s", "ada", "2"]
     assert render_lines(make_view(executing=()), history=history)[9] == lines[9]

@@ -81,7 +81,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.membership import validate_changes
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.records import Backoff, BlobRef, FencingToken
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import (
@@ -116,12 +116,12 @@ _U32, _U64 = (1 << 32) - 1, (1 << 64) - 1
 _NO_BLOB = BlobRef("no", 1)
 _PAYLOADS = (None, None, BlobRef("a1" * 32, 5_000), BlobRef("b2" * 32, 9_000))
 
-_NEEDS = (
-    Needs(3072),
-    Needs(1024, 500),
-    Needs(0, 2000, (("db", 1),)),
-    Needs(limits=(("db", 1),)),
-    Needs(limits=(("db", 2), ("x", 1))),
+_RESOURCES = (
+    Resources(3072),
+    Resources(1024, 500),
+    Resources(0, 2000, (("db", 1),)),
+    Resources(limits=(("db", 1),)),
+    Resources(limits=(("db", 2), ("x", 1))),
 )
 _OFFERS = ((("gpus", "0,1"), ("mem", "4G")),) * 3 + ((("gpus", "1"), ("mem", "2G")), (("mem", "lots"),))
 
@@ -137,7 +137,7 @@ _EXTREME_SPECS: tuple[dict[str, Any], ...] = (
     {"queue_timeout_ms": _U64},
     {"delay_ms": _U64},
     {"slots": 0},
-    {"needs": Needs(_U64, 1_500)},
+    {"resources": Resources(_U64, 1_500)},
     {"slots": _U32},
     {"require": (("", ""),)},
 )
@@ -344,7 +344,7 @@ class Historian:
             delay_ms=random.choice((0, 0, 500, 40_000)),
             payload_ref=random.choice(_PAYLOADS),
             inputs=self._inputs(state),
-            needs=random.choice(_NEEDS) if self._is_shared and random.random() < 0.7 else None,
+            resources=random.choice(_RESOURCES) if self._is_shared and random.random() < 0.7 else None,
             owner=random.choice(("anna", "ben")) if self._is_shared else "",
         )
         array = None

@@ -20,7 +20,7 @@ from raftd.scheduler.state.replies import Assigned, NodeChanged, TaskChange, Tas
 from raftd.scheduler.state.tables import RequestTable, unpack_request
 from raftd.spec.limits import MAX_TIME_MS
 from raftd.spec.records import FencingToken
-from raftd.spec.resources import WHOLE_GPU, Needs, parse_memory_mib
+from raftd.spec.resources import WHOLE_GPU, Resources, parse_memory_mib
 
 Tasks = Mapping[int, Task]
 """All tasks by id."""
@@ -153,16 +153,16 @@ def needs_exclusive(tasks: Tasks) -> None:
     """NeedsExclusive: no GPU is overallocated, and no named limit is exceeded or has conflicting values."""
     shares, limited, numbers = Counter[tuple[str, str]](), Counter[str](), dict[str, int]()
     for task in tasks.values():
-        needs, attempt = task.spec.needs, task.current
-        if needs is None or task.state.terminal:
+        resources, attempt = task.spec.resources, task.current
+        if resources is None or task.state.terminal:
             continue
-        for name, limit in needs.limits:
+        for name, limit in resources.limits:
             limited[name] += attempt is not None
             holds = limited[name] <= limit == numbers.setdefault(name, limit)
             _require(holds, "NeedsExclusive", "t{} breaks the limit {}={}", task.id, name, numbers[name])
         if attempt is not None:
-            part = min(needs.milli_gpus, WHOLE_GPU)
-            holds = task.state is TaskState.RUNNING and part * len(set(attempt.gpus)) == needs.milli_gpus
+            part = min(resources.milli_gpus, WHOLE_GPU)
+            holds = task.state is TaskState.RUNNING and part * len(set(attempt.gpus)) == resources.milli_gpus
             _require(holds, "NeedsExclusive", "t{} is reserved, or has the GPUs {}", task.id, attempt.gpus)
             shares.update({(attempt.node, gpu): part for gpu in attempt.gpus})
     _require(max(shares.values(), default=0) <= WHOLE_GPU, "NeedsExclusive", "the GPUs have {}", shares)
@@ -175,11 +175,13 @@ def never_overbooked(state: State, effects: Sequence[object]) -> None:
     """
     changed = {effect.node.name for effect in effects if isinstance(effect, NodeChanged)}
     for effect in effects:
-        if isinstance(effect, Assigned) and effect.task.spec.needs and effect.node not in changed:
+        if isinstance(effect, Assigned) and effect.task.spec.resources and effect.node not in changed:
             node = state.nodes[effect.node]
             labels = dict(node.all_labels)
-            all_needs = [state.tasks[task_id].spec.needs or Needs() for task_id in node.occupants]
-            booked_mib = sum(one.memory_mib for one in all_needs) if effect.task.spec.needs.memory_mib else 0
+            all_needs = [state.tasks[task_id].spec.resources or Resources() for task_id in node.occupants]
+            booked_mib = (
+                sum(one.memory_mib for one in all_needs) if effect.task.spec.resources.memory_mib else 0
+            )
             holds = not booked_mib or booked_mib <= parse_memory_mib(labels["mem"])
             holds = holds and {*effect.attempt.gpus} <= {*labels.get("gpus", "").split(",")}
             _require(holds, "NeverOverbooked", "{} has {}, and runs {}", node.name, labels, all_needs)

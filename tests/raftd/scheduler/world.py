@@ -58,7 +58,7 @@ from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered
 from raftd.scheduler.validation.commands import validate_command
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.records import BlobRef, FencingToken
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.support.reasons import task_error
@@ -215,7 +215,7 @@ class SchedulerWorld:
         args: tuple[str, ...] = (),
         require: tuple[tuple[str, str], ...] = (),
         slots: int = 1,
-        needs: Needs | None = None,
+        resources: Resources | None = None,
         owner: str = "",
     ) -> int:
         """Submit one task and return its id."""
@@ -227,7 +227,7 @@ class SchedulerWorld:
             run_timeout_ms=run_timeout_ms,
             require=require,
             slots=slots,
-            needs=needs,
+            resources=resources,
             owner=owner,
         )
         return self.accept(submission(request_id or self.new_request_id(), spec)).first_task_id

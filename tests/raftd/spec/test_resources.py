@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Rejection
-from raftd.spec.resources import MAX_MEMORY_MIB, Needs, format_memory, parse_memory_mib, rounded_up
+from raftd.spec.resources import MAX_MEMORY_MIB, Resources, format_memory, parse_memory_mib, rounded_up
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
@@ -31,14 +31,16 @@ def test_rounding_leaves_few_sizes() -> None:
 
 
 @pytest.mark.parametrize(
-    "needs",
+    "resources",
     [
-        Needs(-1), Needs(1 << 40), Needs(0, 1500), Needs(0, -1000), Needs(0, -1), Needs(limits=(("db", 0),)),
-        Needs(limits=(("", 1),)), Needs(limits=(("\x1b", 1),)), Needs(limits=(("db", 1), ("db", 2))),
+        Resources(-1), Resources(1 << 40), Resources(0, 1500), Resources(0, -1000), Resources(0, -1), Resources(limits=(("db", 0),)),
+        Resources(limits=(("", 1),)), Resources(limits=(("\x1b", 1),)), Resources(limits=(("db", 1), ("db", 2))),
     ],
 )  # fmt: skip
-def test_the_state_machine_refuses_wrong_needs(needs: Needs) -> None:
-    assert isinstance(SchedulerWorld(["n1"]).do(submission("r", TaskSpec("noop", needs=needs))), Rejection)
+def test_the_state_machine_refuses_wrong_needs(resources: Resources) -> None:
+    assert isinstance(
+        SchedulerWorld(["n1"]).do(submission("r", TaskSpec("noop", resources=resources))), Rejection
+    )
 
 
 @pytest.mark.parametrize(

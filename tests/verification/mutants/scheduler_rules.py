@@ -405,14 +405,14 @@ RESOURCE_REQUESTS = (
     Mutant(
         "give away the memory of running tasks",
         "a node is never overbooked",
-        (Edit("raftd/scheduler/state/capacity.py", "        self.memory_mib -= needs.memory_mib\n", ""),),
+        (Edit("raftd/scheduler/state/capacity.py", "        self.memory_mib -= resources.memory_mib\n", ""),),
         checks=DEFAULT_CHECKS,
         tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
     ),
     Mutant(
         "count similar tasks once for their limit",
         "a limit keeps its number as long as any task uses it",
-        (Edit(INDEXES, "task.spec.needs, count)", "task.spec.needs, 1)"),),
+        (Edit(INDEXES, "task.spec.resources, count)", "task.spec.resources, 1)"),),
         checks=(TESTS,),
         tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
     ),

@@ -35,7 +35,7 @@ from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from raftd.spec.records import Backoff
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from tests.verification.sim.clock import EPOCH_MS
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.network import Host
@@ -51,14 +51,14 @@ T = TypeVar("T")
 RPC_TIMEOUT_S = 3.0
 MAX_BACKOFF_S = 5.0
 RESOURCE_REQUESTS = (
-    Needs(3072),
-    Needs(8192),
-    Needs(0, 500),
-    Needs(1024, 1000),
-    Needs(0, 2000, (("db", 2),)),
-    Needs(limits=(("db", 2),)),
-    Needs(limits=(("db", 2), ("lock", 1))),
-    Needs(limits=(("lock", 1),)),
+    Resources(3072),
+    Resources(8192),
+    Resources(0, 500),
+    Resources(1024, 1000),
+    Resources(0, 2000, (("db", 2),)),
+    Resources(limits=(("db", 2),)),
+    Resources(limits=(("db", 2), ("lock", 1))),
+    Resources(limits=(("lock", 1),)),
 )
 
 
@@ -230,8 +230,8 @@ class Client:
             run_timeout_ms=random.choice((0, 0, 0, 500)),
         )
         if self._world.plan.shared_resources:
-            needs = random.choice(RESOURCE_REQUESTS) if random.random() < 0.5 else None
-            spec = replace(spec, needs=needs, owner=f"c{self._client_id}")
+            resources = random.choice(RESOURCE_REQUESTS) if random.random() < 0.5 else None
+            spec = replace(spec, resources=resources, owner=f"c{self._client_id}")
         if not self._world.plan.constraints or random.random() < 0.5:
             return spec
         return replace(

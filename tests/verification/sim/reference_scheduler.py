@@ -473,7 +473,7 @@ class ReferenceScheduler:
                 "PlacedAsRequired",
                 f"t{task.id} requires {task.spec.require}, but {command.node} has {labels}",
             )
-        if task.spec.needs is not None:
+        if task.spec.resources is not None:
             self._trace.count("needs met")
         if task.spec.require:
             self._trace.count("required label found")

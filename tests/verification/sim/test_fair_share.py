@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import Cancel, SetLabels
 from raftd.scheduler.state.model import TaskSpec, TaskState
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario
@@ -16,26 +16,32 @@ SEEDS = range(min(EFFORT, 5))
 
 pytestmark = pytest.mark.nightly
 
-SMALL = (None, Needs(2048), Needs(0, 500), Needs(limits=(("a", 2),)), Needs(limits=(("b", 1),)))
+SMALL = (
+    None,
+    Resources(2048),
+    Resources(0, 500),
+    Resources(limits=(("a", 2),)),
+    Resources(limits=(("b", 1),)),
+)
 LARGE = (
     (4, None),
-    (1, Needs(8192)),
-    (1, Needs(0, 2000)),
-    (3, Needs(6144, 2000)),
-    (1, Needs(0, 0, (("a", 2), ("b", 1)))),
+    (1, Resources(8192)),
+    (1, Resources(0, 2000)),
+    (3, Resources(6144, 2000)),
+    (1, Resources(0, 0, (("a", 2), ("b", 1)))),
 )
 
 
-def sleep_spec(ms: int, owner: str, needs: Needs | None = None, slots: int = 1) -> TaskSpec:
-    return TaskSpec("sleep", (str(ms),), owner=owner, needs=needs, slots=slots)
+def sleep_spec(ms: int, owner: str, resources: Resources | None = None, slots: int = 1) -> TaskSpec:
+    return TaskSpec("sleep", (str(ms),), owner=owner, resources=resources, slots=slots)
 
 
 class LargeTasks(Scenario):
     async def play(self) -> None:
-        for number, needs in enumerate(SMALL):
-            await self.submit(sleep_spec(170 + 60 * number, f"owner {number}", needs), 600)
+        for number, resources in enumerate(SMALL):
+            await self.submit(sleep_spec(170 + 60 * number, f"owner {number}", resources), 600)
         await sleep(1)
-        large = [await self.submit(sleep_spec(100, "anna", needs, slots)) for slots, needs in LARGE]
+        large = [await self.submit(sleep_spec(100, "anna", resources, slots)) for slots, resources in LARGE]
         leader = await self.leader()
         self.by_name(leader.name).kill(power=False)
         self.by_name(leader.name).start()
@@ -47,9 +53,11 @@ class LargeTasks(Scenario):
 
 class NestedTasks(Scenario):
     async def play(self) -> None:
-        parents = [await self.submit(sleep_spec(600_000, "anna", Needs(5120, 1000))) for _ in self.machines]
+        parents = [
+            await self.submit(sleep_spec(600_000, "anna", Resources(5120, 1000))) for _ in self.machines
+        ]
         await self.wait_for_state(parents[-1], TaskState.RUNNING, 5)
-        large = await self.submit(sleep_spec(100, "ben", Needs(8192, 2000)))
+        large = await self.submit(sleep_spec(100, "ben", Resources(8192, 2000)))
         await self.submit(sleep_spec(300, "ben"), 300)
         await sleep(1)
         # The planner holds this parent's node for the large task, and only that node can run the child.
@@ -62,7 +70,7 @@ class NestedTasks(Scenario):
         host = self.by_name("n1").host
         assert host is not None
         child = await self.submit(
-            replace(sleep_spec(100, "anna", Needs(2048, 1000)), require=(("home", ""),))
+            replace(sleep_spec(100, "anna", Resources(2048, 1000)), require=(("home", ""),))
         )
         await sleep(2)
         assert not self.task(child).attempts

@@ -23,7 +23,7 @@ def test_memory_and_gpus_are_shown_only_if_tasks_ask_for_them(shell: Shell, clus
     node = shell("node", "info", "n1", "-o", "json").value
     assert node.items() >= {"memory_mib": 8192, "memory_free_mib": 6144, "gpus": 2, "gpus_free": 1.5}.items()
     lines = [line.split(None, 1) for line in shell("task", "info", "t1").out.splitlines()]
-    for line in (["needs", "--mem 2G --gpus 0.5 --limit db=2"], ["gpus", "2"], ["grace", "2m00s"]):
+    for line in (["resources", "--mem 2G --gpus 0.5 --limit db=2"], ["gpus", "2"], ["grace", "2m00s"]):
         assert line in [[word.strip() for word in one] for one in lines]
     with Client() as client:
         page = dump_state(client.status(), (), {}, client.whoami())

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftctl import Client, Submission
-from raftctl.client.models import Graph, GraphTask, Needs
+from raftctl.client.models import Graph, GraphTask, Resources
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.slot.resource_limits import memory_request_reason
@@ -27,7 +27,7 @@ def test_options_and_files_say_the_same(shell: Shell, tmp_path: Path) -> None:
     shell("submit", "--file", str(tmp_path / "task"))
     shell("submit", "--file", str(tmp_path / "graph"))
     tasks = shell("task", "list", "-o", "json").value
-    assert [(one["slots"], one["needs"], one["grace_ms"]) for one in tasks] == [(2, NEEDS, 120_000)] * 3
+    assert [(one["slots"], one["resources"], one["grace_ms"]) for one in tasks] == [(2, NEEDS, 120_000)] * 3
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_the_sdk_has_the_same_options(client: Client) -> None:
     submission = Submission("noop", cpus=2, mem="1G", gpus=2, limits={"db": 1})
     accepted = client.submit(submission), client.submit_graph(Graph((GraphTask(submission),)))
     for task in map(client.task, (accepted[0].task_id, *accepted[1].task_ids)):
-        assert (task.slots, task.needs) == (2, Needs(1024, 2000, {"db": 1}))
+        assert (task.slots, task.resources) == (2, Resources(1024, 2000, {"db": 1}))
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_the_advice_after_too_much_memory_raises_the_limit(
     advice = shell("wait", "j1").err.rpartition("raftctl ")[2]
     assert advice == "retry j1 --mem 1G\n"
     assert shell(*advice.split()).code == 0
-    assert cluster.tasks["t1"].needs == pb.Needs(memory_mib=1024, limits={"db": 3})
+    assert cluster.tasks["t1"].resources == pb.Resources(memory_mib=1024, limits={"db": 3})
     assert "and a unit" in shell("retry", "t1", "--mem", "8").err
     shell("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
     assert "replace" in shell("retry", "yearly", "--mem", "1G").err

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld
 
 LABELS = (("gpus", "0,1"), ("mem", "8G"))
 
 
-def needs(mem: int = 0, gpus: float = 0, **limits: int) -> Needs:
+def resources(mem: int = 0, gpus: float = 0, **limits: int) -> Resources:
     """Build a resource request. ``mem`` is in GiB."""
-    return Needs(mem * 1024, round(gpus * 1000), tuple(sorted(limits.items())))
+    return Resources(mem * 1024, round(gpus * 1000), tuple(sorted(limits.items())))
 
 
 def cluster(nodes: int = 1, slots: int = 4, settings: Settings | None = None) -> SchedulerWorld:

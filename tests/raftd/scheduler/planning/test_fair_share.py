@@ -9,10 +9,10 @@ import pytest
 from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.state.model import TaskSpec
 from raftd.spec.arrays import ArraySpec
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.leader import Leader, place_in_batch
-from tests.raftd.scheduler.planning.resources import cluster, needs, running
+from tests.raftd.scheduler.planning.resources import cluster, resources, running
 from tests.raftd.scheduler.reads.explanations import explain_task
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -23,9 +23,9 @@ def submit(
     count: int,
     kind: str = "sleep",
     slots: int = 1,
-    needs: Needs | None = None,
+    resources: Resources | None = None,
 ) -> None:
-    spec = TaskSpec(kind, owner=owner, slots=slots, needs=needs)
+    spec = TaskSpec(kind, owner=owner, slots=slots, resources=resources)
     world.accept(submission(world.new_request_id(), spec, ArraySpec(1, count)))
 
 
@@ -40,12 +40,12 @@ def finish_oldest(leader: Leader) -> None:
     leader.place()
 
 
-@pytest.mark.parametrize("wanted", [None, needs(mem=1)])
-def test_two_owners_get_six_of_twelve_slots_each(wanted: Needs | None) -> None:
+@pytest.mark.parametrize("wanted", [None, resources(mem=1)])
+def test_two_owners_get_six_of_twelve_slots_each(wanted: Resources | None) -> None:
     leader = Leader(world := cluster(3))
-    submit(world, "anna", 30, needs=wanted)
+    submit(world, "anna", 30, resources=wanted)
     leader.place()
-    submit(world, "ben", 20, needs=wanted)
+    submit(world, "ben", 20, resources=wanted)
     for ended in range(1, 20):
         finish_oldest(leader)
         assert slots_by_owner(world) == {"anna": 12 - min(ended, 6), "ben": min(ended, 6)}
@@ -74,17 +74,17 @@ def test_a_gpu_goes_to_the_owner_with_the_fewest_gpus() -> None:
     world = cluster(slots=12)
     submit(world, "ben", 5)
     world.place()
-    submit(world, "anna", 4, needs=needs(gpus=1))
-    submit(world, "ben", 4, needs=needs(gpus=1))
+    submit(world, "anna", 4, resources=resources(gpus=1))
+    submit(world, "ben", 4, resources=resources(gpus=1))
     world.place()
     assert slots_by_owner(world) == {"anna": 1, "ben": 6}
 
 
-@pytest.mark.parametrize(("slots", "wanted"), [(1, None), (4, needs(gpus=2)), (4, needs(db=1))])
-def test_owners_alternate_if_only_one_task_can_run(slots: int, wanted: Needs | None) -> None:
+@pytest.mark.parametrize(("slots", "wanted"), [(1, None), (4, resources(gpus=2)), (4, resources(db=1))])
+def test_owners_alternate_if_only_one_task_can_run(slots: int, wanted: Resources | None) -> None:
     leader, owners = Leader(world := cluster(slots=slots)), list[str]()
     for owner in "abc":
-        submit(world, owner, 3, needs=wanted)
+        submit(world, owner, 3, resources=wanted)
     leader.place()
     for _ in range(6):
         owners += slots_by_owner(world)
@@ -92,17 +92,19 @@ def test_owners_alternate_if_only_one_task_can_run(slots: int, wanted: Needs | N
     assert "".join(owners) == "abcabc"
 
 
-@pytest.mark.parametrize(("mine", "others"), [(needs(db=1), needs(db=1)), (needs(mem=8), needs(mem=4))])
-def test_an_owner_with_many_slots_still_gets_a_limit_or_memory(mine: Needs, others: Needs) -> None:
+@pytest.mark.parametrize(
+    ("mine", "others"), [(resources(db=1), resources(db=1)), (resources(mem=8), resources(mem=4))]
+)
+def test_an_owner_with_many_slots_still_gets_a_limit_or_memory(mine: Resources, others: Resources) -> None:
     leader = Leader(world := cluster(slots=8))
-    submit(world, "ben", 9, needs=others)
+    submit(world, "ben", 9, resources=others)
     leader.place()
     submit(world, "anna", 3)
-    world.submit(owner="anna", needs=Needs(mine.memory_mib, 3_000, mine.limits))  # no node can run it
+    world.submit(owner="anna", resources=Resources(mine.memory_mib, 3_000, mine.limits))  # no node can run it
     leader.place()
-    world.submit(owner="anna", needs=mine)
+    world.submit(owner="anna", resources=mine)
     leader.place()
-    urgent = world.submit(owner="anna", needs=mine, priority=1)
+    urgent = world.submit(owner="anna", resources=mine, priority=1)
     leader.place()
     for task_id in [one for one in running(world) if world.task(one).spec.owner == "ben"]:
         leader.end(task_id, 0)
@@ -113,11 +115,11 @@ def test_an_owner_with_many_slots_still_gets_a_limit_or_memory(mine: Needs, othe
     assert "ben" in slots_by_owner(world)
 
 
-@pytest.mark.parametrize("wanted", [needs(gpus=1), needs(mem=4), needs(db=2)])
-def test_an_owner_who_has_half_does_not_get_the_rest_although_slots_are_free(wanted: Needs) -> None:
+@pytest.mark.parametrize("wanted", [resources(gpus=1), resources(mem=4), resources(db=2)])
+def test_an_owner_who_has_half_does_not_get_the_rest_although_slots_are_free(wanted: Resources) -> None:
     leader = Leader(world := cluster(slots=8))
-    submit(world, "anna", 4, needs=wanted)
-    submit(world, "ben", 4, needs=wanted)
+    submit(world, "anna", 4, resources=wanted)
+    submit(world, "ben", 4, resources=wanted)
     for _ in range(4):
         leader.place()
         assert slots_by_owner(world) == {"anna": 1, "ben": 1}
@@ -128,7 +130,7 @@ def test_needs_give_no_slot_beyond_the_share() -> None:
     leader = Leader(world := cluster())
     submit(world, "anna", 3)
     leader.place()
-    world.submit(owner="anna", needs=needs(mem=1))
+    world.submit(owner="anna", resources=resources(mem=1))
     submit(world, "ben", 4)
     leader.place()
     finish_oldest(leader)
@@ -138,10 +140,10 @@ def test_needs_give_no_slot_beyond_the_share() -> None:
 def test_the_turns_for_gpus_do_not_let_later_tasks_overtake_for_ever() -> None:
     leader = Leader(world := cluster(slots=2))
     submit(world, "anna", 1)
-    submit(world, "ben", 9, needs=needs(gpus=2))
+    submit(world, "ben", 9, resources=resources(gpus=2))
     leader.place()
-    older = world.submit(owner="anna", needs=needs(mem=1))
-    submit(world, "anna", 9, needs=needs(gpus=2))
+    older = world.submit(owner="anna", resources=resources(mem=1))
+    submit(world, "anna", 9, resources=resources(gpus=2))
     for _ in range(2):
         leader.end(max(running(world)), 0)
         leader.place()
@@ -182,13 +184,13 @@ def test_tasks_that_wait_for_their_children_do_not_count() -> None:
     assert child in running(world)
 
 
-@pytest.mark.parametrize(("kind", "wanted"), [("noop", None), ("sleep", None), ("sleep", needs(mem=1))])
-def test_reservations_do_not_keep_a_late_owner_waiting(kind: str, wanted: Needs | None) -> None:
+@pytest.mark.parametrize(("kind", "wanted"), [("noop", None), ("sleep", None), ("sleep", resources(mem=1))])
+def test_reservations_do_not_keep_a_late_owner_waiting(kind: str, wanted: Resources | None) -> None:
     leader = Leader(world := cluster(2, slots=2, settings=Settings(prefetch_depth=2)))
     leader.train("noop", 1)
     submit(world, "anna", 50, "noop")
     leader.place()
-    submit(world, "ben", 20, kind, needs=wanted)
+    submit(world, "ben", 20, kind, resources=wanted)
     shares = []
     for _ in range(28):
         short = [one for one in running(world) if world.task(one).spec.kind == "noop"]

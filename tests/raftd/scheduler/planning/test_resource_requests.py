@@ -10,11 +10,11 @@ from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArraySpec
-from raftd.spec.resources import Needs, rounded_up
+from raftd.spec.resources import Resources, rounded_up
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
 from tests.raftd.scheduler.planning.leader import Leader, place_in_batch
-from tests.raftd.scheduler.planning.resources import LABELS, cluster, needs, running
+from tests.raftd.scheduler.planning.resources import LABELS, cluster, resources, running
 from tests.raftd.scheduler.reads.explanations import explain_task, reasons
 from tests.raftd.scheduler.world import (
     SchedulerWorld,
@@ -24,9 +24,9 @@ from tests.raftd.scheduler.world import (
 )
 
 
-def submit_and_place(world: SchedulerWorld, *all_needs: Needs | None) -> list[int]:
+def submit_and_place(world: SchedulerWorld, *all_needs: Resources | None) -> list[int]:
     """Submit tasks, start those that fit, and return all their ids."""
-    task_ids = [world.submit(needs=one) for one in all_needs]
+    task_ids = [world.submit(resources=one) for one in all_needs]
     world.place()
     return task_ids
 
@@ -34,7 +34,7 @@ def submit_and_place(world: SchedulerWorld, *all_needs: Needs | None) -> list[in
 def test_each_task_gets_the_fullest_gpus_that_have_room() -> None:
     world = cluster(slots=8)
     half, whole, quarter, too_much = submit_and_place(
-        world, *[needs(gpus=gpus) for gpus in (0.5, 1, 0.25, 0.5)]
+        world, *[resources(gpus=gpus) for gpus in (0.5, 1, 0.25, 0.5)]
     )
     assert [world.attempt(one).gpus for one in (half, whole, quarter)] == [("0",), ("1",), ("0",)]
     world.end(whole)
@@ -43,10 +43,10 @@ def test_each_task_gets_the_fullest_gpus_that_have_room() -> None:
     assert world.attempt(too_much).gpus == ("0",)
 
 
-@pytest.mark.parametrize("wanted", [needs(mem=5), needs(gpus=2), needs(db=1)])
-def test_neither_the_planner_nor_a_stale_command_books_anything_twice(wanted: Needs) -> None:
+@pytest.mark.parametrize("wanted", [resources(mem=5), resources(gpus=2), resources(db=1)])
+def test_neither_the_planner_nor_a_stale_command_books_anything_twice(wanted: Resources) -> None:
     world, in_flight = cluster(), InFlight()
-    first, second = world.submit(needs=wanted), world.submit(needs=wanted)
+    first, second = world.submit(resources=wanted), world.submit(resources=wanted)
     commands = world.plan()
     in_flight.add(commands)
     assert len(commands) == 1
@@ -58,19 +58,19 @@ def test_neither_the_planner_nor_a_stale_command_books_anything_twice(wanted: Ne
     assert len(world.plan(in_flight)) == 1, "an applied command does not count again"
 
 
-@pytest.mark.parametrize("wanted", [needs(mem=9), needs(gpus=3), needs(mem=9, db=1)])
-def test_a_task_that_is_larger_than_all_nodes_blocks_no_other(wanted: Needs) -> None:
+@pytest.mark.parametrize("wanted", [resources(mem=9), resources(gpus=3), resources(mem=9, db=1)])
+def test_a_task_that_is_larger_than_all_nodes_blocks_no_other(wanted: Resources) -> None:
     world = cluster(slots=2)
-    huge, *others = submit_and_place(world, wanted, needs(8, 2, db=1), None)
+    huge, *others = submit_and_place(world, wanted, resources(8, 2, db=1), None)
     assert running(world) == others
     assert not explain_task(world, huge).nodes[0].fits
 
 
 def test_tasks_go_on_if_labels_are_lowered_and_new_ones_wait() -> None:
     world = cluster()
-    (first,) = submit_and_place(world, needs(6, 2))
+    (first,) = submit_and_place(world, resources(6, 2))
     world.set_labels("n1", ("gpus", "1"), ("mem", "2G"))
-    memory, gpu, limited = submit_and_place(world, needs(mem=1), needs(gpus=1), needs(db=1))
+    memory, gpu, limited = submit_and_place(world, resources(mem=1), resources(gpus=1), resources(db=1))
     assert running(world) == [first, limited]
     world.end(first)
     world.place()
@@ -83,25 +83,25 @@ def test_tasks_go_on_if_labels_are_lowered_and_new_ones_wait() -> None:
     ("slots", "large", "small"),
     [
         (4, None, [None]),
-        (1, needs(mem=8), [needs(mem=2)]),
-        (1, needs(gpus=2), [needs(gpus=0.5)]),
-        (1, needs(gpus=1), [None]),
-        (3, needs(6, 2), [None, needs(mem=3), needs(gpus=1)]),
-        (1, needs(a=1, b=1), [needs(a=1), needs(b=1)]),
-        (1, needs(8, db=3), [needs(mem=2), needs(db=3)]),
+        (1, resources(mem=8), [resources(mem=2)]),
+        (1, resources(gpus=2), [resources(gpus=0.5)]),
+        (1, resources(gpus=1), [None]),
+        (3, resources(6, 2), [None, resources(mem=3), resources(gpus=1)]),
+        (1, resources(a=1, b=1), [resources(a=1), resources(b=1)]),
+        (1, resources(8, db=3), [resources(mem=2), resources(db=3)]),
     ],
 )
 def test_a_large_task_starts_although_small_ones_keep_coming(
-    slots: int, large: Needs | None, small: list[Needs | None], other_owner: str
+    slots: int, large: Resources | None, small: list[Resources | None], other_owner: str
 ) -> None:
     world = cluster(2)
     for wanted in small * (8 // len(small)):
-        world.submit(needs=wanted, owner=other_owner)
+        world.submit(resources=wanted, owner=other_owner)
     world.place()
-    task_id = world.submit(slots=slots, needs=large)
+    task_id = world.submit(slots=slots, resources=large)
     for _ in range(20):
         oldest = world.task(running(world)[0])
-        world.submit(needs=oldest.spec.needs, owner=other_owner)
+        world.submit(resources=oldest.spec.resources, owner=other_owner)
         world.end(oldest.id)
         world.place()
         if task_id in running(world):
@@ -111,7 +111,7 @@ def test_a_large_task_starts_although_small_ones_keep_coming(
 
 def test_while_gpu_tasks_wait_other_tasks_use_all_slots_but_one() -> None:
     world = cluster(slots=8)
-    first, _, third, *_ = submit_and_place(world, *[needs(gpus=1)] * 3, needs(1, 1), *[None] * 9)
+    first, _, third, *_ = submit_and_place(world, *[resources(gpus=1)] * 3, resources(1, 1), *[None] * 9)
     assert world.free() == {"n1": 1}
     assert place_in_batch(Leader(world), submission("new", TaskSpec("sleep"))) == []
     world.end(first)
@@ -122,7 +122,7 @@ def test_while_gpu_tasks_wait_other_tasks_use_all_slots_but_one() -> None:
 
 def test_a_task_at_its_limit_keeps_nothing_free() -> None:
     world = cluster(slots=2)
-    first, _, other = submit_and_place(world, needs(db=1), needs(8, db=1), needs(mem=8))
+    first, _, other = submit_and_place(world, resources(db=1), resources(8, db=1), resources(mem=8))
     assert running(world) == [first, other]
 
 
@@ -130,13 +130,13 @@ def test_reservations_do_not_keep_a_task_from_the_node_that_has_its_gpu() -> Non
     world = cluster(2, slots=2, settings=Settings(prefetch_depth=2))
     leader = Leader(world)
     leader.train("noop", 1)
-    world.occupy(world.submit("sleep", needs=needs(gpus=2)))
+    world.occupy(world.submit("sleep", resources=resources(gpus=2)))
     world.set_labels("n1", ("gpus", "0,1,2"))
-    world.submit("sleep", needs=needs(gpus=3))  # the plan keeps GPUs for this one only
+    world.submit("sleep", resources=resources(gpus=3))  # the plan keeps GPUs for this one only
     for _ in range(3):
         world.submit()
     leader.place()
-    task_id = world.submit("sleep", needs=needs(gpus=2))
+    task_id = world.submit("sleep", resources=resources(gpus=2))
     for _ in range(6):
         world.submit()
         leader.place()
@@ -149,14 +149,14 @@ def test_reservations_do_not_keep_a_task_from_the_node_that_has_its_gpu() -> Non
 @pytest.mark.parametrize(
     ("parent", "large", "child"),
     [
-        (needs(mem=4), needs(mem=6), needs(mem=4)),
-        (needs(gpus=1), needs(gpus=2), needs(gpus=1)),
-        (needs(a=1), needs(a=1, b=1), needs(b=1)),
-        (needs(mem=4), needs(6, b=1), needs(b=1)),
+        (resources(mem=4), resources(mem=6), resources(mem=4)),
+        (resources(gpus=1), resources(gpus=2), resources(gpus=1)),
+        (resources(a=1), resources(a=1, b=1), resources(b=1)),
+        (resources(mem=4), resources(6, b=1), resources(b=1)),
     ],
 )
 def test_nothing_is_kept_for_a_task_that_needs_what_a_waiting_task_has(
-    parent: Needs, large: Needs, child: Needs
+    parent: Resources, large: Resources, child: Resources
 ) -> None:
     world = cluster()
     parent_id, large_id, child_id = submit_and_place(world, parent, large, child)
@@ -171,7 +171,7 @@ def test_nothing_is_kept_for_a_task_that_needs_what_a_waiting_task_has(
 def test_an_explanation_names_what_is_missing_and_who_has_it() -> None:
     world = cluster()
     world.register("n2")
-    *_, task_id = submit_and_place(world, needs(mem=6), needs(gpus=0.5, db=1), needs(4, 2, db=1))
+    *_, task_id = submit_and_place(world, resources(mem=6), resources(gpus=0.5, db=1), resources(4, 2, db=1))
     assert reasons(explain_task(world, task_id)) == {
         "n1": (
             "memory is used by t1: 2G free, 4G requested",
@@ -184,7 +184,7 @@ def test_an_explanation_names_what_is_missing_and_who_has_it() -> None:
 
 def test_a_task_on_an_unreachable_node_counts_for_its_limit_until_its_lease_ends() -> None:
     world = cluster(2)
-    first, second = submit_and_place(world, needs(db=1), needs(db=1))
+    first, second = submit_and_place(world, resources(db=1), resources(db=1))
     world.do(NodeLost("n1", 1, (world.attempt(first).token,)))
     assert world.plan() == ()
     world.lose("n1")
@@ -194,7 +194,7 @@ def test_a_task_on_an_unreachable_node_counts_for_its_limit_until_its_lease_ends
 
 def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
     world = cluster(settings=Settings(max_array=2))
-    one, two = TaskSpec("noop", needs=needs(db=1)), TaskSpec("noop", needs=needs(db=2))
+    one, two = TaskSpec("noop", resources=resources(db=1)), TaskSpec("noop", resources=resources(db=2))
     assert world.expect_rejection(graph("g", GraphTask(one), GraphTask(two))) == "invalid_request"
     for name, array in (("small", ArraySpec(0, 1)), ("large", ArraySpec(0, 4))):
         world.cancel_job(world.accept(submission(name, one, array)).job_id or 0)
@@ -212,8 +212,8 @@ def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
 
 def test_a_limit_lasts_until_the_last_task_of_an_array_has_ended() -> None:
     world = cluster()
-    world.accept(submission("array", TaskSpec("noop", needs=needs(db=1)), ArraySpec(0, 4)))
-    other = submission("other", TaskSpec("noop", needs=needs(db=2)))
+    world.accept(submission("array", TaskSpec("noop", resources=resources(db=1)), ArraySpec(0, 4)))
+    other = submission("other", TaskSpec("noop", resources=resources(db=2)))
     while world.queue():
         assert world.expect_rejection(other) == "invalid_request"
         world.run(world.queue()[0])
@@ -221,7 +221,7 @@ def test_a_limit_lasts_until_the_last_task_of_an_array_has_ended() -> None:
 
 
 def limited(owner: str, *names: str) -> TaskSpec:
-    return TaskSpec("noop", owner=owner, needs=needs(0, 0, **dict.fromkeys(names, 1)))
+    return TaskSpec("noop", owner=owner, resources=resources(0, 0, **dict.fromkeys(names, 1)))
 
 
 def test_an_owner_has_a_quarter_of_the_names_of_limits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -248,7 +248,7 @@ def test_a_refusal_because_of_a_limit_names_a_task_and_its_owner(monkeypatch: py
     for owner in ("sam", "bob", "eve", "ada"):
         world.accept(submission(owner, limited(owner, owner)))
     too_many = world.do(submission("r", limited("anna", "new")))
-    other_number = world.do(submission("r", TaskSpec("noop", owner="anna", needs=needs(sam=2))))
+    other_number = world.do(submission("r", TaskSpec("noop", owner="anna", resources=resources(sam=2))))
     assert isinstance(too_many, Rejection)
     assert isinstance(other_number, Rejection)
     assert ("t4 of ada" in too_many.message, "t1 of sam" in other_number.message) == (True, True)
@@ -260,7 +260,10 @@ def test_a_plan_does_not_look_at_all_nodes_for_each_size_and_owner() -> None:
     for nodes in (1, 50):
         world = SchedulerWorld()
         apply_unchecked(world, *[registration(f"n{n + 10}", labels=LABELS) for n in range(nodes)])
-        specs = [TaskSpec("noop", needs=Needs(rounded_up(9_000 + 99 * n)), owner=str(n)) for n in range(300)]
+        specs = [
+            TaskSpec("noop", resources=Resources(rounded_up(9_000 + 99 * n)), owner=str(n))
+            for n in range(300)
+        ]
         apply_unchecked(world, *[submission(spec.owner, spec) for spec in specs])
         costs.append(count_calls(world.plan))
     assert costs[1] < 1.5 * costs[0]
@@ -273,6 +276,6 @@ def test_a_slot_gets_the_same_gpu_also_if_all_are_free(
     slots: int, gpus: float, slot: int, wanted: str
 ) -> None:
     world = cluster()
-    task_id = world.submit(needs=needs(gpus=gpus), slots=slots)
+    task_id = world.submit(resources=resources(gpus=gpus), slots=slots)
     world.occupy(task_id, "n1", *range(slot, slot + slots))
     assert world.attempt(task_id).gpus == (wanted,)

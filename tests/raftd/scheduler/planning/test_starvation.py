@@ -10,7 +10,7 @@ from raftd.scheduler.planning.planner import InFlight, Observations, PlanningVie
 from raftd.scheduler.state.commands import Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec
 from tests.raftd.scheduler.planning.costs import apply_unchecked
-from tests.raftd.scheduler.planning.resources import cluster, needs, running
+from tests.raftd.scheduler.planning.resources import cluster, resources, running
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 from tests.support import EFFORT
 
@@ -19,9 +19,9 @@ MAX_ENDS = 400
 
 def random_spec(random: Random, owner: str) -> TaskSpec:
     limits = {name: most for name, most in (("a", 1), ("b", 2)) if random.random() < 0.2}
-    wanted = needs(random.choice((0, 0, 0, 1, 3, 6)), random.choice((0, 0, 0, 0.5, 1, 2)), **limits)
+    wanted = resources(random.choice((0, 0, 0, 1, 3, 6)), random.choice((0, 0, 0, 0.5, 1, 2)), **limits)
     slots = random.choice((1, 1, 1, 2, 4))
-    return TaskSpec("sleep", owner=owner, slots=slots, needs=None if wanted == needs() else wanted)
+    return TaskSpec("sleep", owner=owner, slots=slots, resources=None if wanted == resources() else wanted)
 
 
 def submit(world: SchedulerWorld, spec: TaskSpec) -> int:

@@ -8,7 +8,7 @@ from raftd.errors import InvalidRequest
 from raftd.scheduler.reads.demand import MAX_WORKERS, WorkerOffer, estimate_demand
 from raftd.scheduler.state.model import Dependency, TaskSpec
 from raftd.spec.arrays import ArraySpec
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 OFFER = WorkerOffer(4, (("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)
@@ -35,9 +35,9 @@ def world() -> SchedulerWorld:
     [
         ({}, 3),
         ({"slots": 3}, 9),
-        ({"needs": Needs(memory_mib=3072)}, 5),
-        ({"needs": Needs(milli_gpus=600)}, 5),
-        ({"needs": Needs(limits=(("db", 5),))}, 2),
+        ({"resources": Resources(memory_mib=3072)}, 5),
+        ({"resources": Resources(milli_gpus=600)}, 5),
+        ({"resources": Resources(limits=(("db", 5),))}, 2),
         ({"at_once": 4}, 1),
         ({"run_timeout_ms": 60_000}, 3),
     ],
@@ -54,8 +54,8 @@ def test_nine_tasks_fill_workers_by_all_that_they_need(
     [
         {"slots": 5},
         {"require": (("zone", "a"),)},
-        {"needs": Needs(memory_mib=16_384)},
-        {"needs": Needs(milli_gpus=3_000)},
+        {"resources": Resources(memory_mib=16_384)},
+        {"resources": Resources(milli_gpus=3_000)},
         {"run_timeout_ms": 3_600_000},
         {"kind": "sleep"},
     ],
@@ -77,7 +77,7 @@ def test_small_tasks_share_workers_with_large_ones(world: SchedulerWorld) -> Non
 
 def test_a_limit_counts_running_tasks_and_all_classes(world: SchedulerWorld) -> None:
     for owner in ("anna", "bob"):
-        submit(world, 5, needs=Needs(limits=(("db", 3),)), owner=owner)
+        submit(world, 5, resources=Resources(limits=(("db", 3),)), owner=owner)
     world.occupy(1)
     assert workers(world, WorkerOffer(1)) == 2
 

@@ -43,7 +43,7 @@ def test_a_task_that_waits_for_its_partner_does_not_use_up_a_turn(world: Pipelin
     world.succeed(2, 3)
     world.place()
     assert sorted(world.executing().values()) == [1, 5]
-    assert (world.state.jobs[2].max_running, world.task(5).spec.needs) == (1, None)
+    assert (world.state.jobs[2].max_running, world.task(5).spec.resources) == (1, None)
 
 
 @pytest.mark.parametrize(
@@ -103,11 +103,11 @@ def test_an_alarm_starts_only_without_success_and_never_comes_back(world: Pipeli
 def test_with_random_failures_and_retries_each_step_succeeds_once_and_in_order(seed: int) -> None:
     random, world = Random(seed), Pipeline()
     world.add(array=SAMPLES, name="1")
-    needs: dict[str, list[tuple[int, bool]]] = {"1": []}
+    resources: dict[str, list[tuple[int, bool]]] = {"1": []}
     for job_id in range(2, 5):
         earlier = random.sample(range(1, job_id), min(job_id - 1, random.choice((1, 2))))
-        needs[str(job_id)] = [(one, random.random() < 0.7) for one in earlier]
-        after = [each(one) if is_paired else whole_job(one) for one, is_paired in needs[str(job_id)]]
+        resources[str(job_id)] = [(one, random.random() < 0.7) for one in earlier]
+        after = [each(one) if is_paired else whole_job(one) for one, is_paired in resources[str(job_id)]]
         array = replace(SAMPLES, max_running=random.choice((0, 1)))
         world.add(*after, array=array, name=str(job_id), inputs=(f"j{earlier[0]}:out",))
     done: set[tuple[int, int | None]] = set()
@@ -117,7 +117,7 @@ def test_with_random_failures_and_retries_each_step_succeeds_once_and_in_order(s
             world.retry(failed.pop(random.randrange(len(failed))))
             continue
         task = world.task(random.choice(queue))
-        for job_id, is_paired in needs[task.spec.name]:
+        for job_id, is_paired in resources[task.spec.name]:
             assert {(job_id, index) for index in ([task.array_index] if is_paired else range(3))} <= done
         step = int(task.spec.name), task.array_index
         assert step not in done

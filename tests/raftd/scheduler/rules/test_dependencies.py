@@ -77,12 +77,12 @@ def test_a_retry_of_a_dependency_releases_no_task() -> None:
 def test_a_task_is_cancelled_if_its_dependency_does_not_succeed(how: str, word: str) -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    needs, waits = world.submit_after(ok(first)), world.submit_after(ended(first))
+    resources, waits = world.submit_after(ok(first)), world.submit_after(ended(first))
     if how == "fail":
         world.run(first, AttemptOutcome.FAILED)
     else:
         world.cancel(first)
-    doomed = world.task(needs.first_task_id)
+    doomed = world.task(resources.first_task_id)
     assert (doomed.state, describe_reason(doomed.reason)) == (C, f"it depends on t{first}, which {word}")
     assert doomed.after == (ok(first),)
     assert world.task(waits.first_task_id).state is P
@@ -140,21 +140,21 @@ def test_an_array_with_a_failed_dependency_is_accepted_and_cancelled() -> None:
 def test_a_dependency_on_a_job_is_met_when_all_of_its_tasks_have_ended() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
-    needs, waits = world.submit_after(job_ok(job.job_id)), world.submit_after(job_ended(job.job_id))
+    resources, waits = world.submit_after(job_ok(job.job_id)), world.submit_after(job_ended(job.job_id))
     world.run(job.task_ids[0])
     assert world.queue() == [job.task_ids[1]]
     world.run(job.task_ids[1])
-    assert world.queue() == [needs.first_task_id, waits.first_task_id]
+    assert world.queue() == [resources.first_task_id, waits.first_task_id]
 
 
 def test_a_task_is_cancelled_if_a_task_of_the_required_job_has_failed() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
-    needs, waits = world.submit_after(job_ok(job.job_id)), world.submit_after(job_ended(job.job_id))
+    resources, waits = world.submit_after(job_ok(job.job_id)), world.submit_after(job_ended(job.job_id))
     world.run(job.task_ids[0], AttemptOutcome.FAILED)
-    assert world.task(needs.first_task_id).state is P
+    assert world.task(resources.first_task_id).state is P
     world.run(job.task_ids[1])
-    doomed = world.task(needs.first_task_id)
+    doomed = world.task(resources.first_task_id)
     assert doomed.state is C
     assert doomed.reason == Reason.of(
         ReasonCode.DEPENDENCY_JOB_FAILED, dependency="j1", total=2, failed=1, cancelled=0

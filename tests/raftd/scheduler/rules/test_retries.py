@@ -34,7 +34,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.records import BlobRef
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline, whole_job
 from tests.raftd.scheduler.world import graph, job_resubmission, resubmission
@@ -180,7 +180,7 @@ def test_memory_override_spares_dependents(world: Pipeline) -> None:
     world.stages(2)
     world.fail(1)
     world.retry_job(1, memory_mib=64)
-    assert (world.task(1).spec.needs, world.task(4).spec.needs) == (Needs(64), None)
+    assert (world.task(1).spec.resources, world.task(4).spec.resources) == (Resources(64), None)
 
 
 def test_evicted_failures_are_counted_and_keep_dependents_cancelled(any_size: Pipeline) -> None:
@@ -206,8 +206,8 @@ def test_full_queue_is_reported_and_a_second_retry_continues() -> None:
 
 
 def test_named_limit_with_a_new_maximum_prevents_the_retry(world: Pipeline) -> None:
-    world.cancel(world.add(needs=Needs(limits=(("db", 1),))))
-    world.add(needs=Needs(limits=(("db", 2),)))
+    world.cancel(world.add(resources=Resources(limits=(("db", 1),))))
+    world.add(resources=Resources(limits=(("db", 2),)))
     assert world.retry(1) == RetryResult(skipped_count=1, first_skipped_id=1)
 
 

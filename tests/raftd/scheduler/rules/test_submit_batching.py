@@ -15,7 +15,7 @@ from raftd.scheduler.state.model import Dependency, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.records import BlobRef
-from raftd.spec.resources import Needs
+from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.rules.submissions import NOOP, numbered_submissions
@@ -80,8 +80,8 @@ COMMON = st.sampled_from(
     [
         (NOOP, ()),
         (replace(NOOP, delay_ms=5, queue_timeout_ms=9, client="c"), ()),
-        (replace(NOOP, needs=Needs(limits=(("db", 1),))), ()),
-        (replace(NOOP, needs=Needs(limits=(("db", 2),))), ()),
+        (replace(NOOP, resources=Resources(limits=(("db", 1),))), ()),
+        (replace(NOOP, resources=Resources(limits=(("db", 2),))), ()),
         (replace(NOOP, files=(("scene", FILE.digest),), env=(("A", "x" * 300),)), ()),
         (replace(NOOP, kind="unheard-of"), ()),
         (NOOP, (Dependency(1),)),  # it was cancelled
