@@ -204,12 +204,12 @@ class RaftUpdate(Record):
         events: in chronological order.
         known_since_ms: where each node's history starts, if it is incomplete. Nodes keep only recent events, and lose
             them on exit. Reported once per node start.
-        silent: the nodes that have become unreachable, with the reason.
+        unresponsive: the nodes that have become unreachable, with the reason.
     """
 
     events: tuple[RaftEvent, ...]
     known_since_ms: Mapping[str, float]
-    silent: Mapping[str, str]
+    unresponsive: Mapping[str, str]
 
 
 class LogRow(Record):

@@ -112,7 +112,7 @@ async def log(
     logs = await asyncio.gather(
         *(client.admin.read_log(name, entry_count=lines, timeout=timeout_s) for name in names)
     )
-    payload = {"logs": [views.data.dump(node_log) for node_log in logs], "silent": sorted(unreachable)}
+    payload = {"logs": [views.data.dump(node_log) for node_log in logs], "unresponsive": sorted(unreachable)}
     output.emit(options, payload, names, lambda: views.raft_log.render_logs(logs, unreachable, lines))
 
 

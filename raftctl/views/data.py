@@ -241,13 +241,13 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
             for row in occupancy.away
         ],
         "cuts": [{"from": sender, "to": receiver} for sender, receiver in view.cuts],
-        "nodes": [dump_node(row, answers=row.name in view.infos) for row in status.nodes],
+        "nodes": [dump_node(row, responsive=row.name in view.infos) for row in status.nodes],
     }
 
 
-def dump_node(row: m.NodeRow, *, answers: bool) -> Data:
+def dump_node(row: m.NodeRow, *, responsive: bool) -> Data:
     """Serialize a node record, including whether the node responded to this client."""
-    return {**dump_fields(row, name="id"), "answers": answers}
+    return {**dump_fields(row, name="id"), "responsive": responsive}
 
 
 @dump.register
@@ -269,7 +269,7 @@ def dump_raft(infos: Mapping[str, NodeInfo], unreachable: Iterable[str], cluster
         "leader": leader.name if leader is not None else None,
         "term": max((info.term for info in infos.values()), default=0),
         "nodes": [dump_node_info(infos[name]) for name in sorted(infos)],
-        "silent": sorted(unreachable),
+        "unresponsive": sorted(unreachable),
     }
 
 

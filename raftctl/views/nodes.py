@@ -38,7 +38,7 @@ def build_rows(view: ClusterView | None, directory: ClusterDirectory | None) -> 
             process = directory.status(node.name)
             row = rows.setdefault(node.name, _build_placeholder(node))
             if process.label == "unknown":  # remote hosts are not queried here
-                row |= {"process": "running" if row["answers"] else "unknown", "started_at": None}
+                row |= {"process": "running" if row["responsive"] else "unknown", "started_at": None}
                 continue
             row |= {"process": process.label, "pid": process.pid, "started_at": process.started_at}
             if process.label != "running":
@@ -50,9 +50,9 @@ def _build_cluster_rows(view: ClusterView) -> dict[str, Data]:
     rows = {}
     for node in view.status.nodes:
         info = view.infos.get(node.name)
-        row = data.dump_node(node, answers=info is not None)
+        row = data.dump_node(node, responsive=info is not None)
         if info is None and node.health == "up":
-            row["health"] = "silent"  # the replicated state remains `up` until the lease expires
+            row["health"] = "unresponsive"  # the replicated state remains `up` until the lease expires
         row |= {"stale": view.stale, "process": "unknown", "started_at": None}
         row["leads"] = node.name == view.status.leader
         rows[node.name] = row | {key: None if info is None else getattr(info, key) for key in _INFO_KEYS}
@@ -68,7 +68,7 @@ def _build_placeholder(node: NodeRecord) -> Data:
         **dict.fromkeys(("raft_role", "health", "eligibility"), "unknown"),
         "address": node.address,
         "pid": None,
-        "answers": False,
+        "responsive": False,
         "reachable": False,
         "kinds": [],
         "leads": False,

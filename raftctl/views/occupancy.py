@@ -9,7 +9,7 @@ from raftctl.client.reads.cluster_view import ClusterView
 DISK_FULL = "disk full"
 RESTART_REQUIRED = "restart required"
 
-_DESCRIPTIONS = {"silent": "does not answer", "partitioned": "cut off from the leader"}
+_DESCRIPTIONS = {"unresponsive": "does not answer", "partitioned": "cut off from the leader"}
 
 
 class AwayNode(Record):
@@ -60,7 +60,7 @@ def find_unhealthy(view: ClusterView) -> dict[str, str]:
     states = {}
     for node in view.status.nodes:
         if not node.is_removed and (reasons := _diagnose(view, node)):
-            state = next((state for state in reversed(reasons) if state != "silent"), "unreachable")
+            state = next((state for state in reversed(reasons) if state != "unresponsive"), "unreachable")
             states[node.name] = "starting" if state == "unregistered" else state
     return states
 
@@ -72,7 +72,7 @@ def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     reasons = [] if node.health == "up" else [node.health or "unknown"]
     info = view.infos.get(node.name)
     if info is None:
-        reasons.append(view.absent.get(node.name, "silent"))
+        reasons.append(view.absent.get(node.name, "unresponsive"))
     elif node.fault:
         reasons.append("unhealthy")
     elif info.disk_full:

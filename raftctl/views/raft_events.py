@@ -30,7 +30,7 @@ def render_events(events: Sequence[RaftEvent]) -> Group | str:
 
 def describe_gaps(update: RaftUpdate, events: Sequence[RaftEvent]) -> Iterator[str]:
     """Yield notices about unreachable nodes, and about histories that start later than the displayed `events`."""
-    for reason in update.silent.values():
+    for reason in update.unresponsive.values():
         yield f"note: {reason}"
     for node, since_ms in sorted(update.known_since_ms.items()):
         if events and since_ms > events[0].at_ms:

@@ -34,7 +34,7 @@ STATE_STYLES = {
     "not_started": "yellow",
     "up": "green",
     "ready": "green",
-    "silent": "red",
+    "unresponsive": "red",
     "unregistered": "yellow",
     "cordoned": "yellow",
     "draining": "yellow",

@@ -37,7 +37,7 @@ class ClusterView(Record):
     Attributes:
         status: the leader's status or, without a leader, another node's, marked as stale.
         infos: the `NodeInfo` of each reachable node, by name.
-        silent: the names (or addresses) of unreachable nodes, excluding pool workers.
+        unresponsive: the names (or addresses) of unreachable nodes, excluding pool workers.
         problem: why the leader's status is unavailable; None if it was received or not requested.
         cuts: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
         absent: the process state of unreachable local nodes, by name: ``down`` or ``paused``.
@@ -46,7 +46,7 @@ class ClusterView(Record):
 
     status: Status
     infos: Mapping[str, NodeInfo]
-    silent: tuple[str, ...]
+    unresponsive: tuple[str, ...]
     problem: errors.RaftdError | None
     cuts: tuple[tuple[str, str], ...] = ()
     absent: Mapping[str, str] = field(default_factory=dict)
@@ -67,7 +67,7 @@ class ClusterView(Record):
             or self.status.quorum.up < self.status.quorum.voters
             or any(node.is_missing or node.fault for node in self.status.nodes)
             or any(info.disk_full for info in self.infos.values())
-            or bool(self.silent)
+            or bool(self.unresponsive)
             or bool(find_truncated_nodes(self.infos.values()))
             or bool(self.different_states)
             or bool(self.under_replicated_blobs)

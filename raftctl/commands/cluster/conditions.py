@@ -73,8 +73,8 @@ def _check_healthy(view: ClusterView) -> str:
     )
     if reason := _check_leader(view):
         return reason
-    if view.silent:
-        return f"{', '.join(sorted(view.silent))} not responding"
+    if view.unresponsive:
+        return f"{', '.join(sorted(view.unresponsive))} not responding"
     if view.under_replicated_blobs:
         return view.under_replicated_blobs
     if view.degraded:

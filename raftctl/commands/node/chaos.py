@@ -160,13 +160,19 @@ async def _report_cuts(
     nodes = [
         {
             "id": name,
-            "answers": name in infos,
+            "responsive": name in infos,
             "fault_injection": infos[name].fault_injection if name in infos else None,
             "cuts": [row for row in rows if name in row.values()],
         }
         for name in record.names
     ]
-    payload = {"cluster": record.name, "cuts": rows, "groups": groups, "nodes": nodes, "silent": unreachable}
+    payload = {
+        "cluster": record.name,
+        "cuts": rows,
+        "groups": groups,
+        "nodes": nodes,
+        "unresponsive": unreachable,
+    }
     text = "healed; " if set(previous).difference(cuts) else ""
     kind = "partitioned" if groups else "cut"
     text += f"{kind}: {partitions.format_cuts(cuts, record.names)}" if cuts else "no partitions"

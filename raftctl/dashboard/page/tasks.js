@@ -132,7 +132,7 @@ export class TaskList {
     const { state } = task
     const isUnreachable = state === 'running' && this.cluster.findAbsence(task.node, now)
     const reason = state !== 'succeeded' && task.reason
-    const status = isUnreachable ? '↻ node is silent'
+    const status = isUnreachable ? '↻ node is unreachable'
       : `${STATE_ICONS[state]} ${reason && state === 'failed' ? reason : `${task.paused ? 'paused' : state}${task.note ? ` ${task.note}` : ''}${reason ? `: ${reason}` : ''}`}`
     const texts = [
       `t${task.number}`,

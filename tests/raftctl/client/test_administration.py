@@ -51,7 +51,7 @@ async def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Th
         endpoints = replace(cluster.endpoints, addresses=(*before, *cluster.endpoints.addresses))
         async with AsyncClient(endpoints) as client:
             _, asked = await client.admin.ask_all_nodes()
-            return asked, (await client.cluster_view()).silent
+            return asked, (await client.cluster_view()).unresponsive
 
     assert await silent() == ((), ())
     cluster.stop("n2")
@@ -63,7 +63,7 @@ async def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: Thr
     endpoints = replace(cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses))
     async with AsyncClient(endpoints) as client:
         view = await client.cluster_view()
-        assert (view.silent, view.degraded) == ((), False)
+        assert (view.unresponsive, view.degraded) == ((), False)
 
 
 async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: ThreadedCluster) -> None:

@@ -117,7 +117,7 @@ def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: ThreadedC
         ["4", "-", "3", "-", "no-op"],
     ]
     one = shell("raft", "log", "n1", "-o", "json").value
-    assert one["silent"] == []
+    assert one["unresponsive"] == []
     assert one["logs"][0]["node"] == "n1"
     assert one["logs"][0]["entries"][2] == {"index": 3, "term": 2, "content": "submit"}
     assert one["logs"][0]["commit_index"] == 2

@@ -61,7 +61,7 @@ def sample_output() -> dict[str, Any]:
             m.Affected("t1", m.TaskState.UNKNOWN, 0, TaskNotFound("no t1")), "cancelled_count"
         ),
         "change": data.dump_change(CHANGE),
-        "node change": data.dump_change(m.Change(13, None, "node_lost", None, "n5", "silent")),
+        "node change": data.dump_change(m.Change(13, None, "node_lost", None, "n5", "unresponsive")),
         "explanation": data.dump_explanation(
             m.Explanation(
                 TASK,

@@ -13,7 +13,7 @@ from raftctl.views import data, status
 from raftctl.views.occupancy import classify_nodes
 from tests.raftctl.views.samples import NOW, node_info, node_row, render_text, view
 
-TROUBLE = ("none", "lost", "silent", "down", "cut off", "cordoned", "disk full", "no slots")
+TROUBLE = ("none", "lost", "unresponsive", "down", "cut off", "cordoned", "disk full", "no slots")
 WORK = ("executing", "free", "neither")
 
 
@@ -25,7 +25,7 @@ def unhealthy_view(trouble: str, work: str) -> ClusterView:
     match trouble:
         case "lost":
             rows["n2"] = replace(rows["n2"], health="lost")
-        case "silent" | "down":
+        case "unresponsive" | "down":
             del infos["n2"]
             absent = {"n2": "down"} if trouble == "down" else {}
         case "cut off":
@@ -43,7 +43,7 @@ def unhealthy_view(trouble: str, work: str) -> ClusterView:
     found = replace(
         seen.status, leader="n1", nodes=tuple(rows.values()), executing=executing, free_nodes=free
     )
-    return replace(seen, status=found, infos=infos, silent=(), absent=absent)
+    return replace(seen, status=found, infos=infos, unresponsive=(), absent=absent)
 
 
 @pytest.mark.parametrize(("trouble", "work"), list(product(TROUBLE, WORK)))
@@ -52,7 +52,7 @@ def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: s
     page = render_text(status.render_status(seen, "default", NOW), 120)
     found = classify_nodes(seen)
     away = [row.node.name for row in found.away]
-    gone = trouble in ("lost", "silent", "down", "cut off")
+    gone = trouble in ("lost", "unresponsive", "down", "cut off")
     assert ("n2" in away) == (gone or work == "neither")
     assert sum(line.startswith("n2  ") for line in page.splitlines()) == (1 if "n2" in away else 2), page
     said = data.dump_status(seen, "default")

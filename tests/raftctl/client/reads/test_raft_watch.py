@@ -48,7 +48,7 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedClust
             ("n2", "second"),
             ("n1", "third"),
         ]
-        assert update.silent == {"n3": "n3 is unreachable"}
+        assert update.unresponsive == {"n3": "n3 is unreachable"}
         assert update.known_since_ms.keys() == {"n2"}, "the others have lost nothing"
 
 
@@ -68,7 +68,7 @@ async def test_each_event_arrives_once_although_a_connection_begins_with_old_one
         async with aclosing(client.admin.watch_raft()) as updates:
             async for update in updates:
                 seen.extend(update.events)
-                silent.extend(update.silent)
+                silent.extend(update.unresponsive)
 
     async with make_client(cluster) as client:
         cluster.nodes["n1"].failures["WatchRaft"] = [Failure("unavailable", after_messages=1)]

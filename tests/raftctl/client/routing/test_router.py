@@ -167,8 +167,8 @@ async def test_a_removed_node_is_forgotten(cluster: ThreadedCluster, monkeypatch
     monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
     async with make_client(cluster) as client:
         cluster.stop("n3")
-        assert (await client.cluster_view()).silent == ("n3",)
-        assert (await client.cluster_view()).silent == ("n3",), "it is a member, but down"
+        assert (await client.cluster_view()).unresponsive == ("n3",)
+        assert (await client.cluster_view()).unresponsive == ("n3",), "it is a member, but down"
         cluster.remove("n3")
         await client.status()
         assert not (await client.cluster_view()).degraded

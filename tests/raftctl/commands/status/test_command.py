@@ -171,7 +171,7 @@ async def test_status_asks_no_node_whose_process_is_paused(cluster: ThreadedClus
     local = replace(cluster.endpoints, absent=lambda: {"n3": "paused"})
     async with AsyncClient(local) as client:
         view = await client.cluster_view()
-    assert (view.silent, view.absent, view.stale) == (("n3",), {"n3": "paused"}, False)
+    assert (view.unresponsive, view.absent, view.stale) == (("n3",), {"n3": "paused"}, False)
     assert view.status.quorum == Quorum(voters=3, up=2, ok=True)
     assert cluster.nodes["n3"].calls["NodeInfo"] == 0
 
@@ -204,7 +204,7 @@ def test_raft_status_asks_each_node(shell: Shell, cluster: ThreadedCluster) -> N
     assert (value["leader"], value["term"]) == ("n1", 2)
     assert [node["id"] for node in value["nodes"]] == ["n1", "n2"]
     assert value["nodes"][0]["peers"][0].keys() >= {"id", "match_index", "next_index", "progress"}
-    assert value["silent"] == ["n3"]
+    assert value["unresponsive"] == ["n3"]
     text = shell("raft", "status").out
     assert "Replication" in text
     assert "unreachable" in text
@@ -258,8 +258,8 @@ def test_the_nodes_without_a_leader_are_labelled_stale_and_the_silent_ones_are_n
     )
     rows = shell("node", "list", "-o", "json", *words).value
     assert [(row["health"], row["stale"]) for row in rows] == [
-        ("silent", True),
-        ("silent", True),
+        ("unresponsive", True),
+        ("unresponsive", True),
         ("up", True),
     ]
 
