@@ -269,7 +269,7 @@ def _complete_ids(options: GlobalOptions) -> Candidates:
 async def _fetch_recent(options: GlobalOptions, *, jobs: bool) -> Candidates:
     """Fetch recent task or job ids with a stale read. Errors and timeouts yield no candidates."""
     endpoints = locate(options.target)
-    unavailable = endpoints.absent()
+    unavailable = endpoints.process_states()
     running = tuple((name, address) for name, address in endpoints.addresses if name not in unavailable)
     if not running:
         return {}

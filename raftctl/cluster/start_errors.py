@@ -198,8 +198,8 @@ def _resolve_remedy(directory: ClusterDirectory, node: str, remedy: Remedy) -> t
         return directory.recovery_hint(node), remedy
     if remedy is Remedy.REMOVE:  # `node remove` or `node replace` was interrupted
         return f"{prog()} node remove {node}", remedy
-    absent = directory.unavailable_nodes()
-    lost = {name for name, reason in absent.items() if reason == NO_FILES}
+    process_states = directory.unavailable_nodes()
+    lost = {name for name, reason in process_states.items() if reason == NO_FILES}
     record = directory.require()
     if record.node(node).worker:  # `node replace` works only for members
         return f"{prog()} node remove {node}, then {prog()} node add --worker", Remedy.REMOVE

@@ -381,7 +381,7 @@ def _diagnose_error(error: RaftdError) -> Finding:
 
 def _diagnose_unreachable(view: ClusterView, node: NodeRow, endpoints: Endpoints) -> Finding:
     """Return the finding for an unreachable node."""
-    name, reason = node.name, view.absent.get(node.name, "")
+    name, reason = node.name, view.process_states.get(node.name, "")
     if reason == NO_FILES or name in endpoints.failed_entries():
         if view.status.quorum.ok:
             return Finding(ERROR, f"{name} is {reason}", f"{prog()} node replace {name}", Runbook.DISK_LOST)

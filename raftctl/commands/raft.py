@@ -195,6 +195,6 @@ async def _require_reachable(options: GlobalOptions, client: AsyncClient, target
     infos, _ = await client.admin.ask_all_nodes(timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     if target not in infos:
         endpoints = locate(options.target)
-        state = endpoints.absent().get(target)
+        state = endpoints.process_states().get(target)
         message = f"{target} is {state or 'unreachable'} and cannot become the leader"
         raise CliError(message, endpoints.wake(target), ExitCode.UNAVAILABLE)

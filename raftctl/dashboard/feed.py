@@ -195,7 +195,7 @@ class Feed:
         while True:
             nodes = self._state["nodes"] if self._state is not None else ()
             members = [node["name"] for node in nodes if node["role"] != "worker"]
-            logs = await read_logs(self._client, members, self.reads.absent(), self._logs)
+            logs = await read_logs(self._client, members, self.reads.process_states(), self._logs)
             self._set_error("logs")
             if logs != self._logs:
                 self._logs = logs
@@ -211,7 +211,7 @@ class Feed:
                 unfinished = await self.reads.newest_jobs(MAX_JOBS, unfinished=True)
                 jobs = tuple({job.job_id: job for job in jobs + unfinished}.values())
             self._set_error("state")
-            state = dump_state(status, jobs, self.reads.absent(), identity)
+            state = dump_state(status, jobs, self.reads.process_states(), identity)
             if state != self._state:
                 self._state = state
                 self._broadcast({"type": "state", "state": state})

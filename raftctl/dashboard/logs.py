@@ -33,18 +33,21 @@ class LogTail:
 
 
 async def read_logs(
-    client: AsyncClient, nodes: Iterable[str], absent: Collection[str], previous: Mapping[str, LogTail]
+    client: AsyncClient,
+    nodes: Iterable[str],
+    process_states: Collection[str],
+    previous: Mapping[str, LogTail],
 ) -> dict[str, LogTail]:
     """Read all log tails concurrently. Sequential reads would make some nodes appear to lag.
 
     Args:
-        absent: nodes to skip because they are down or paused.
+        process_states: nodes to skip because they are down or paused.
         previous: the last result, used as a fallback for unreachable nodes.
     """
 
     async def read(node: str) -> LogTail:
         with suppress(Unavailable, NodeNotFound):  # reported through `known_at_ms`
-            if node not in absent:
+            if node not in process_states:
                 log = await client.admin.read_log(
                     node, entry_count=TAIL_LENGTH, only_terms=True, timeout=timeouts.CLUSTER_PROBE_S
                 )

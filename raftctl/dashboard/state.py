@@ -14,15 +14,17 @@ from raftctl.views.status import format_eta
 Data = dict[str, Any]
 
 
-def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], identity: WhoAmI) -> Data:
+def dump_state(
+    status: Status, jobs: Iterable[Job], process_states: Mapping[str, str], identity: WhoAmI
+) -> Data:
     """Return the payload of a ``state`` message.
 
     Args:
         jobs: the most recent jobs.
-        absent: local nodes known to be down or paused, which the cluster may not have detected yet.
+        process_states: local nodes known to be down or paused, which the cluster may not have detected yet.
         identity: the dashboard's user, whose role determines the available buttons.
     """
-    leader = status.leader if status.leader not in absent else None
+    leader = status.leader if status.leader not in process_states else None
     # Round the estimates here, or the state would change, and be sent and recorded, on every poll.
     etas = {row.job_id: format_eta(row.left_ms) for row in status.jobs if row.left_ms is not None}
     return {
@@ -36,16 +38,16 @@ def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], i
         "succeeded": status.succeeded,
         "failed": status.failed,
         "cancelled": status.cancelled,
-        "free": _dump_free(status, [row for row in status.nodes if _is_schedulable(row, absent)]),
-        "nodes": [_dump_node(status, row, absent) for row in status.nodes if not row.is_removed],
+        "free": _dump_free(status, [row for row in status.nodes if _is_schedulable(row, process_states)]),
+        "nodes": [_dump_node(status, row, process_states) for row in status.nodes if not row.is_removed],
         "jobs": [dump_job_row(job) | {"eta": etas.get(job.job_id)} for job in jobs],
         "waiting": [{"task": parse_id(task.task_id), "title": task.title} for task in status.next_pending],
     }
 
 
-def _is_schedulable(row: NodeRow, absent: Mapping[str, str]) -> bool:
+def _is_schedulable(row: NodeRow, process_states: Mapping[str, str]) -> bool:
     return (
-        (absent.get(row.name, row.health), row.eligibility) == ("up", "ready")
+        (process_states.get(row.name, row.health), row.eligibility) == ("up", "ready")
         and row.slots > 0
         and not row.fault
         and not row.restart_required
@@ -58,11 +60,11 @@ def _dump_free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]
     return [("memory", memory)] * status.memory_requested + [("GPUs", gpus)] * status.gpus_requested
 
 
-def _dump_node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
+def _dump_node(status: Status, row: NodeRow, process_states: Mapping[str, str]) -> Data:
     return {
         "name": row.name,
         "role": row.role,
-        "health": absent.get(row.name, row.health),
+        "health": process_states.get(row.name, row.health),
         "eligibility": row.eligibility,
         "fault": "; ".join(describe_fault(row)) if row.fault else "",
         "restart_required": row.restart_required,

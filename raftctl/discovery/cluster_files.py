@@ -491,7 +491,7 @@ class ClusterDirectory:
         )
 
     def unavailable_nodes(self) -> dict[str, str]:
-        """Map each node whose process cannot respond to the reason. Implements `Endpoints.absent`."""
+        """Map each node whose process cannot respond to the reason. Implements `Endpoints.process_states`."""
         record = self.read()
         reasons = {}
         for node in record.nodes if record is not None else ():

@@ -51,7 +51,7 @@ class Endpoints(Record):
         certificates: the cluster's CA certificates. RPCs are sent only to nodes that they authenticate.
         cluster: the local cluster's name, or empty for other clusters.
         wake: returns the recovery hint for an unreachable node, such as ``raftctl node start n1``.
-        absent: returns the locally managed nodes that cannot respond, mapped to the reason: ``down``, ``paused``,
+        process_states: returns the locally managed nodes that cannot respond, mapped to the reason: ``down``, ``paused``,
             `NO_FILES`, ``running on HOST`` or the entry that they failed to apply.
         failed_entries: returns the absent nodes that failed to apply an entry, mapped to their error messages.
         runs_elsewhere: returns whether any node of a local cluster runs on another host or in another container.
@@ -71,7 +71,7 @@ class Endpoints(Record):
     certificates: str
     cluster: str = ""
     wake: Callable[[str], str] = local_start_hint
-    absent: Callable[[], Mapping[str, str]] = dict
+    process_states: Callable[[], Mapping[str, str]] = dict
     state: Path | None = None
     failed_entries: Callable[[], Mapping[str, str]] = dict
     runs_elsewhere: Callable[[], bool] = bool

@@ -222,23 +222,25 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
     """Serialize the full cluster status."""
 
     status, occupancy = view.status, classify_nodes(view)
-    away = {row.node.name for row in occupancy.away}
+    unavailable = {row.node.name for row in occupancy.unavailable}
     return {
         "cluster": cluster or status.cluster_id,
         **dump_fields(status, read=""),
         "applied_index": status.read.applied_index,
         "answered_by": status.read.answered_by,
         "stale": view.stale,
-        "executing": [{**dump_fields(row), "away": row.node in away} for row in status.executing],
+        "executing": [
+            {**dump_fields(row), "unavailable": row.node in unavailable} for row in status.executing
+        ],
         "free_nodes": [dump_fields(row) for row in occupancy.free],
-        "away": [
+        "unavailable": [
             {
                 "node": row.node.name,
                 "reasons": list(row.reasons),
                 "task_ids": list(row.task_ids),
                 "lease_left_ms": row.node.lease_left_ms,
             }
-            for row in occupancy.away
+            for row in occupancy.unavailable
         ],
         "cuts": [{"from": sender, "to": receiver} for sender, receiver in view.cuts],
         "nodes": [dump_node(row, responsive=row.name in view.infos) for row in status.nodes],

@@ -1,4 +1,4 @@
-"""Classifies nodes as executing, free or away."""
+"""Classifies nodes as executing, free or unavailable."""
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
@@ -12,7 +12,7 @@ RESTART_REQUIRED = "restart required"
 _DESCRIPTIONS = {"unresponsive": "does not answer", "partitioned": "cut off from the leader"}
 
 
-class AwayNode(Record):
+class UnavailableNode(Record):
     """A node that is down, unreachable, or idle and unschedulable.
 
     Attributes:
@@ -30,15 +30,15 @@ class Occupancy(Record):
 
     executing: tuple[ExecutingRow, ...]
     free: tuple[FreeNodeRow, ...]
-    away: tuple[AwayNode, ...]
+    unavailable: tuple[UnavailableNode, ...]
 
 
 def classify_nodes(view: ClusterView) -> Occupancy:
-    """Separate away nodes from the *Executing* and *Free Nodes* rows."""
+    """Separate unavailable nodes from the *Executing* and *Free Nodes* rows."""
     status = view.status
     busy = {row.node for row in status.executing}
     free = {row.node for row in status.free_nodes}
-    away: dict[str, AwayNode] = {}
+    unavailable: dict[str, UnavailableNode] = {}
     for node in status.nodes:
         if node.is_removed:
             continue
@@ -47,11 +47,11 @@ def classify_nodes(view: ClusterView) -> Occupancy:
             tasks = tuple(dict.fromkeys(row.task_id for row in status.executing if row.node == node.name))
             fallback = "no slots" if node.slots == 0 else "no free slot"
             reasons = (*faults, *list_warnings(view, node)) or (fallback,)
-            away[node.name] = AwayNode(node, reasons, tasks)
+            unavailable[node.name] = UnavailableNode(node, reasons, tasks)
     return Occupancy(
-        tuple(row for row in status.executing if row.node not in away),
-        tuple(row for row in status.free_nodes if row.node not in away),
-        tuple(away.values()),
+        tuple(row for row in status.executing if row.node not in unavailable),
+        tuple(row for row in status.free_nodes if row.node not in unavailable),
+        tuple(unavailable.values()),
     )
 
 
@@ -72,7 +72,7 @@ def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     reasons = [] if node.health == "up" else [node.health or "unknown"]
     info = view.infos.get(node.name)
     if info is None:
-        reasons.append(view.absent.get(node.name, "unresponsive"))
+        reasons.append(view.process_states.get(node.name, "unresponsive"))
     elif node.fault:
         reasons.append("unhealthy")
     elif info.disk_full:

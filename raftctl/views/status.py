@@ -169,7 +169,7 @@ def render_nodes(
         downtime_ms: how long each node has been unhealthy, where known.
     """
     unhealthy = find_unhealthy(view)
-    task_ids = {row.node.name: row.task_ids for row in classify_nodes(view).away}
+    task_ids = {row.node.name: row.task_ids for row in classify_nodes(view).unavailable}
 
     def render_row(node: NodeRow) -> tuple[str | Text, ...]:
         notes = list(list_warnings(view, node))

@@ -40,7 +40,7 @@ class ClusterView(Record):
         unresponsive: the names (or addresses) of unreachable nodes, excluding pool workers.
         problem: why the leader's status is unavailable; None if it was received or not requested.
         cuts: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
-        absent: the process state of unreachable local nodes, by name: ``down`` or ``paused``.
+        process_states: the process state of unreachable local nodes, by name: ``down`` or ``paused``.
         clocks_ahead_ms: each node's clock offset from this machine, by name; negative if the node is behind.
     """
 
@@ -49,7 +49,7 @@ class ClusterView(Record):
     unresponsive: tuple[str, ...]
     problem: errors.RaftdError | None
     cuts: tuple[tuple[str, str], ...] = ()
-    absent: Mapping[str, str] = field(default_factory=dict)
+    process_states: Mapping[str, str] = field(default_factory=dict)
     clocks_ahead_ms: Mapping[str, float] = field(default_factory=dict)
 
     @property
@@ -146,16 +146,20 @@ async def view_cluster(
     # Workers are queried separately. In the address book, they would receive requests that only members can serve.
     workers = [row.name for row in status.nodes if row.role == "worker" and row.health == "up"]
     await prober.query_workers(workers)
-    absent = {name: reason for name, reason in prober.absent.items() if name not in prober.infos}
+    process_states = {
+        name: reason for name, reason in prober.process_states.items() if name not in prober.infos
+    }
     pool_workers = {row.name for row in status.nodes if row.is_in_pool}
     unreachable = tuple(name for name in prober.unreachable_names() if name not in pool_workers)
     if prober.status is not None:
         # An outdated join file can list replaced members that the leader no longer reports.
         current_nodes = {*router.nodes.addresses, *(row.name for row in status.nodes if not row.is_removed)}
         unreachable = tuple(name for name in unreachable if name in current_nodes)
-    status = _discount_absent(_merge_infos(status, prober.infos), absent)
+    status = _discount_absent(_merge_infos(status, prober.infos), process_states)
     cuts = tuple(sorted(prober.cuts))
-    return ClusterView(status, prober.infos, unreachable, problem, cuts, absent, prober.clocks_ahead_ms)
+    return ClusterView(
+        status, prober.infos, unreachable, problem, cuts, process_states, prober.clocks_ahead_ms
+    )
 
 
 def _no_leader_error(quorum: Quorum) -> errors.RaftdError:
@@ -209,9 +213,11 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
     return replace(status, nodes=tuple(merge(node) for node in status.nodes))
 
 
-def _discount_absent(status: Status, absent: Mapping[str, str]) -> Status:
+def _discount_absent(status: Status, process_states: Mapping[str, str]) -> Status:
     """Subtract voters whose processes are down or paused from the quorum, before the leader detects it."""
-    absent_count = sum(row.role == "voter" and row.reachable and row.name in absent for row in status.nodes)
+    absent_count = sum(
+        row.role == "voter" and row.reachable and row.name in process_states for row in status.nodes
+    )
     if status.read.stale or not absent_count:
         return status
     voters, up = status.quorum.voters, status.quorum.up - absent_count

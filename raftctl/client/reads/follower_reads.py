@@ -27,9 +27,9 @@ class FollowerReads:
         self._leaderless: Counter[str] = Counter()
         """How often each address reported no leader. Such a node still responds, but its state grows stale."""
 
-    def absent(self) -> Mapping[str, str]:
+    def process_states(self) -> Mapping[str, str]:
         """Return the process state of unavailable local nodes, by name: ``down`` or ``paused``."""
-        return self._router.endpoints.absent()
+        return self._router.endpoints.process_states()
 
     async def status(self, *, recent_count: int = 0) -> Status:
         """Return the cluster status.

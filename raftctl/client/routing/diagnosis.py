@@ -29,7 +29,7 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
     if count == 1:
         message = f"{router.nodes.addresses[0]} is unreachable"
     by_state: dict[str, list[str]] = defaultdict(list)
-    for name, state in router.endpoints.absent().items():
+    for name, state in router.endpoints.process_states().items():
         by_state[state].append(name)
     states = "; ".join(f"{state}: {', '.join(names)}" for state, names in sorted(by_state.items()))
     is_managed = bool(router.endpoints.cluster)
@@ -74,10 +74,10 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
     up = len(voters) - len(down)
     if up <= len(voters) // 2:
         problem = f"no quorum: {up} of {len(voters)} voters are up"
-        absent = router.endpoints.absent()
+        process_states = router.endpoints.process_states()
         for name, reason in router.endpoints.failed_entries().items():
             return _failed_entry_error(errors.NoQuorum, f"{problem}; {name} is {reason}", router)
-        lost = [name for name in down if absent.get(name) == endpoints.NO_FILES]
+        lost = [name for name in down if process_states.get(name) == endpoints.NO_FILES]
         if len(voters) - len(lost) <= len(voters) // 2:
             return errors.MajorityLost(
                 f"{problem}; data lost on {', '.join(lost)}, and a lost majority cannot be replaced",

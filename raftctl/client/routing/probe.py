@@ -19,7 +19,7 @@ class ClusterProbe:
     """Queries nodes concurrently and accumulates their responses.
 
     Attributes:
-        absent: the process state of unavailable local nodes, by name: ``down`` or ``paused``.
+        process_states: the process state of unavailable local nodes, by name: ``down`` or ``paused``.
         queried: the addresses queried so far.
         infos: the responses, by node name.
         unreachable: the addresses that did not respond.
@@ -34,7 +34,7 @@ class ClusterProbe:
         self._nodes = router.nodes
         self._timeout_s = timeout_s
         self._worker_names: dict[str, str] = {}
-        self.absent: Mapping[str, str] = {}
+        self.process_states: Mapping[str, str] = {}
         self.queried: set[str] = set()
         self.infos: dict[str, NodeInfo] = {}
         self.unreachable: set[str] = set()
@@ -48,7 +48,9 @@ class ClusterProbe:
     ) -> None:
         """Fetch each node's `NodeInfo` and, if `request` is given, the leader's status."""
         known_addresses = frozenset(self._nodes.addresses)
-        self.absent = self._router.endpoints.absent()  # reread: a paused node may have been resumed
+        self.process_states = (
+            self._router.endpoints.process_states()
+        )  # reread: a paused node may have been resumed
 
         async def query_node(address: str) -> None:
             self.queried.add(address)
@@ -93,7 +95,7 @@ class ClusterProbe:
     async def _fetch_info(self, address: str) -> NodeInfo | None:
         worker = self._worker_names.get(address, "")
         name = worker or self._nodes.name_of(address)
-        if self.absent.get(name) == "paused":  # it would accept the connection but never respond
+        if self.process_states.get(name) == "paused":  # it would accept the connection but never respond
             return None
         # Clients send their token only to members, which forward the request to the worker.
         target = self._nodes.best if worker else address

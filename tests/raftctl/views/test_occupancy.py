@@ -21,13 +21,13 @@ def unhealthy_view(trouble: str, work: str) -> ClusterView:
     """Return a cluster led by n1 in which n2 has this problem."""
     rows = {name: node_row(name) for name in ("n1", "n2")}
     infos = {name: node_info(name) for name in ("n1", "n2")}
-    absent = {}
+    process_states = {}
     match trouble:
         case "lost":
             rows["n2"] = replace(rows["n2"], health="lost")
         case "unresponsive" | "down":
             del infos["n2"]
-            absent = {"n2": "down"} if trouble == "down" else {}
+            process_states = {"n2": "down"} if trouble == "down" else {}
         case "cut off":
             rows["n2"] = replace(rows["n2"], reachable=False)
         case "cordoned":
@@ -43,7 +43,7 @@ def unhealthy_view(trouble: str, work: str) -> ClusterView:
     found = replace(
         seen.status, leader="n1", nodes=tuple(rows.values()), executing=executing, free_nodes=free
     )
-    return replace(seen, status=found, infos=infos, unresponsive=(), absent=absent)
+    return replace(seen, status=found, infos=infos, unresponsive=(), process_states=process_states)
 
 
 @pytest.mark.parametrize(("trouble", "work"), list(product(TROUBLE, WORK)))
@@ -51,14 +51,16 @@ def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: s
     seen = unhealthy_view(trouble, work)
     page = render_text(status.render_status(seen, "default", NOW), 120)
     found = classify_nodes(seen)
-    away = [row.node.name for row in found.away]
+    unavailable = [row.node.name for row in found.unavailable]
     gone = trouble in ("lost", "unresponsive", "down", "cut off")
-    assert ("n2" in away) == (gone or work == "neither")
-    assert sum(line.startswith("n2  ") for line in page.splitlines()) == (1 if "n2" in away else 2), page
+    assert ("n2" in unavailable) == (gone or work == "neither")
+    assert sum(line.startswith("n2  ") for line in page.splitlines()) == (1 if "n2" in unavailable else 2), (
+        page
+    )
     said = data.dump_status(seen, "default")
-    assert [row["node"] for row in said["away"]] == away
+    assert [row["node"] for row in said["unavailable"]] == unavailable
     assert [row["node"] for row in said["free_nodes"]] == [row.node for row in found.free]
-    assert [row["away"] for row in said["executing"]] == [gone] * len(said["executing"])
+    assert [row["unavailable"] for row in said["executing"]] == [gone] * len(said["executing"])
 
 
 def test_a_silent_node_is_shown_with_its_tasks_and_when_they_are_placed_again() -> None:

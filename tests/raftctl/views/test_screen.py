@@ -110,7 +110,7 @@ def test_the_only_owner_is_shown_to_others_and_the_columns_stay() -> None:
 
 
 def test_the_sentence_names_the_trouble() -> None:
-    assert render_lines(replace(view(), absent={"n5": "down"}))[0].startswith(
+    assert render_lines(replace(view(), process_states={"n5": "down"}))[0].startswith(
         "n5 is down. n3 is the leader; tasks keep running."
     )
     side = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}

@@ -499,8 +499,8 @@ async def test_without_a_quorum_no_lost_node_is_suggested(cluster: ThreadedClust
     cluster.stop("n2", "n3")
     cluster.no_leader()
 
-    async def problem(**absent: str) -> errors.RaftdError:
-        async with AsyncClient(replace(cluster.endpoints, absent=lambda: absent)) as client:
+    async def problem(**process_states: str) -> errors.RaftdError:
+        async with AsyncClient(replace(cluster.endpoints, process_states=lambda: process_states)) as client:
             return await client.admin.why_no_leader()
 
     assert (await problem(n2=NO_FILES, n3="down")).hint == "raftctl node start n3"
