@@ -427,7 +427,7 @@ class ReadInfo(Record):
 
     stale: bool
     applied_index: int
-    answered_by: str
+    served_by: str
     leader: str | None
     term: int
     date_ms: int | None = None

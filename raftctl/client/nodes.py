@@ -128,7 +128,7 @@ class Membership(Record):
     Attributes:
         joint: whether this is a joint configuration, which needs majorities of both the old and the new voters.
         removed_stores: store ids that can never rejoin.
-        answered_by: the responding node.
+        served_by: the responding node.
         leads: whether that node is the leader. If not, the response may be stale.
         certificates: the signing certificates, for join files.
     """
@@ -136,7 +136,7 @@ class Membership(Record):
     members: tuple[Member, ...]
     joint: bool = False
     removed_stores: tuple[str, ...] = ()
-    answered_by: str = ""
+    served_by: str = ""
     leads: bool = False
     certificates: str = ""
 

@@ -43,7 +43,7 @@ async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PR
     members = await client.admin.members()  # with --address, this also finds a leader at another address
     if not members.leads:
         raise await client.admin.why_no_leader()
-    return members.answered_by
+    return members.served_by
 
 
 async def resolve_nodes(
@@ -356,8 +356,8 @@ async def _await_removal(
         if force and members.leads:
             return ""
         infos, _ = await client.admin.ask_all_nodes()
-        if not index and members.answered_by in infos:
-            index = infos[members.answered_by].last_applied
+        if not index and members.served_by in infos:
+            index = infos[members.served_by].last_applied
         has_applied = {node: info.last_applied >= index > 0 for node, info in infos.items()}
         return explain_pending_removal(name, members, has_applied, force=force)
 

@@ -227,7 +227,7 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
         "cluster": cluster or status.cluster_id,
         **dump_fields(status, read=""),
         "applied_index": status.read.applied_index,
-        "answered_by": status.read.answered_by,
+        "served_by": status.read.served_by,
         "stale": view.stale,
         "executing": [
             {**dump_fields(row), "unavailable": row.node in unavailable} for row in status.executing
@@ -279,7 +279,7 @@ def dump_membership(membership: Membership, cluster: str) -> Data:
     """Serialize the membership, marked as stale unless it came from the leader."""
     return {
         "cluster": cluster,
-        "leader": membership.answered_by if membership.leads else None,
+        "leader": membership.served_by if membership.leads else None,
         "stale": not membership.leads,
         **dump_fields(membership, leads=""),
         "members": [{**dump_fields(member, name="id"), "role": member.role} for member in membership.members],

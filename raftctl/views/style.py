@@ -65,7 +65,7 @@ def render_staleness(read: ReadInfo | None, reason: str = "") -> Text | None:
     """Render a warning for a stale read, or return None for a linearizable one."""
     if read is None or not read.stale:
         return None
-    source = f"according to {read.answered_by or 'a node'}, index {read.applied_index}"
+    source = f"according to {read.served_by or 'a node'}, index {read.applied_index}"
     return Text(f"STALE: {reason}; {source}" if reason else f"STALE: {source}", style="bold yellow")
 
 

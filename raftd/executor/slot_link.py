@@ -401,7 +401,7 @@ class BlobTransfers:
             except Exception as error:  # a bug in the blob store fails only this request
                 log.exception("cannot transfer a blob for slot %d", link.slot)
                 response = BlobResponse("", error=f"{type(error).__name__}: {error}")
-            response.question = request_id
+            response.request_id = request_id
             link.send(response)
 
         task = self._tasks.spawn(respond())

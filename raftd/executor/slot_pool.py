@@ -247,9 +247,9 @@ class SlotPool(SlotPort):
             if attempt is not None:
                 link.send(self._build_request(attempt, self.core.deadline_ms))
         elif isinstance(frame, FetchBlob):
-            self._blobs.fetch_blob(link, frame.question, frame.digest, self.core.current(link.slot))
+            self._blobs.fetch_blob(link, frame.request_id, frame.digest, self.core.current(link.slot))
         elif isinstance(frame, StoreBlob):
-            self._blobs.store_blob(link, frame.question, frame.path, self.core.current(link.slot))
+            self._blobs.store_blob(link, frame.request_id, frame.path, self.core.current(link.slot))
         elif isinstance(frame, OutputPipes):
             link.add_pipes(frame)
         elif isinstance(frame, ProcessExited):

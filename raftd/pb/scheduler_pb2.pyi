@@ -691,9 +691,9 @@ class RunRequest(_message.Message):
 
     SUBMIT_FIELD_NUMBER: _builtins.int
     WAIT_FOR_FIELD_NUMBER: _builtins.int
-    NUMBER_FIELD_NUMBER: _builtins.int
-    number: _builtins.int
-    """A correlation id. If non-zero, the node replies to `submit` immediately in `answers` and does not report results.
+    CORRELATION_ID_FIELD_NUMBER: _builtins.int
+    correlation_id: _builtins.int
+    """If non-zero, the node replies to `submit` immediately in `responses` and does not report results.
     Arrays are allowed in this mode.
     """
     @_builtins.property
@@ -709,11 +709,11 @@ class RunRequest(_message.Message):
         *,
         submit: Global___SubmitRequest | None = ...,
         wait_for: _abc.Iterable[_builtins.str] | None = ...,
-        number: _builtins.int = ...,
+        correlation_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["submit", b"submit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "submit", b"submit", "wait_for", b"wait_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["correlation_id", b"correlation_id", "submit", b"submit", "wait_for", b"wait_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -727,7 +727,7 @@ class RunResponse(_message.Message):
     ENDED_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
-    ANSWERS_FIELD_NUMBER: _builtins.int
+    RESPONSES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubmitReply]:
         """Rejections are sent immediately. Acceptances are delayed briefly, and dropped if the task finishes first."""
@@ -743,8 +743,8 @@ class RunResponse(_message.Message):
         """ids in `wait_for` whose tasks do not exist, or were deleted"""
 
     @_builtins.property
-    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubmitResponse]:
-        """responses to numbered requests"""
+    def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubmitResponse]:
+        """one for each request with a correlation_id"""
 
     def __init__(
         self,
@@ -753,11 +753,11 @@ class RunResponse(_message.Message):
         ended: _abc.Iterable[Global___TaskEnd] | None = ...,
         running: _abc.Iterable[_builtins.str] | None = ...,
         missing: _abc.Iterable[_builtins.str] | None = ...,
-        answers: _abc.Iterable[Global___SubmitResponse] | None = ...,
+        responses: _abc.Iterable[Global___SubmitResponse] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "ended", b"ended", "missing", b"missing", "replies", b"replies", "running", b"running"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "missing", b"missing", "replies", b"replies", "responses", b"responses", "running", b"running"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1314,20 +1314,20 @@ class SubmitResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REPLIES_FIELD_NUMBER: _builtins.int
-    NUMBER_FIELD_NUMBER: _builtins.int
-    number: _builtins.int
-    """echoes RunRequest.number"""
+    CORRELATION_ID_FIELD_NUMBER: _builtins.int
+    correlation_id: _builtins.int
+    """echoes RunRequest.correlation_id"""
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubmitReply]: ...
     def __init__(
         self,
         *,
         replies: _abc.Iterable[Global___SubmitReply] | None = ...,
-        number: _builtins.int = ...,
+        correlation_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "replies", b"replies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["correlation_id", b"correlation_id", "replies", b"replies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2239,14 +2239,14 @@ class ReadInfo(_message.Message):
 
     STALE_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
-    ANSWERED_BY_FIELD_NUMBER: _builtins.int
+    SERVED_BY_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     DATE_MS_FIELD_NUMBER: _builtins.int
     stale: _builtins.bool
     """the response may be missing recent changes"""
     applied_index: _builtins.int
-    answered_by: _builtins.str
+    served_by: _builtins.str
     leader: _builtins.str
     term: _builtins.int
     date_ms: _builtins.int
@@ -2256,14 +2256,14 @@ class ReadInfo(_message.Message):
         *,
         stale: _builtins.bool = ...,
         applied_index: _builtins.int = ...,
-        answered_by: _builtins.str = ...,
+        served_by: _builtins.str = ...,
         leader: _builtins.str = ...,
         term: _builtins.int = ...,
         date_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "applied_index", b"applied_index", "date_ms", b"date_ms", "leader", b"leader", "stale", b"stale", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "date_ms", b"date_ms", "leader", b"leader", "served_by", b"served_by", "stale", b"stale", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

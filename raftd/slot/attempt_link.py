@@ -258,7 +258,7 @@ class AttemptLink:
         connected = self.channel.send(make_request(request_id))
         while True:
             response = self.channel.pop(BlobResponse)
-            if response is not None and response.question == request_id:
+            if response is not None and response.request_id == request_id:
                 break  # other responses are left over from interrupted requests
             if response is None:
                 if not connected:

@@ -176,13 +176,13 @@ class BlobResponse(Frame, tag=3):
     """The response to ``FetchBlob`` or ``StoreBlob``.
 
     Attributes:
-        question: the request id, echoed from the request.
+        request_id: the request id, echoed from the request.
         path: the local path of a fetched blob.
         error: the error message; empty on success.
         retryable: whether the request may succeed later or on another node.
     """
 
-    question: str
+    request_id: str
     digest: str = ""
     path: bytes = b""
     error: str = ""
@@ -227,16 +227,16 @@ class ProgressReport(Frame, tag=17):
 
 
 class FetchBlob(Frame, tag=18):
-    """Fetch a blob to this node. ``question`` is the request id."""
+    """Fetch a blob to this node. ``request_id`` is the request id."""
 
-    question: str
+    request_id: str
     digest: str
 
 
 class StoreBlob(Frame, tag=19):
-    """Store a file as a blob. ``question`` is the request id."""
+    """Store a file as a blob. ``request_id`` is the request id."""
 
-    question: str
+    request_id: str
     path: bytes
 
 

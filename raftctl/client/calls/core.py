@@ -330,7 +330,7 @@ class CallCore:
 
     def on_response(self, response: pb.RunResponse, now_s: float) -> list[Action]:
         """Handle a response from the cluster."""
-        for batch in response.answers:
+        for batch in response.responses:
             self._on_request_replies(batch.replies, now_s)
         for end in response.ended:
             self._on_task_end(end)
@@ -404,7 +404,7 @@ class CallCore:
         """
         if not any(queues):
             return []
-        message = pb.RunRequest(number=number)
+        message = pb.RunRequest(correlation_id=number)
         sent: list[Operation] = []
         to_upload: list[Call] = []
         budget = RequestBudget()

@@ -386,7 +386,7 @@ class CallDriver:
     def on_response(self, response: pb.RunResponse) -> bool:
         """See `StreamObserver`."""
         actions = self._core.on_response(response, self._now_s())
-        made_progress = bool(response.ended or response.replies or response.answers) and not any(
+        made_progress = bool(response.ended or response.replies or response.responses) and not any(
             isinstance(action, call_core.Reconnect) for action in actions
         )
         if made_progress:

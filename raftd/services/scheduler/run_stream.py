@@ -119,7 +119,7 @@ class RunStream:
 
     def send_response(self, number: int, replies: Iterable[pb.SubmitReply]) -> None:
         """Queue the response to a request with a client-chosen correlation number."""
-        self._responses.append(pb.SubmitResponse(number=number, replies=replies))
+        self._responses.append(pb.SubmitResponse(correlation_id=number, replies=replies))
         self._has_output.set()
 
     def send_replies(self, replies: Sequence[pb.SubmitReply]) -> None:
@@ -246,7 +246,7 @@ class RunStream:
             ended=[encode_task_end(ownership.redact(task), results) for task in tasks],
             running=self._running,
             missing=self._missing,
-            answers=self._responses,
+            responses=self._responses,
         )
         self._replies, self._running, self._missing = [], [], []
         self._responses = []
@@ -304,7 +304,7 @@ class RunHandler:
         try:
             if request.wait_for:
                 await self._resume_tasks(stream, dict.fromkeys(request.wait_for, ""))
-            if request.number or request.HasField("submit"):
+            if request.correlation_id or request.HasField("submit"):
                 _check_request(request)
                 await self._submit([(stream, request)])
         finally:
@@ -335,14 +335,14 @@ class RunHandler:
     async def _submit(self, requests: Sequence[Request]) -> None:
         """Submit the requests as one batch and route the replies to their streams."""
         for stream, request in requests:
-            if not request.number:
+            if not request.correlation_id:
                 # Subscribe before submitting: a task may finish before this node receives the reply.
                 stream.wait_for([ownership.scope_id(item.request_id) for item in request.submit.submissions])
         replies = iter(await self._submit_merged(requests))
         for stream, request in requests:
             batch = list(islice(replies, len(request.submit.submissions)))
-            if request.number:
-                stream.send_response(request.number, batch)
+            if request.correlation_id:
+                stream.send_response(request.correlation_id, batch)
                 continue
             stream.send_replies(batch)
             # Duplicates may have finished before this stream subscribed.
@@ -398,7 +398,8 @@ def _check_request(request: pb.RunRequest) -> None:
             raise InvalidRequest(
                 "Run requires a request id for each submission", hint="set one, or call Submit"
             )
-        if submission.HasField("array") and not request.number:
+        if submission.HasField("array") and not request.correlation_id:
             raise InvalidRequest(
-                "Run cannot wait for job arrays", hint="set RunRequest.number to submit without waiting"
+                "Run cannot wait for job arrays",
+                hint="set RunRequest.correlation_id to submit without waiting",
             )

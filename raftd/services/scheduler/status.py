@@ -42,7 +42,7 @@ class ClusterView(MemberService):
         return pb.ReadInfo(
             stale=stale,
             applied_index=self._member.state.applied_index,
-            answered_by=self._member.local.name,
+            served_by=self._member.local.name,
             leader=self._member.members.name_of(status.leader),
             term=status.term,
             date_ms=self._member.state.dates.date_ms(self._member.cluster_clock.now_ms()),

@@ -81,7 +81,9 @@ class Caller:
         task = pb.Submission(request_id=new_request_id(), kind="noop", delay_ms=DELAY_MS, request_age_ms=0)
         self.pending[sequence] = due_s
         self.is_idle.clear()
-        self._outbox.put_nowait(pb.RunRequest(number=sequence, submit=pb.SubmitRequest(submissions=[task])))
+        self._outbox.put_nowait(
+            pb.RunRequest(correlation_id=sequence, submit=pb.SubmitRequest(submissions=[task]))
+        )
 
     def repeat_until(self, end_s: float) -> None:
         """Keep `IN_FLIGHT` submissions outstanding until `end_s`."""
@@ -99,8 +101,8 @@ class Caller:
 
     def _receive(self, response: pb.RunResponse) -> None:
         now_s = time.monotonic()
-        for batch in response.answers:
-            latency_ms = 1000 * (now_s - self.pending.pop(batch.number))
+        for batch in response.responses:
+            latency_ms = 1000 * (now_s - self.pending.pop(batch.correlation_id))
             for reply in batch.replies:
                 if reply.HasField("accepted"):
                     self.stats.accepted.append((now_s, latency_ms))

@@ -226,7 +226,7 @@ def test_the_table_of_members() -> None:
         ),
         joint=True,
         removed_stores=("00000000000000b1",),
-        answered_by="n1",
+        served_by="n1",
         leads=True,
     )
     text = render_text(raft.render_members(found, "default"))

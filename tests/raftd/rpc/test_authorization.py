@@ -55,11 +55,11 @@ async def test_nothing_is_submitted_over_an_open_stream_after_uninvite(tmp_path:
         leader, _ = await ready(served)
         async with channel_to(leader.address, await invite(leader, role="submitter")) as channel:
             stream = Stream(SchedulerStub(channel).Run())
-            await stream.write(pb.RunRequest(number=1, submit=submission("a")))
+            await stream.write(pb.RunRequest(correlation_id=1, submit=submission("a")))
             await stream.read()
             await revoke_invitation(leader)
             with pytest.raises(grpc.aio.AioRpcError):  # noqa:PT012  # the stream may have ended already
-                await stream.write(pb.RunRequest(number=2, submit=submission("b")))
+                await stream.write(pb.RunRequest(correlation_id=2, submit=submission("b")))
                 await stream.read()
         assert len(leader.member.state.tasks) == 1
 
@@ -73,12 +73,12 @@ async def test_a_follower_that_has_missed_the_withdrawal_changes_nothing(tmp_pat
             stub = SchedulerStub(channel)
             stream, watch = Stream(stub.Run()), stub.Watch(pb.WatchRequest(task_ids=["t99"]))
             await watch.read()
-            await stream.write(pb.RunRequest(number=1, submit=submission("a")))
+            await stream.write(pb.RunRequest(correlation_id=1, submit=submission("a")))
             await stream.read()
             served.cluster.wire.isolate(follower.member.store_id)  # only Raft's messages are lost
             await revoke_invitation(leader)
-            await stream.write(pb.RunRequest(number=2, submit=submission("b")))
-            assert (await stream.read()).answers[0].replies[0].error.code == "unauthenticated"
+            await stream.write(pb.RunRequest(correlation_id=2, submit=submission("b")))
+            assert (await stream.read()).responses[0].replies[0].error.code == "unauthenticated"
             assert await error_code(stub.Cancel(pb.CancelRequest(ids=["t1"]))) == "unauthenticated"
             assert follower.member.state.invitations
             served.cluster.wire.heal()

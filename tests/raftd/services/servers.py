@@ -174,7 +174,7 @@ class FakeScheduler(empty_servicer("Scheduler", SchedulerServicer)):  # type: ig
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
         async def local() -> pb.StatusResponse:
             await self._respond(context)
-            return pb.StatusResponse(read=pb.ReadInfo(answered_by=self._name))
+            return pb.StatusResponse(read=pb.ReadInfo(served_by=self._name))
 
         return await self._forwarder.leader_or_forward(request, context, local, idempotent=True)
 
@@ -189,7 +189,7 @@ class FakeScheduler(empty_servicer("Scheduler", SchedulerServicer)):  # type: ig
     @rpc_handler
     async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
         await self._forwarder.read_barrier(context)
-        return pb.GetResponse(read=pb.ReadInfo(answered_by=self._name))
+        return pb.GetResponse(read=pb.ReadInfo(served_by=self._name))
 
 
 FakeAdmin = empty_servicer("Admin", AdminServicer)

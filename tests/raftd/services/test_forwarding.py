@@ -220,7 +220,7 @@ async def test_a_read_that_a_lost_leader_had_received_is_sent_to_the_next_leader
         if not hangs:
             await n1.server.stop(0)
         lead(n3, n2)
-        assert (await call).read.answered_by == "n3"
+        assert (await call).read.served_by == "n3"
 
 
 async def test_a_call_is_forwarded_if_the_leadership_is_lost_before_the_append(tmp_path: Path) -> None:
@@ -251,7 +251,7 @@ async def test_a_read_that_waits_for_a_frozen_leader_continues_with_the_next_one
         n2.node.follow(3)
         await eventually(lambda: n2.scheduler.remaining_s, 10, "it asks the next one")
         n2.scheduler.hold.set()
-        assert (await call).read.answered_by == "n2"
+        assert (await call).read.served_by == "n2"
         assert n2.scheduler.answered == 1, "the first call was cancelled"
 
 
@@ -264,7 +264,7 @@ async def test_a_read_that_is_not_confirmed_is_tried_again(tmp_path: Path, error
     async with serving(n1, n2), channel_to(n2.address) as channel:
         lead(n1, n2)
         n2.scheduler.fail = fail_once(error)
-        assert (await SchedulerStub(channel).Get(pb.GetRequest(), timeout=30)).read.answered_by == "n2"
+        assert (await SchedulerStub(channel).Get(pb.GetRequest(), timeout=30)).read.served_by == "n2"
         assert n1.scheduler.answered == 0, "it is never forwarded"
 
 

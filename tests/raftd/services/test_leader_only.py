@@ -117,6 +117,6 @@ async def test_an_isolated_leader_gives_no_wrong_answers_and_later_forwards_call
         assert (stale.read.stale, stale.quorum.ok, stale.pending + stale.running) == (True, False, 1)
         served.cluster.wire.heal()
         fresh = await old.stub.Status(pb.StatusRequest(), timeout=30)
-        assert fresh.read.answered_by == new.member.name
+        assert fresh.read.served_by == new.member.name
         assert fresh.pending + fresh.running == 2, "only what the majority has accepted"
         await executor.detach()

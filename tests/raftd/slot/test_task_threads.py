@@ -34,7 +34,7 @@ def test_a_rejected_put_from_another_thread_leaves_the_main_threads_blob_intact(
                 link.store_blob(b"other")
             return Path(os.fsdecode(request.path)).read_bytes()
         finally:
-            node.send(BlobResponse(request.question))
+            node.send(BlobResponse(request.request_id))
 
     with closing(node), closing(slot), ThreadPoolExecutor(1) as pool:
         stored = pool.submit(put_then_serve)

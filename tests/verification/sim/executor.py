@@ -115,7 +115,7 @@ class SlotProcess(FakeProcess):
         if isinstance(frame, StopRequest):
             self.signalled_for = frame.token
         elif isinstance(frame, BlobResponse):
-            token, name = frame.question.split()
+            token, name = frame.request_id.split()
             if self.running is None or self.running.token != token:
                 return
             if name == "payload":

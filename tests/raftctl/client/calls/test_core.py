@@ -280,8 +280,8 @@ def test_requests_are_collected_until_the_last_message_is_answered() -> None:
     world.core.remove(forgotten)
     world.send()
     assert world.take_sent() == [["request-1"]]
-    answer = pb.SubmitResponse(number=1, replies=[rejected_reply("request-1", "queue_full")])
-    world.receive(pb.RunResponse(answers=[answer]))
+    answer = pb.SubmitResponse(correlation_id=1, replies=[rejected_reply("request-1", "queue_full")])
+    world.receive(pb.RunResponse(responses=[answer]))
     [done] = world.take_done()
     assert isinstance(done, Resolve)
     assert isinstance(done.outcome, errors.QueueFull), "the caller decides whether to wait for room"
@@ -298,8 +298,8 @@ def test_an_overloaded_leader_gets_nothing_for_a_while() -> None:
     world.request()
     world.send()
     world.take_sent()
-    answer = pb.SubmitResponse(number=1, replies=[rejected_reply("request-1", "overloaded")])
-    world.receive(pb.RunResponse(answers=[answer]))
+    answer = pb.SubmitResponse(correlation_id=1, replies=[rejected_reply("request-1", "overloaded")])
+    world.receive(pb.RunResponse(responses=[answer]))
     assert isinstance(world.core.last_error, errors.Overloaded)
     assert world.take_sent() == []
     world.now_s += OVERLOAD_BACKOFF_S
@@ -435,12 +435,12 @@ class RandomWorld(CallWorld):
             if answer == "accepted":
                 self.tasks.setdefault(one.request_id, False)
                 replies.append(accepted_reply(one.request_id))
-                if not message.number:
+                if not message.correlation_id:
                     self._await(one.request_id, response)
             else:
                 replies.append(rejected_reply(one.request_id, answer))
-        if message.number:
-            response.answers.add(number=message.number, replies=replies)
+        if message.correlation_id:
+            response.responses.add(correlation_id=message.correlation_id, replies=replies)
         else:
             response.replies.extend(replies)
         self.responses.append(response)

@@ -119,13 +119,13 @@ def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: Threaded
     """n3 is isolated: it has the highest term and the longest log, but the answer of the others counts."""
     cluster.no_leader()
     for name, applied_index in (("n1", 600), ("n2", 700)):
-        read = ReadInfo(stale=True, answered_by=name, applied_index=applied_index, term=3)
+        read = ReadInfo(stale=True, served_by=name, applied_index=applied_index, term=3)
         cluster.nodes[name].override_response("Status", read=read)
-    read = ReadInfo(stale=True, answered_by="n3", applied_index=10_000, term=9, leader="n3")
+    read = ReadInfo(stale=True, served_by="n3", applied_index=10_000, term=9, leader="n3")
     cluster.nodes["n3"].override_response("Status", read=read, leader="n3", term=9)
     cluster.nodes["n3"].override_response("NodeInfo", leader="n3", term=9)
     value = shell("status", "--stale", "-o", "json").value
-    assert (value["answered_by"], value["applied_index"], value["term"]) == ("n2", 700, 3)
+    assert (value["served_by"], value["applied_index"], value["term"]) == ("n2", 700, 3)
 
 
 @pytest.mark.usefixtures("_short_timeouts")

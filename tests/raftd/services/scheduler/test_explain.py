@@ -26,7 +26,7 @@ async def test_any_node_explains_a_task_with_the_information_of_the_leader(tmp_p
             (verdict,) = told.nodes
             assert (verdict.node, verdict.fits, verdict.available) == (leader.member.name, False, False)
             assert list(verdict.reasons) == ["label gpu=a100 is missing"]
-            assert told.read.answered_by == leader.member.name
+            assert told.read.served_by == leader.member.name
             assert not told.read.stale
 
         await executor.detach()

@@ -33,11 +33,11 @@ async def test_a_follower_answers_linearizable_reads_itself(tmp_path: Path) -> N
             (reply,) = await submit(leader, make_task(f"r{number}"))
             # Read at once, when the follower has most likely not applied the task yet.
             got = await follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
-            assert (got.read.answered_by, got.read.stale) == (me, False)
+            assert (got.read.served_by, got.read.stale) == (me, False)
         (reply,) = await submit(leader, make_array("a", 3))
         job = await follower.stub.GetJob(pb.GetJobRequest(job_id=reply.accepted.job_id), timeout=30)
         page = await follower.stub.List(pb.ListRequest(job_id=reply.accepted.job_id), timeout=30)
-        assert (job.read.answered_by, page.read.answered_by, len(page.tasks)) == (me, me, 3)
+        assert (job.read.served_by, page.read.served_by, len(page.tasks)) == (me, me, 3)
         assert job.job.title.split()[0] == page.tasks[0].kind
         logs = follower.stub.Logs(logs_request("t999"), timeout=30)
         assert await read_error_code(logs) == "task_not_found"
@@ -61,7 +61,7 @@ async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -
         assert (await rpc_failure(stale))[1]["raftd-error"] == "task_not_found"
         wire.heal()
         got = await read
-        assert got.read.answered_by == follower.member.name
+        assert got.read.served_by == follower.member.name
         assert await logs_read in ("logs_gone", "no_leader", "not_leader"), (
             "the task is there; it has no attempt yet"
         )
@@ -101,7 +101,7 @@ async def test_reads_continue_after_a_change_of_leader(tmp_path: Path) -> None:
         new = await served.cluster.leader(exclude=old.member.store_id)
         third = next(one for one in served.served.values() if one is not old and one.member is not new)
         got = await third.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
-        assert got.read.answered_by == third.member.name
+        assert got.read.served_by == third.member.name
         await eventually(lambda: not old.member.node.is_leader, 10, "it steps down")
         code, _ = await rpc_failure(old.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=0.5))
         assert code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)

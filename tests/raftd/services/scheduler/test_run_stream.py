@@ -64,8 +64,8 @@ class Client:
         return [reply for response in self.responses for reply in response.replies]
 
     def answers(self) -> list[pb.SubmitResponse]:
-        """Return the responses to numbered requests (``RunRequest.number``)."""
-        return [answer for response in self.responses for answer in response.answers]
+        """Return the responses to numbered requests (``RunRequest.correlation_id``)."""
+        return [answer for response in self.responses for answer in response.responses]
 
     async def failure(self) -> dict[str, str]:
         """Wait for the RPC to fail and return its trailing metadata."""
@@ -317,7 +317,7 @@ async def test_a_client_that_reads_no_responses_is_held_back(tmp_path: Path) -> 
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         refused = make_task("x" * 500_000, "bad")  # the reply repeats the long request id
-        request = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[refused]))
+        request = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[refused]))
         assert await hits_backpressure(Stream(leader.stub.Run()), request)
         await executor.detach()
 
@@ -331,7 +331,7 @@ async def test_a_client_is_held_back_while_its_requests_are_not_answered(
     monkeypatch.setattr(submissions.SubmissionHandler, "submit", never_answer)
     async with served_cluster(tmp_path, 1) as served:
         large = pb.Submission(request_id="a", kind="noop", payload=bytes(1_000_000))
-        request = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[large]))
+        request = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[large]))
         assert await hits_backpressure(Stream((await served.leader()).stub.Run()), request)
 
 
@@ -340,10 +340,10 @@ async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
         leader, executor = await ready(served)
         client = Client(leader)
         submissions = [make_task("a"), make_array("b", 3), make_task("c", "bad")]
-        await client.send(pb.RunRequest(number=7, submit=pb.SubmitRequest(submissions=submissions)))
+        await client.send(pb.RunRequest(correlation_id=7, submit=pb.SubmitRequest(submissions=submissions)))
         await eventually(lambda: client.responses, 10, "the answer")
-        [answer] = client.responses[0].answers
-        assert answer.number == 7
+        [answer] = client.responses[0].responses
+        assert answer.correlation_id == 7
         assert [reply.accepted.task_id for reply in answer.replies] == ["t1", "", ""]
         assert answer.replies[1].accepted.task_count == 3
         assert answer.replies[2].error.code == "invalid_arguments"
@@ -361,7 +361,9 @@ async def test_an_overloaded_leader_refuses_further_requests(
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
     async with served_cluster(tmp_path, 1) as served:
         client = Client(await served.leader())
-        await client.send(pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[make_task("a")])))
+        await client.send(
+            pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[make_task("a")]))
+        )
         await eventually(client.answers, 20, "the answer")
         refusal = client.answers()[0].replies[0].error
         assert (refusal.code, refusal.retryable) == ("overloaded", True)
@@ -397,7 +399,9 @@ async def test_small_requests_that_arrive_together_are_submitted_together(
                 client.responses.clear()
             await asyncio.gather(
                 *(
-                    client.send(pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=[task])))
+                    client.send(
+                        pb.RunRequest(correlation_id=number, submit=pb.SubmitRequest(submissions=[task]))
+                    )
                     for number, (client, task) in used.items()
                 )
             )
@@ -406,7 +410,7 @@ async def test_small_requests_that_arrive_together_are_submitted_together(
             for client, task in used.values():
                 [answer] = client.answers()
                 assert [reply.request_id for reply in answer.replies] == [task.request_id]
-                refusals[answer.number] = answer.replies[0].error.code
+                refusals[answer.correlation_id] = answer.replies[0].error.code
             return refusals
 
         assert set((await send(*(make_task(f"a{number}") for number in range(10)))).values()) == {""}
@@ -417,7 +421,7 @@ async def test_small_requests_that_arrive_together_are_submitted_together(
         answers = await send(make_task("b"), make_array("c", 11), make_task("d"), make_task("e", "bad"))
         assert answers == {1: "", 2: "invalid_request", 3: "", 4: "invalid_arguments"}
 
-        without_id = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[make_task("")]))
+        without_id = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[make_task("")]))
         await faulty.send(without_id)
         assert await send(make_task("f")) == {1: ""}
         assert (await faulty.failure())["raftd-error"] == "invalid_request"

@@ -80,12 +80,14 @@ async def test_a_small_request_does_not_overtake_a_large_one(tmp_path: Path) -> 
         wanted = [delayed_task(f"r{number}", str(number)) for number in range(502)]
         stream = leader.stub.Run()
         for number, part in enumerate((wanted[:500], wanted[500:501], wanted[501:]), 1):
-            await stream.write(pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=part)))
+            await stream.write(
+                pb.RunRequest(correlation_id=number, submit=pb.SubmitRequest(submissions=part))
+            )
         answers: dict[int, pb.SubmitResponse] = {}
         while len(answers) < 3:
             response = await stream.read()
             assert isinstance(response, pb.RunResponse)
-            answers |= {answer.number: answer for answer in response.answers}
+            answers |= {answer.correlation_id: answer for answer in response.responses}
         stream.cancel()
         replies = [reply for number in (1, 2, 3) for reply in answers[number].replies]
         assert outcomes(replies) == [f"t{number + 1}" for number in range(502)]
