@@ -386,8 +386,8 @@ class SlotPool(SlotPort):
         self._idle_interpreters.on_ended(attempt)
         if ended is not None:
             stdout_bytes, stderr_bytes = (output.length(STDOUT), output.length(STDERR)) if output else (0, 0)
-            measured = replace(ended.measured, stdout_bytes=stdout_bytes, stderr_bytes=stderr_bytes)
-            ended = replace(ended, measured=measured)
+            stats = replace(ended.stats, stdout_bytes=stdout_bytes, stderr_bytes=stderr_bytes)
+            ended = replace(ended, stats=stats)
         self.health.on_ended(attempt, ended, can_defer)
 
     def report_waiting(self) -> None:

@@ -10,7 +10,7 @@ from typing import Literal, Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from raftd.base.measured import NOT_MEASURED, Measured
+from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
@@ -64,7 +64,7 @@ class Report(Protocol):
     has_output: bool
     output_files: dict[str, tuple[str, int, int, int]]
     killed: str
-    measured: Measured
+    stats: AttemptStats
     interpreter: tuple[int, int] | None
     disk_error: bool
     in_setup: bool
@@ -117,9 +117,9 @@ class AttemptState(Struct, eq=False):
         """Build the attempt's final report for the leader."""
         report = self.report
         output_files: tuple[tuple[str, BlobRef], ...] = ()
-        measured = NOT_MEASURED if report is None else report.measured
+        stats = NO_STATS if report is None else report.stats
         if self.killed_after_grace and outcome is self.stop_outcome:
-            measured = replace(measured, killed_after_grace=True)
+            stats = replace(stats, killed_after_grace=True)
         if self.input_unreadable and outcome is AttemptOutcome.NOT_STARTED:
             reason = Reason.of(ReasonCode.INPUT_UNREADABLE, reason.text if reason else "")
         if report is None:
@@ -137,7 +137,7 @@ class AttemptState(Struct, eq=False):
                     [(name, BlobRef(*fields)) for name, fields in sorted(report.output_files.items())]
                 )
         ids = (self.assignment.task_id, self.assignment.attempt, self.assignment.token)
-        return AttemptEnded(*ids, outcome, reason, result, (), started_ms, ended_ms, output_files, measured)
+        return AttemptEnded(*ids, outcome, reason, result, (), started_ms, ended_ms, output_files, stats)
 
 
 class SlotProcessState(Enum):

@@ -4291,7 +4291,7 @@ class AttemptEnded(_message.Message):
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
     ENDED_AT_MS_FIELD_NUMBER: _builtins.int
     OUTPUT_FILES_FIELD_NUMBER: _builtins.int
-    MEASURED_FIELD_NUMBER: _builtins.int
+    STATS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     outcome: Global___AttemptOutcome.ValueType
@@ -4311,7 +4311,7 @@ class AttemptEnded(_message.Message):
     @_builtins.property
     def output_files(self) -> _containers.MessageMap[_builtins.str, Global___BlobRef]: ...
     @_builtins.property
-    def measured(self) -> Global___Measured: ...
+    def stats(self) -> Global___AttemptStats: ...
     def __init__(
         self,
         *,
@@ -4325,11 +4325,11 @@ class AttemptEnded(_message.Message):
         started_at_ms: _builtins.int = ...,
         ended_at_ms: _builtins.int = ...,
         output_files: _abc.Mapping[_builtins.str, Global___BlobRef] | None = ...,
-        measured: Global___Measured | None = ...,
+        stats: Global___AttemptStats | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["measured", b"measured", "reason", b"reason", "result", b"result", "token", b"token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "result", b"result", "stats", b"stats", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "blob_locations", b"blob_locations", "ended_at_ms", b"ended_at_ms", "measured", b"measured", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "blob_locations", b"blob_locations", "ended_at_ms", b"ended_at_ms", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "stats", b"stats", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4386,8 +4386,8 @@ class Reason(_message.Message):
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
-class Measured(_message.Message):
-    """Measurements of an attempt, taken by its slot and node (raftd/base/measured.py)."""
+class AttemptStats(_message.Message):
+    """Measurements of an attempt, taken by its slot and node (raftd/base/attempt_stats.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -4431,7 +4431,7 @@ class Measured(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__stdout_bytes) -> _WhichOneofReturnType__stdout_bytes | None: ...
 
-Global___Measured: _TypeAlias = Measured  # noqa: Y015
+Global___AttemptStats: _TypeAlias = AttemptStats  # noqa: Y015
 
 @_typing.final
 class Waiting(_message.Message):

@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
-from raftd.base.measured import NOT_MEASURED, Measured
+from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.base.replacing import replacing
 from raftd.slot.stdio import ReservedFd
@@ -289,7 +289,7 @@ class EndReport(Frame, tag=21):
         output_files: the ``BlobRef`` fields of each output file, by name. The blobs are already stored.
         killed: a one-line list of the leftover processes that the slot killed. raftd appends it to stderr and to the
             reason, regardless of the outcome.
-        measured: forwarded to the leader.
+        stats: forwarded to the leader.
         interpreter: the interpreter that ran the attempt, if it has released the queue and stays alive.
         disk_error: the attempt failed because the slot's own I/O did, or because its directory was deleted.
         in_setup: the attempt failed before any task code ran.
@@ -309,7 +309,7 @@ class EndReport(Frame, tag=21):
     has_output: bool = False
     output_files: dict[str, tuple[str, int, _Mode, _TimeNs]] = {}
     killed: str = ""
-    measured: Measured = NOT_MEASURED
+    stats: AttemptStats = NO_STATS
     interpreter: ProcessId | None = None
     disk_error: bool = False
     in_setup: bool = False

@@ -22,7 +22,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raftd.base import installation
-from raftd.base.measured import Usage
+from raftd.base.attempt_stats import Usage
 from raftd.base.paths import is_dir
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import debugging, syscalls
@@ -259,7 +259,7 @@ class Slot:
         report.sigterm = process.was_terminated
         if process.usage is not None:
             violation, usage = process.usage.finish_call(process.pid)
-            report.measured = replace(report.measured, usage=Usage(*usage))
+            report.stats = replace(report.stats, usage=Usage(*usage))
             if violation and report.outcome == "succeeded":
                 report.outcome, report.reason, report.output_files = "failed", violation, {}
                 if report.result == "file":

@@ -17,7 +17,7 @@ from typing import IO
 
 from msgspec.structs import replace
 
-from raftd.base.measured import Measured, Usage
+from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
@@ -99,7 +99,7 @@ class ProgramRunner:
                     "failed",
                     Reason.of(ReasonCode.TASK_ERROR, shorten(str(error))),
                     killed=report.killed,
-                    measured=Measured(usage=report.measured.usage),
+                    stats=AttemptStats(usage=report.stats.usage),
                 )
             report.output_files = context.output_files
         return report
@@ -198,7 +198,7 @@ class ProgramRunner:
             sigterm=children.was_terminated or status == signal.SIGTERM,
             sigkill=not violation and is_sigkill(status),
             killed=_describe_killed(killed),
-            measured=Measured(exit_status=shell_status(status), usage=Usage(peak_bytes, children.cpu_ms)),
+            stats=AttemptStats(exit_status=shell_status(status), usage=Usage(peak_bytes, children.cpu_ms)),
         )
         if reason:
             only_status = not violation
@@ -283,13 +283,13 @@ class BuildFailed(Exception):
 def _exec_failure(token: str, error: OSError, message: str) -> EndReport:
     """Return the report for a program that could not be executed."""
     reason = Reason.of(ReasonCode.LAUNCH_FAILED, shorten(message))
-    return EndReport(token, "failed", reason, measured=Measured(exit_status=exec_error_status(error)))
+    return EndReport(token, "failed", reason, stats=AttemptStats(exit_status=exec_error_status(error)))
 
 
 def _flag_new_files(report: EndReport, workdir: Path, inputs: set[str]) -> EndReport:
     """Record in the report whether the program created files that will be lost with its temporary directory."""
     if report.outcome == "succeeded" and not inputs.issuperset(visible_files(workdir)):
-        report.measured = replace(report.measured, files_deleted=True)
+        report.stats = replace(report.stats, files_deleted=True)
     return report
 
 

@@ -24,8 +24,8 @@ from msgspec.structs import fields, replace
 import raftd.spec
 from raftctl.client import models, wire
 from raftctl.views import data
+from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.formats import FORMAT
-from raftd.base.measured import Measured, Usage
 from raftd.codec.api import decode_submission, encode_job, encode_task
 from raftd.codec.entries import (
     decode_batch,
@@ -86,11 +86,11 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     },
     Attempt: {
         "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
-        "measured": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "stats": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "incarnation gpus": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "seal": f"{STORAGE_STEPS} packed",
     },
-    Measured: {
+    AttemptStats: {
         "exit_status usage stdout_bytes stderr_bytes files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "killed_after_grace": f"{STORAGE_STEPS} packed",
     },
@@ -138,7 +138,7 @@ MOVED: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes uncharged_attempts result reason finished_at_ms changed_index "
     "after output_files stored schedule upstream_failed attempts_before_retry input_waits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
-    "extra_slots seal gpus measured",
+    "extra_slots seal gpus stats",
     Job: "id first_task_id total pending running succeeded failed cancelled evicted_count stopping finished_at_ms "
     "changed_index unmaterialized retained_files usage unmaterialized_cancelled retried",
     model.Node: "name store_id incarnation role health eligibility executing changed_index prefetched "
@@ -183,7 +183,7 @@ def record_types(module: types.ModuleType) -> list[type[Struct]]:
 
 def test_every_field_of_every_record_has_a_route() -> None:
     shared = [import_module(module.name) for module in iter_modules(raftd.spec.__path__, "raftd.spec.")]
-    records: set[Any] = {Measured, *chain.from_iterable(map(record_types, (model, members, *shared)))}
+    records: set[Any] = {AttemptStats, *chain.from_iterable(map(record_types, (model, members, *shared)))}
     records -= {*PARTS, Record, SparseRecord}
     assert records == set(ROUTES)
     for record in records:
@@ -450,7 +450,7 @@ PLAIN: dict[type, Any] = {
     TaskSpec: TASK.spec,
     Task: TASK,
     Attempt: ATTEMPT,
-    Measured: Measured(),
+    AttemptStats: AttemptStats(),
     Dependency: Dependency(1),
     Job: JOB,
     model.Node: replace(populate(model.Node), executing=(None, None), prefetched=()),
@@ -485,8 +485,8 @@ def wrap_in_record(value: Any) -> Any:
             return replace(TASK, spec=value)
         case Attempt():
             return replace(TASK, attempts=(value,))
-        case Measured():
-            return wrap_in_record(replace(ATTEMPT, measured=value))
+        case AttemptStats():
+            return wrap_in_record(replace(ATTEMPT, stats=value))
         case Dependency():
             return replace(TASK, after=(value,))
         case members.Member():

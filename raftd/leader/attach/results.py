@@ -208,7 +208,7 @@ def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
         started_at_ms=report.started_at_ms,
         ended_at_ms=report.ended_at_ms,
         output_files=report.output_files,
-        measured=report.measured,
+        stats=report.stats,
     )
 
 

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from raftd.base.measured import Measured
+from raftd.base.attempt_stats import AttemptStats
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.blob_records import remove_location
 from raftd.scheduler.rules.guards import MAX_TEXT_CHARS, guard_registration
@@ -141,9 +141,9 @@ def _handle_shutdown(ctx: ApplyContext, node: Node) -> Reply:
     updated = slots.to_record(ctx.index)
     ctx.change_node(NodeChange.STOPPED, updated)
     reason = Reason.of(ReasonCode.NODE_STOPPED, node=node.name)
-    no_output = Measured(stdout_bytes=0, stderr_bytes=0)
+    no_output = AttemptStats(stdout_bytes=0, stderr_bytes=0)
     for task_id in node.task_ids:
-        end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason, measured=no_output)
+        end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason, stats=no_output)
     if node.temporary or node.revocation or node.store_id in ctx.state.removed_stores:
         revoke_worker(ctx, updated, Revocation.IMMEDIATE)
     return Lost(node.name, len(node.task_ids))

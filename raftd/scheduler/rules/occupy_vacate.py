@@ -19,7 +19,7 @@ from types import MappingProxyType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftd.base.measured import NOT_MEASURED, Measured, Usage
+from raftd.base.attempt_stats import NO_STATS, AttemptStats, Usage
 from raftd.base.reasons import LOCATION_FIELDS, Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_locations
 from raftd.scheduler.state.capacity import free_capacity
@@ -155,7 +155,7 @@ def settle(
     task: Task,
     outcome: AttemptOutcome,
     reason: Reason | None,
-    measured: Measured,
+    stats: AttemptStats,
     crash_limit: int,
     random_u64: int,
 ) -> Settlement:
@@ -168,7 +168,7 @@ def settle(
     if outcome is AttemptOutcome.SUCCEEDED:
         return Settlement(TaskState.SUCCEEDED, Charge.NOTHING, 0)
     if attempt.stopping is StopReason.CANCELLED:
-        return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, _cancel_reason(attempt, reason, measured))
+        return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, _cancel_reason(attempt, reason, stats))
     if attempt.stopping is StopReason.DRAINED:
         # The outcome reflects the drain, not the task.
         return Settlement(TaskState.PENDING, Charge.NOTHING, 0)
@@ -207,11 +207,11 @@ def settle(
     return Settlement(TaskState.PENDING, charge, delay_ms)
 
 
-def _cancel_reason(attempt: Attempt, reported: Reason | None, measured: Measured) -> Reason | None:
+def _cancel_reason(attempt: Attempt, reported: Reason | None, stats: AttemptStats) -> Reason | None:
     """Return the stop request's reason, plus where the attempt was interrupted and whether it had to be killed."""
     if attempt.reason is None or reported is None:
         return attempt.reason or reported
-    reason = attempt.reason.with_note(reported.text) if measured.killed_after_grace else attempt.reason
+    reason = attempt.reason.with_note(reported.text) if stats.killed_after_grace else attempt.reason
     return reason.with_fields(**{name: value for name, value in reported.fields if name in LOCATION_FIELDS})
 
 
@@ -349,23 +349,23 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         if outcome is AttemptOutcome.SUCCEEDED:
             outcome, reason = AttemptOutcome.FAILED, error
         result, outputs = None, ()
-    measured = command.measured
-    if measured.exit_status is not None and not 0 <= measured.exit_status < 256:
-        measured = replace(measured, exit_status=None)
-    if measured.usage is not None and not _is_valid_usage(measured.usage):
-        measured = replace(measured, usage=None)
-    if (measured.stdout_bytes or measured.stderr_bytes) and not _has_valid_lengths(measured):
-        measured = replace(measured, stdout_bytes=None, stderr_bytes=None)
+    stats = command.stats
+    if stats.exit_status is not None and not 0 <= stats.exit_status < 256:
+        stats = replace(stats, exit_status=None)
+    if stats.usage is not None and not _is_valid_usage(stats.usage):
+        stats = replace(stats, usage=None)
+    if (stats.stdout_bytes or stats.stderr_bytes) and not _has_valid_lengths(stats):
+        stats = replace(stats, stdout_bytes=None, stderr_bytes=None)
     slots = ctx.node_slots(state.nodes[attempt.node])
     times_ms = None
     if command.started_at_ms:
         times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.ended_at_ms, ctx.now_ms)
-    ended = end_attempt(ctx, task, outcome, reason, result, outputs, times_ms, measured)
-    if measured.usage is not None and task.job_id is not None:
-        _add_usage(ctx, task.job_id, measured.usage)
+    ended = end_attempt(ctx, task, outcome, reason, result, outputs, times_ms, stats)
+    if stats.usage is not None and task.job_id is not None:
+        _add_usage(ctx, task.job_id, stats.usage)
     if isinstance(ended.result, BlobRef):
         record_locations(state, ended.result, command.blob_locations)
-    if attempt.node in state.under_replicated_output and command.started_at_ms and measured.may_have_output:
+    if attempt.node in state.under_replicated_output and command.started_at_ms and stats.may_have_output:
         state.under_replicated_output[attempt.node] += 1  # the member may be removed before its next handoff
     slots.remove(attempt.slots, task.id)
     return Vacated(task.id, ended.state)
@@ -375,8 +375,8 @@ def _is_valid_usage(usage: Usage) -> bool:
     return 0 <= usage.peak_memory_bytes <= MAX_MEMORY_MIB * MIB and 0 <= usage.cpu_ms <= MAX_TIME_MS
 
 
-def _has_valid_lengths(measured: Measured) -> bool:
-    lengths = (measured.stdout_bytes, measured.stderr_bytes)
+def _has_valid_lengths(stats: AttemptStats) -> bool:
+    lengths = (stats.stdout_bytes, stats.stderr_bytes)
     return all(length is not None and 0 <= length < 2**63 for length in lengths)
 
 
@@ -436,7 +436,7 @@ def end_attempt(
     result: bytes | BlobRef | None = None,
     output_files: tuple[tuple[str, BlobRef], ...] = (),
     times_ms: tuple[int, int] | None = None,
-    measured: Measured = NOT_MEASURED,
+    stats: AttemptStats = NO_STATS,
 ) -> Task:
     """End a running or prefetched attempt and return the updated task. The caller frees the slot.
 
@@ -448,14 +448,14 @@ def end_attempt(
     was_prefetched = task.state is TaskState.PREFETCHED
     reason = reason and reason.truncated()
     started_at_ms, ended_at_ms = times_ms or (0, ctx.now_ms)
-    settlement = settle(task, outcome, reason, measured, state.settings.crash_limit, ctx.random_u64)
+    settlement = settle(task, outcome, reason, stats, state.settings.crash_limit, ctx.random_u64)
     ended = replace(
         attempt,
         started_at_ms=started_at_ms,
         ended_at_ms=ended_at_ms,
         outcome=outcome,
         reason=reason or attempt.reason,
-        measured=measured,
+        stats=stats,
         seal=b"",
     )
     settled = _apply_settlement(ctx, task, ended, settlement, result)

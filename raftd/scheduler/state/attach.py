@@ -21,8 +21,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from raftd import __version__
+from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.base.formats import FORMAT
-from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.reasons import Reason
 from raftd.scheduler.state.model import AttemptOutcome, JobId, StopReason, TaskId
 from raftd.spec.encoding import Record
@@ -122,7 +122,7 @@ class AttemptEnded(Message):
     started_at_ms: int
     ended_at_ms: int
     output_files: tuple[tuple[str, BlobRef], ...] = ()
-    measured: Measured = NOT_MEASURED
+    stats: AttemptStats = NO_STATS
 
 
 class AttachUp(Message):

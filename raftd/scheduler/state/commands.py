@@ -13,8 +13,8 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TypeAlias
 
+from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.base.formats import FORMAT, RELEASE
-from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.reasons import Reason
 from raftd.scheduler.state.model import (
     AttemptOutcome,
@@ -309,7 +309,7 @@ class Vacate(Record, tag=4):
     started_at_ms: int = 0
     ended_at_ms: int = 0
     output_files: tuple[tuple[str, BlobRef], ...] = ()
-    measured: Measured = NOT_MEASURED
+    stats: AttemptStats = NO_STATS
 
 
 class Cancel(Record, tag=5):

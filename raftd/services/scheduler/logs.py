@@ -98,10 +98,10 @@ class LogsHandler(MemberService):
     def _has_complete_copy(self, key: AttemptKey) -> bool:
         """Return whether this node already has as much output as the attempt recorded."""
         attempt = self._get_attempt(*key)
-        if attempt is None or attempt.measured.stdout_bytes is None or attempt.measured.stderr_bytes is None:
+        if attempt is None or attempt.stats.stdout_bytes is None or attempt.stats.stderr_bytes is None:
             return False
         stored_bytes = max((copy.size_bytes for copy in self._local_copies(key)), default=0)
-        return stored_bytes >= attempt.measured.stdout_bytes + attempt.measured.stderr_bytes
+        return stored_bytes >= attempt.stats.stdout_bytes + attempt.stats.stderr_bytes
 
     async def _filter_by_sender(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
         """Select the attempts that the sender ran. Raises ``PermissionDenied`` if one ran on a different node."""

@@ -22,8 +22,8 @@ from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, Node
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.bootstrap import create_bootstrap_dir, create_joining_dir, create_worker_dir
 from raftd.app.credentials import accept_invitation
+from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.config import ALLOW_ALL, NodeConfig
-from raftd.base.measured import Measured, Usage
 from raftd.base.reasons import Reason
 from raftd.codec.api import encode_task
 from raftd.pb import scheduler_pb2 as pb
@@ -468,9 +468,9 @@ class ThreadedCluster:
             files: output files by name. Those whose content starts with ``#!`` are executable.
         """
         node, request = self.run(self._start(parse_id(task_id, "t")))
-        measured = Measured(exit_status, None if usage is None else Usage(*usage))
+        stats = AttemptStats(exit_status, None if usage is None else Usage(*usage))
         reason = task_error(reason) if isinstance(reason, str) else reason
-        report = EndReport(request.token, "succeeded", reason, measured=measured)
+        report = EndReport(request.token, "succeeded", reason, stats=stats)
         if state == pb.TASK_STATE_SUCCEEDED:
             result, mode = (inline, "auto") if blob is None else (blob, "blob")
             add_result(report, result, mode, request, self.path)

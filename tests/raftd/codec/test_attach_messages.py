@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.measured import Measured
+from raftd.base.attempt_stats import AttemptStats
 from raftd.codec.attach_messages import DOWN, UP, decode_up
 from raftd.errors import UnknownFormat
 from raftd.pb import scheduler_pb2 as pb
@@ -41,7 +41,7 @@ PLAIN = Assignment(17, 1, TOKEN, 0, "noop", ())
         AttachUp(ended=tuple(replace(ENDED, result=one) for one in (b"seven", b"", BlobRef("ab", 7), None))),
         AttachUp(
             ended=(
-                replace(ENDED, measured=Measured(exit_status=0), output_files=(("a", BlobRef("ab", 0)),)),
+                replace(ENDED, stats=AttemptStats(exit_status=0), output_files=(("a", BlobRef("ab", 0)),)),
             ),
             clock_ms=9,
         ),

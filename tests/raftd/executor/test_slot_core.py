@@ -231,7 +231,7 @@ def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> Non
         describe_reason(world.ended[1].reason)
         == "killed because it had not exited within the grace period of 1 s"
     )
-    assert world.ended[1].measured.killed_after_grace
+    assert world.ended[1].stats.killed_after_grace
     world.start_process()
     world.run()
     assert world.outcomes() == {1: CANCELLED, 2: SUCCEEDED}

@@ -113,14 +113,14 @@ async def test_reason_says_how_a_program_failed(tmp_path: Path) -> None:
             ),
         ):
             end = await rig.run(assignment(counter, "shell", *argv))
-            assert (end.outcome, describe_reason(end.reason), end.measured.exit_status) == (
+            assert (end.outcome, describe_reason(end.reason), end.stats.exit_status) == (
                 AttemptOutcome.FAILED,
                 reason,
                 status,
             )
         assert rig.output(1, "stderr") == b"to-err\n"
         end = await rig.run(assignment(6, "shell", "true"))
-        assert (end.outcome, end.measured.exit_status) == (AttemptOutcome.SUCCEEDED, 0)
+        assert (end.outcome, end.stats.exit_status) == (AttemptOutcome.SUCCEEDED, 0)
 
 
 async def test_environment_variables_cannot_inject_code(tmp_path: Path) -> None:
@@ -276,8 +276,8 @@ async def test_report_has_stream_lengths_despite_disk_errors(
 ) -> None:
     async with Rig(tmp_path) as rig:
         rig.executor.logs.path((1, 1), "stdout", 0).mkdir()  # creating the file fails
-        measured = (await rig.run(assignment(1, "shell", "sh", "-c", command))).measured
-        assert (measured.stdout_bytes, measured.stderr_bytes) == lengths
+        stats = (await rig.run(assignment(1, "shell", "sh", "-c", command))).stats
+        assert (stats.stdout_bytes, stats.stderr_bytes) == lengths
 
 
 async def test_output_is_complete_and_separate_for_each_attempt(

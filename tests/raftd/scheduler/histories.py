@@ -14,8 +14,8 @@ from typing import Any, TypeAlias
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from raftd.base.attempt_stats import AttemptStats
 from raftd.base.formats import FORMAT
-from raftd.base.measured import Measured
 from raftd.base.reasons import Reason
 from raftd.codec.entries import decode_batch, decode_conf_change, encode_batch, encode_conf_change, to_core
 from raftd.raft.membership import InvalidConfChange, next_configuration
@@ -494,7 +494,9 @@ class Historian:
                     (("", _NO_BLOB),),
                 )
             ),
-            Measured(stdout_bytes=(None, 0, 7, _U64)[task_id % 4], stderr_bytes=(None, 0, 7)[attempt % 3]),
+            AttemptStats(
+                stdout_bytes=(None, 0, 7, _U64)[task_id % 4], stderr_bytes=(None, 0, 7)[attempt % 3]
+            ),
         )
 
     def _occupy(self, state: State) -> Command:

@@ -12,8 +12,8 @@ from typing import TypeVar
 
 from msgspec import structs
 
+from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.base.formats import FORMAT
-from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.reasons import Reason
 from raftd.scheduler.planning import planner
 from raftd.scheduler.planning.fair_share import PlannerState
@@ -277,7 +277,7 @@ class SchedulerWorld:
         locations: tuple[str, ...] = (),
         started_at_ms: int = 0,
         output_files: tuple[tuple[str, BlobRef], ...] = (),
-        measured: Measured = NOT_MEASURED,
+        stats: AttemptStats = NO_STATS,
     ) -> Reply:
         """Finish the task's current attempt."""
         attempt = self.attempt(task_id)
@@ -293,7 +293,7 @@ class SchedulerWorld:
                 started_at_ms=started_at_ms,
                 ended_at_ms=self.now_ms,
                 output_files=output_files,
-                measured=measured,
+                stats=stats,
             )
         )
 

@@ -78,7 +78,7 @@ async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_
 async def test_an_interrupted_program_does_not_wait_for_processes_that_ignore_it(tmp_path: Path) -> None:
     async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS) as rig:
         end = await rig.run(assignment(1, "shell", "sh", "-c", "sleep 600 & kill -INT $$"))
-        assert (end.measured.exit_status, "(pid " in describe_reason(end.reason)) == (
+        assert (end.stats.exit_status, "(pid " in describe_reason(end.reason)) == (
             128 + signal.SIGINT,
             True,
         )

@@ -99,13 +99,13 @@ async def test_only_memory_that_is_really_used_counts(tmp_path: Path, make: Any)
     async with Node(tmp_path) as node:
         end = await node.run(node.next(make(SHARES), mib=400))
         assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
-        assert end.measured.usage is not None
-        assert 150 * MIB < end.measured.usage.peak_memory_bytes < 250 * MIB
-        assert end.measured.usage.cpu_ms > 0
+        assert end.stats.usage is not None
+        assert 150 * MIB < end.stats.usage.peak_memory_bytes < 250 * MIB
+        assert end.stats.usage.cpu_ms > 0
 
         end = await node.run(node.next(make("pass"), mib=400))
-        assert end.measured.usage is not None
-        assert end.measured.usage.peak_memory_bytes < 100 * MIB, "each attempt has its own peak"
+        assert end.stats.usage is not None
+        assert end.stats.usage.peak_memory_bytes < 100 * MIB, "each attempt has its own peak"
 
         end = await node.run(node.next(make(GROWS), mib=56))
         assert end.outcome is AttemptOutcome.FAILED
@@ -113,8 +113,8 @@ async def test_only_memory_that_is_really_used_counts(tmp_path: Path, make: Any)
             r"used (more than )?\d+M, requested 56M, and may need more",
             describe_reason(end.reason),
         )
-        assert end.measured.usage is not None
-        assert end.measured.usage.peak_memory_bytes > 56 * MIB
+        assert end.stats.usage is not None
+        assert end.stats.usage.peak_memory_bytes > 56 * MIB
         assert end.started_at_ms
 
 
@@ -129,11 +129,11 @@ async def test_programs_are_measured_also_without_a_limit(tmp_path: Path) -> Non
     async with Node(tmp_path) as node:
         failed = await node.run(node.next(program("b'x' * (60 << 20); raise SystemExit(3)")))
         small = await node.run(node.next(assignment(0, "shell", "true")))
-        assert failed.measured.usage is not None
-        assert 60 * MIB < failed.measured.usage.peak_memory_bytes < 100 * MIB
-        assert small.measured.usage is not None
-        assert small.measured.usage.peak_memory_bytes == 0, "the kernel reports the memory of the slot"
-        assert (await node.run(node.next(PID))).measured.usage is None
+        assert failed.stats.usage is not None
+        assert 60 * MIB < failed.stats.usage.peak_memory_bytes < 100 * MIB
+        assert small.stats.usage is not None
+        assert small.stats.usage.peak_memory_bytes == 0, "the kernel reports the memory of the slot"
+        assert (await node.run(node.next(PID))).stats.usage is None
 
 
 async def test_the_child_of_a_shell_gets_the_grace_period(tmp_path: Path) -> None:

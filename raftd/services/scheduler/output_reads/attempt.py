@@ -60,11 +60,11 @@ class AttemptRead:
         self._unreachable: set[str] = set()
         self._unreadable: set[str] = set()
         self._removed: set[str] = set()
-        measured, tail = attempt.measured, _stdout_tail(task, attempt)
+        stats, tail = attempt.stats, _stdout_tail(task, attempt)
         self._stdout = StreamMerge(
-            pb.LOG_STREAM_STDOUT, cursor.stdout_offset, measured.stdout_bytes, nodes, tail
+            pb.LOG_STREAM_STDOUT, cursor.stdout_offset, stats.stdout_bytes, nodes, tail
         )
-        self._stderr = StreamMerge(pb.LOG_STREAM_STDERR, cursor.stderr_offset, measured.stderr_bytes, nodes)
+        self._stderr = StreamMerge(pb.LOG_STREAM_STDERR, cursor.stderr_offset, stats.stderr_bytes, nodes)
 
     @property
     def cursor(self) -> pb.LogCursor:
@@ -118,8 +118,8 @@ class AttemptRead:
             chunks=chunks,
             node=attempt.node,
             outcome=pb.AttemptOutcome.Value(f"ATTEMPT_OUTCOME_{outcome}"),
-            stdout_bytes=attempt.measured.stdout_bytes,
-            stderr_bytes=attempt.measured.stderr_bytes,
+            stdout_bytes=attempt.stats.stdout_bytes,
+            stderr_bytes=attempt.stats.stderr_bytes,
         )
         update.MergeFrom(task_status(self._index, self._task, attempt.number))
         return update
@@ -138,7 +138,7 @@ class AttemptRead:
         attempt = self.attempt
         if self._is_complete:
             return None
-        if attempt.measured.stdout_bytes is None and self._locations - self._unreadable:
+        if attempt.stats.stdout_bytes is None and self._locations - self._unreadable:
             return None  # without lengths, a copy that was read to its end is the best there is
         task = task_name(self._task.id)
         output = f"the output of attempt {attempt.number} of {task}"
@@ -166,6 +166,6 @@ class AttemptRead:
 def _stdout_tail(task: Task, attempt: Attempt) -> bytes:
     """Return the end of an attempt's stdout if it is the task's result, which is true of a successful program."""
     is_result = task.state is TaskState.SUCCEEDED and attempt is task.attempts[-1]
-    if is_result and attempt.measured.exit_status == 0 and isinstance(task.result, bytes):
+    if is_result and attempt.stats.exit_status == 0 and isinstance(task.result, bytes):
         return task.result
     return b""

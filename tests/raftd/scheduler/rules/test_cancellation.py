@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftd.base.measured import Measured
+from raftd.base.attempt_stats import AttemptStats
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.state.commands import Cancel, MarkStopping, Occupy, Vacate
@@ -233,7 +233,7 @@ def test_cancelled_task_keeps_its_reason_and_gains_the_location(was_killed: bool
             token,
             AttemptOutcome.CANCELLED,
             reported,
-            measured=Measured(killed_after_grace=was_killed),
+            stats=AttemptStats(killed_after_grace=was_killed),
         )
     )
     text = "killed" if was_killed else ""

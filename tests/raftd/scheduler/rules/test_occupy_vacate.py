@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftd.base.measured import Measured, Usage
+from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import find_blob
@@ -382,15 +382,15 @@ def test_an_impossible_exit_status_or_usage_is_left_out(
 ) -> None:
     world = SchedulerWorld(["n1"])
     placed = world.occupy(world.submit())
-    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, measured=Measured(exit_status, usage)))
-    assert world.attempt(1).measured == (Measured(exit_status, usage) if is_kept else Measured())
+    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, stats=AttemptStats(exit_status, usage)))
+    assert world.attempt(1).stats == (AttemptStats(exit_status, usage) if is_kept else AttemptStats())
 
 
 @pytest.mark.parametrize(("length", "is_valid"), [(0, True), (1 << 40, True), (1 << 63, False), (-1, False)])
 def test_invalid_stream_lengths_are_recorded_as_unknown(length: int, is_valid: bool) -> None:
     world = SchedulerWorld(["n1"])
     placed = world.occupy(world.submit())
-    measured = Measured(stdout_bytes=0, stderr_bytes=length)
-    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, measured=measured))
-    assert world.attempt(1).measured == (measured if is_valid else Measured())
-    assert world.attempt(1).measured.may_have_output == (length != 0)
+    stats = AttemptStats(stdout_bytes=0, stderr_bytes=length)
+    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, stats=stats))
+    assert world.attempt(1).stats == (stats if is_valid else AttemptStats())
+    assert world.attempt(1).stats.may_have_output == (length != 0)

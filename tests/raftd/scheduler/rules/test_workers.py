@@ -110,9 +110,9 @@ def test_a_task_that_is_too_long_is_neither_reserved_nor_placed_with_its_submiss
     new = submission("new", TaskSpec("noop", run_timeout_ms=2 * MINUTE_MS))
     assert not place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [new], world.now_ms)
     leader = Leader(world)
-    measured = world.submit()
+    stats = world.submit()
     leader.place()
-    leader.end(measured)
+    leader.end(stats)
     first, _, short = (
         world.submit(),
         submit_with_timeout(world, 2 * MINUTE_MS),

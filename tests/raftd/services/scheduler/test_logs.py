@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftd.base.measured import Measured
+from raftd.base.attempt_stats import AttemptStats
 from raftd.errors import LogsGone, PeerUnreachable, PermissionDenied, RaftdError
 from raftd.node.member_directory import MemberDirectory, MemberView
 from raftd.output import replicator
@@ -75,7 +75,7 @@ class LogNetwork:
         output.write("stderr", stderr)
         output.end()
         self.world.end(
-            task_id, AttemptOutcome.FAILED, measured=Measured(stdout_bytes=0, stderr_bytes=len(stderr))
+            task_id, AttemptOutcome.FAILED, stats=AttemptStats(stdout_bytes=0, stderr_bytes=len(stderr))
         )
         return task_id
 
@@ -374,7 +374,7 @@ async def test_complete_replica_cannot_be_rewritten(tmp_path: Path) -> None:
     task_id = net.world.submit()
     token = net.world.occupy(task_id, "n2").token
     net.world.do(
-        Vacate(task_id, 1, token, AttemptOutcome.FAILED, measured=Measured(stdout_bytes=0, stderr_bytes=4))
+        Vacate(task_id, 1, token, AttemptOutcome.FAILED, stats=AttemptStats(stdout_bytes=0, stderr_bytes=4))
     )
     for data in (b"true", b"forged"):
         await net.nodes["n1"].control.store(pb.StoreLogsRequest(batch=stderr_batch(task_id, data)), 2)
@@ -419,7 +419,7 @@ async def test_short_original_does_not_hide_a_replica(tmp_path: Path, holder: st
     output = net.nodes["n2"].own.begin(task_id, 1)
     output.write("stderr", b"comp")
     output.end()
-    net.world.end(task_id, measured=Measured(stdout_bytes=0, stderr_bytes=8))
+    net.world.end(task_id, stats=AttemptStats(stdout_bytes=0, stderr_bytes=8))
     assert await net.nodes["n1"].gaps(task_id) == [(4, 4)]
     await net.nodes[holder].copies.store(stderr_batch(task_id, b"complete"))
     assert [await node.read(task_id) for node in net.nodes.values()] == [b"complete"] * 3

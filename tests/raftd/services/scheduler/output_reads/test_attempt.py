@@ -6,23 +6,23 @@ from collections.abc import Mapping
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftd.base.measured import NOT_MEASURED, Measured
+from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.pb import scheduler_pb2 as pb
 from raftd.services.scheduler.output_reads.attempt import AttemptRead
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support import EFFORT
 
 TEXT = b"abcdefgh"
-PROGRAM = Measured(exit_status=0, stdout_bytes=len(TEXT), stderr_bytes=0)
+PROGRAM = AttemptStats(exit_status=0, stdout_bytes=len(TEXT), stderr_bytes=0)
 
 
 def merge(
-    copies: Mapping[str, bytes | None], result: bytes = b"", offset: int = 0, measured: Measured = PROGRAM
+    copies: Mapping[str, bytes | None], result: bytes = b"", offset: int = 0, stats: AttemptStats = PROGRAM
 ) -> tuple[bytes, str]:
     """Return the merged stdout and the error code. A dot is a missing byte, and None an unreachable node."""
     world = SchedulerWorld(["n1"])
     world.occupy(task_id := world.submit(), "n1")
-    world.end(task_id, result=result, measured=measured)
+    world.end(task_id, result=result, stats=stats)
     task = world.state.tasks[task_id]
     read = AttemptRead(0, pb.LogCursor(stdout_offset=offset), task, task.attempts[-1], list(copies))
     updates = []
@@ -77,7 +77,7 @@ def test_record_replaces_an_unreachable_node() -> None:
 
 
 def test_result_of_a_call_is_not_output() -> None:
-    assert merge({"n1": b""}, b"pickle", measured=Measured(stdout_bytes=3, stderr_bytes=0)) == (b"...", "")
+    assert merge({"n1": b""}, b"pickle", stats=AttemptStats(stdout_bytes=3, stderr_bytes=0)) == (b"...", "")
 
 
 def test_bytes_beyond_the_recorded_length_are_dropped() -> None:
@@ -85,6 +85,6 @@ def test_bytes_beyond_the_recorded_length_are_dropped() -> None:
 
 
 def test_unknown_length_yields_the_longest_reachable_copy() -> None:
-    assert merge({"n1": b"ab", "n2": None, "n3": b"abcd"}, measured=NOT_MEASURED) == (b"abcd", "")
-    assert merge({"n1": b"", "n2": None}, measured=NOT_MEASURED) == (b"", "peer_unreachable")
-    assert merge({"n1": b""}, measured=NOT_MEASURED) == (b"", "logs_gone")
+    assert merge({"n1": b"ab", "n2": None, "n3": b"abcd"}, stats=NO_STATS) == (b"abcd", "")
+    assert merge({"n1": b"", "n2": None}, stats=NO_STATS) == (b"", "peer_unreachable")
+    assert merge({"n1": b""}, stats=NO_STATS) == (b"", "logs_gone")

@@ -18,7 +18,7 @@ class Usage(Struct, frozen=True, gc=False, array_like=True):
     cpu_ms: int = 0
 
 
-class Measured(Struct, frozen=True, gc=False, array_like=True):
+class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
     """Observations about a finished attempt. Default values mean unknown.
 
     Attributes:
@@ -43,4 +43,4 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
         return self.stdout_bytes != 0 or self.stderr_bytes != 0
 
 
-NOT_MEASURED = Measured()
+NO_STATS = AttemptStats()
