@@ -62,7 +62,7 @@ EVENTS = {
     Event.ELECTION_STARTED: "becomes a candidate in term {term}, votes for itself and requests votes",
     Event.WON: "wins the election for term {term}",
     Event.LOST: "loses the election",
-    Event.HEARD_LATER_TERM: "advances to term {term} as a follower",
+    Event.HIGHER_TERM: "advances to term {term} as a follower",
     Event.NO_QUORUM: "steps down because it cannot reach a majority",
     Event.NOT_A_VOTER: "steps down because it is no longer in the configuration",
     Event.SNAPSHOT_INSTALLED: "replaces its log and state machine with the snapshot",

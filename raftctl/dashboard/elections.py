@@ -27,12 +27,12 @@ RULES: dict[str, tuple[str, str, str]] = {
         "A node starts as a follower, with its persisted term, vote and log.",
         "Paper, section 5.2",
     ),
-    "peer_ended": (
+    "peer_exited": (
         "{nodes} [detects|detect] that {peers} has exited.",
         "Followers that lose their leader start elections, staggered to avoid a split vote.",
         "Paper, section 5.2",
     ),
-    "cut": (
+    "partitioned": (
         "{nodes} [is|are] partitioned from {peers}.",
         "A leader can commit an entry only after a majority has stored it.",
         "Paper, section 5.3",
@@ -47,12 +47,12 @@ RULES: dict[str, tuple[str, str, str]] = {
         "The leader brings its successor's log up to date, then tells it to start an election immediately.",
         "Thesis, section 3.10",
     ),
-    "leader_silent": (
+    "leader_timeout": (
         "{nodes} no longer [hears|hear] from leader {peers}.",
         "A follower that receives no heartbeat within its randomized election timeout starts an election.",
         "Paper, section 5.2",
     ),
-    "asks_for_pre_votes": (
+    "requested_pre_votes": (
         "{nodes} [requests|request] pre-votes for term {term}.",
         "A pre-vote is a poll that changes no state, so a node that cannot win does not disrupt the cluster.",
         "Thesis, section 9.6",
@@ -62,12 +62,12 @@ RULES: dict[str, tuple[str, str, str]] = {
         "A node grants a pre-vote if it has no leader either, and the candidate's log is at least as up to date.",
         "Thesis, section 9.6",
     ),
-    "refused_pre_vote": (
+    "denied_pre_vote": (
         "{nodes} would not vote for {peers}.",
         "A node rejects a pre-vote if it has a live leader, a more up-to-date log or a higher term.",
         "Thesis, section 9.6",
     ),
-    "asks_for_votes": (
+    "requested_votes": (
         "{nodes} [requests|request] votes for term {term}, and [votes|each votes] for itself.",
         "A candidate needs a majority of all voters, including those that are down.",
         "Paper, section 5.2",
@@ -77,7 +77,7 @@ RULES: dict[str, tuple[str, str, str]] = {
         "A node votes once per term, and only for a candidate whose log is at least as up to date as its own.",
         "Paper, section 5.4.1",
     ),
-    "refused_vote": (
+    "denied_vote": (
         "{nodes} [does|do] not vote for {peers}.",
         "A node rejects a candidate if it voted for another in this term, or has a more up-to-date log.",
         "Paper, sections 5.2 and 5.4.1",
@@ -87,12 +87,12 @@ RULES: dict[str, tuple[str, str, str]] = {
         "A candidate retries in the next term, after a new randomized timeout.",
         "Paper, section 5.2",
     ),
-    "leads": (
+    "became_leader": (
         "{nodes} [becomes|become] the leader for term {term}.",
         "It won a majority. No other node can win this term, because any two majorities overlap.",
         "Paper, section 5.2",
     ),
-    "follows": (
+    "became_follower": (
         "{nodes} [follows|follow] {peers}.",
         "Followers replicate the leader's log, which overwrites any conflicting entries.",
         "Paper, section 5.3",
@@ -102,7 +102,7 @@ RULES: dict[str, tuple[str, str, str]] = {
         "This also commits all earlier entries. The leader can now serve clients.",
         "Paper, sections 5.4.2 and 8",
     ),
-    "heard_later_term": (
+    "higher_term": (
         "{nodes} [steps|step] down after seeing term {term}.",
         "A node that sees a higher term becomes a follower.",
         "Paper, section 5.1",
@@ -125,12 +125,14 @@ RULES: dict[str, tuple[str, str, str]] = {
 }
 """The description template, Raft rule and citation for each event type."""
 
-STEP_DOWN_EVENTS = frozenset({"heard_later_term", "no_quorum", "disk_stalled", "not_a_voter"})
-LOSS_EVENTS = frozenset({"peer_ended", "transfer_started", "pre_voted", "asks_for_votes"}) | STEP_DOWN_EVENTS
+STEP_DOWN_EVENTS = frozenset({"higher_term", "no_quorum", "disk_stalled", "not_a_voter"})
+LOSS_EVENTS = (
+    frozenset({"peer_exited", "transfer_started", "pre_voted", "requested_votes"}) | STEP_DOWN_EVENTS
+)
 """Events that indicate leader loss."""
-PRE_VOTE_EVENTS = frozenset({"asks_for_pre_votes", "pre_voted", "refused_pre_vote"})
-VOTE_EVENTS = PRE_VOTE_EVENTS | {"asks_for_votes", "voted", "refused_vote", "not_elected"}
-TRAILING_EVENTS = frozenset({"voted", "refused_vote", "leads", "follows", "term_began"})
+PRE_VOTE_EVENTS = frozenset({"requested_pre_votes", "pre_voted", "denied_pre_vote"})
+VOTE_EVENTS = PRE_VOTE_EVENTS | {"requested_votes", "voted", "denied_vote", "not_elected"}
+TRAILING_EVENTS = frozenset({"voted", "denied_vote", "became_leader", "became_follower", "term_began"})
 """Events that can belong to an election even after it has been won."""
 PLURAL_FORMS = re.compile(r"\[(.*?)\|(.*?)\]")
 """Matches ``[singular|plural]`` in `RULES`."""
@@ -171,8 +173,8 @@ def find_elections(events: Iterable[RaftEvent]) -> list[Election]:
     rounds = [_Round()]
     last_round, next_round = rounds[0], _Round()
     for event in events:
-        if event.event in ("leads", "follows") and event.term > last_round.term:
-            next_round.leader = event.node if event.event == "leads" else event.peers[0]
+        if event.event in ("became_leader", "became_follower") and event.term > last_round.term:
+            next_round.leader = event.node if event.event == "became_leader" else event.peers[0]
             next_round.add(event)
             rounds.append(next_round)
             last_round, next_round = next_round, _Round()
@@ -220,9 +222,9 @@ class _Round:
 
     def is_challenged_by(self, event: RaftEvent) -> bool:
         """Return whether `event` could depose this round's leader or belong to the next election."""
-        if event.event in ("peer_ended", "leader_silent"):
+        if event.event in ("peer_exited", "leader_timeout"):
             return self.leader in event.peers
-        if event.event in {"cut", "healed", "transfer_started"} | STEP_DOWN_EVENTS:
+        if event.event in {"partitioned", "healed", "transfer_started"} | STEP_DOWN_EVENTS:
             return event.node == self.leader
         if event.event == "started":
             return self.leader is None

@@ -11,9 +11,19 @@ from raftctl.base.durations import format_time
 from raftctl.client.nodes import RaftEvent, RaftUpdate
 
 _STYLES = {
-    "leads": "bold green",
-    **dict.fromkeys(("peer_ended", "leader_silent", "cut", "cut_to", "cut_from", "entries_lost"), "red"),
-    **dict.fromkeys(("heard_later_term", "no_quorum", "disk_stalled", "not_a_voter"), "yellow"),
+    "became_leader": "bold green",
+    **dict.fromkeys(
+        (
+            "peer_exited",
+            "leader_timeout",
+            "partitioned",
+            "partitioned_to",
+            "partitioned_from",
+            "entries_lost",
+        ),
+        "red",
+    ),
+    **dict.fromkeys(("higher_term", "no_quorum", "disk_stalled", "not_a_voter"), "yellow"),
 }
 
 

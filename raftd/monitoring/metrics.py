@@ -112,11 +112,11 @@ class MemberMetrics:
 
     def _collect_raft(self) -> Iterator[Metric]:
         status, counts = self.member.node.status(), self.raft_events.counts
-        leaders = counts[RaftEventKind.LEADS] + counts[RaftEventKind.FOLLOWS]
+        leaders = counts[RaftEventKind.BECAME_LEADER] + counts[RaftEventKind.BECAME_FOLLOWER]
         yield gauge("raftd_raft_term", "Current Raft term.", status.term)
         yield gauge("raftd_raft_is_leader", "1 if this node is the leader.", status.role is Role.LEADER)
         yield gauge("raftd_raft_has_leader", "1 if this node knows a leader.", self.member.node.leader_known)
-        elections = counts[RaftEventKind.ASKS_FOR_VOTES]
+        elections = counts[RaftEventKind.REQUESTED_VOTES]
         yield counter("raftd_raft_elections", "Elections started by this node.", elections)
         yield counter("raftd_raft_leader_changes", "Leader changes seen by this node.", leaders)
         yield counter(

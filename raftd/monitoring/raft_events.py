@@ -27,19 +27,19 @@ class RaftEventKind(StrEnum):
     """Event types. The values are sent to clients and must not change."""
 
     STARTED = "started"
-    PEER_ENDED = "peer_ended"
-    LEADER_SILENT = "leader_silent"
-    ASKS_FOR_PRE_VOTES = "asks_for_pre_votes"
+    PEER_EXITED = "peer_exited"
+    LEADER_TIMEOUT = "leader_timeout"
+    REQUESTED_PRE_VOTES = "requested_pre_votes"
     PRE_VOTED = "pre_voted"
-    REFUSED_PRE_VOTE = "refused_pre_vote"
-    ASKS_FOR_VOTES = "asks_for_votes"
+    DENIED_PRE_VOTE = "denied_pre_vote"
+    REQUESTED_VOTES = "requested_votes"
     VOTED = "voted"
-    REFUSED_VOTE = "refused_vote"
+    DENIED_VOTE = "denied_vote"
     NOT_ELECTED = "not_elected"
-    LEADS = "leads"
+    BECAME_LEADER = "became_leader"
     TERM_BEGAN = "term_began"
-    FOLLOWS = "follows"
-    HEARD_LATER_TERM = "heard_later_term"
+    BECAME_FOLLOWER = "became_follower"
+    HIGHER_TERM = "higher_term"
     NO_QUORUM = "no_quorum"
     DISK_STALLED = "disk_stalled"
     NOT_A_VOTER = "not_a_voter"
@@ -50,9 +50,9 @@ class RaftEventKind(StrEnum):
     MEMBER_REMOVED = "member_removed"
     LOG_REPLACED = "log_replaced"
     ENTRIES_LOST = "entries_lost"
-    CUT = "cut"
-    CUT_TO = "cut_to"
-    CUT_FROM = "cut_from"
+    PARTITIONED = "partitioned"
+    PARTITIONED_TO = "partitioned_to"
+    PARTITIONED_FROM = "partitioned_from"
     HEALED = "healed"
 
 
@@ -60,19 +60,19 @@ Kind = RaftEventKind
 
 MESSAGE_TEMPLATES: dict[Kind, str] = {
     Kind.STARTED: "{node} starts in term {term}",
-    Kind.PEER_ENDED: "{node} detects that {peers} has exited",
-    Kind.LEADER_SILENT: "{node} loses contact with leader {peers}",
-    Kind.ASKS_FOR_PRE_VOTES: "{node} requests pre-votes for term {term}",
+    Kind.PEER_EXITED: "{node} detects that {peers} has exited",
+    Kind.LEADER_TIMEOUT: "{node} loses contact with leader {peers}",
+    Kind.REQUESTED_PRE_VOTES: "{node} requests pre-votes for term {term}",
     Kind.PRE_VOTED: "{node} grants {peers} a pre-vote for term {term}",
-    Kind.REFUSED_PRE_VOTE: "{node} denies {peers} a pre-vote",
-    Kind.ASKS_FOR_VOTES: "{node} requests votes in term {term}",
+    Kind.DENIED_PRE_VOTE: "{node} denies {peers} a pre-vote",
+    Kind.REQUESTED_VOTES: "{node} requests votes in term {term}",
     Kind.VOTED: "{node} votes for {peers} in term {term}",
-    Kind.REFUSED_VOTE: "{node} denies {peers} a vote in term {term}",
+    Kind.DENIED_VOTE: "{node} denies {peers} a vote in term {term}",
     Kind.NOT_ELECTED: "{node} loses the election: rejected by a majority",
-    Kind.LEADS: "{node} is the leader in term {term}",
+    Kind.BECAME_LEADER: "{node} is the leader in term {term}",
     Kind.TERM_BEGAN: "{node} has committed entry {index}, the first of term {term}",
-    Kind.FOLLOWS: "{node} follows {peers} in term {term}",
-    Kind.HEARD_LATER_TERM: "{node} steps down: saw term {term}",
+    Kind.BECAME_FOLLOWER: "{node} follows {peers} in term {term}",
+    Kind.HIGHER_TERM: "{node} steps down: saw term {term}",
     Kind.NO_QUORUM: "{node} steps down: lost quorum",
     Kind.DISK_STALLED: "{node} steps down: disk stalled",
     Kind.NOT_A_VOTER: "{node} steps down: no longer a voter",
@@ -83,16 +83,16 @@ MESSAGE_TEMPLATES: dict[Kind, str] = {
     Kind.MEMBER_REMOVED: "{node} learns that {peers} was removed",
     Kind.LOG_REPLACED: "{node} installs a snapshot at index {index}",
     Kind.ENTRIES_LOST: "{node} has lost log entries and stops participating",
-    Kind.CUT: "{node} is partitioned from {peers}",
-    Kind.CUT_TO: "messages from {node} to {peers} are dropped",
-    Kind.CUT_FROM: "messages to {node} from {peers} are dropped",
+    Kind.PARTITIONED: "{node} is partitioned from {peers}",
+    Kind.PARTITIONED_TO: "messages from {node} to {peers} are dropped",
+    Kind.PARTITIONED_FROM: "messages to {node} from {peers} are dropped",
     Kind.HEALED: "{node} is reconnected to {peers}",
 }
 
 _CORE_EVENTS = {
     Event.STARTED: Kind.STARTED,
-    Event.ELECTION_STARTED: Kind.ASKS_FOR_VOTES,
-    Event.WON: Kind.LEADS,
+    Event.ELECTION_STARTED: Kind.REQUESTED_VOTES,
+    Event.WON: Kind.BECAME_LEADER,
     Event.LOST: Kind.NOT_ELECTED,
     Event.TRANSFER_STARTED: Kind.TRANSFER_STARTED,
     Event.TRANSFER_TIMED_OUT: Kind.TRANSFER_FAILED,
@@ -104,14 +104,14 @@ _CORE_EVENTS = {
 """Core events that are always recorded."""
 
 _STEP_DOWN_EVENTS = {
-    Event.HEARD_LATER_TERM: Kind.HEARD_LATER_TERM,
+    Event.HIGHER_TERM: Kind.HIGHER_TERM,
     Event.NO_QUORUM: Kind.NO_QUORUM,
     Event.DISK_STALLED: Kind.DISK_STALLED,
     Event.NOT_A_VOTER: Kind.NOT_A_VOTER,
 }
 """Core events that are recorded only if this node was the leader."""
 
-_DEDUPLICATED = frozenset({Kind.ASKS_FOR_PRE_VOTES, Kind.PRE_VOTED, Kind.REFUSED_PRE_VOTE, Kind.NOT_ELECTED})
+_DEDUPLICATED = frozenset({Kind.REQUESTED_PRE_VOTES, Kind.PRE_VOTED, Kind.DENIED_PRE_VOTE, Kind.NOT_ELECTED})
 """Events whose repeats are suppressed until some other event occurs.
 
 A partitioned node requests pre-votes every few seconds, possibly for days, which would flush the buffer.
@@ -211,15 +211,15 @@ class RaftEventLog:
         self._local_id, self._leader, self._term = current.node, current.leader, current.term
         if current.event is Event.PRE_VOTE_STARTED:
             if leader != NO_NODE:
-                self._add(Kind.LEADER_SILENT, leader)
-            self._add(Kind.ASKS_FOR_PRE_VOTES, term=current.term + 1)
+                self._add(Kind.LEADER_TIMEOUT, leader)
+            self._add(Kind.REQUESTED_PRE_VOTES, term=current.term + 1)
         elif was_leader and current.event in _STEP_DOWN_EVENTS:
             self._add(_STEP_DOWN_EVENTS[current.event])
         elif current.event in _CORE_EVENTS:
             index = current.last_index if current.event is Event.SNAPSHOT_RECEIVED else 0
             self._add(_CORE_EVENTS[current.event], current.transfer_target, index=index)
         if current.leader not in (NO_NODE, current.node) and (current.leader, current.term) != (leader, term):
-            self._add(Kind.FOLLOWS, current.leader)
+            self._add(Kind.BECAME_FOLLOWER, current.leader)
         if previous is not None and previous != current.configuration:
             self._diff_members(previous, current.configuration)
 
@@ -239,7 +239,7 @@ class RaftEventLog:
 
     def on_peer_exited(self, store_id: NodeId) -> None:
         """Record that a peer's process has exited."""
-        self._add(Kind.PEER_ENDED, store_id)
+        self._add(Kind.PEER_EXITED, store_id)
 
     def on_partitions(self, local: str, links: Iterable[Cut]) -> None:
         """Record changes to the injected partitions. ``local`` is this node's name."""
@@ -249,18 +249,18 @@ class RaftEventLog:
         inbound = {sender for sender, receiver in added if receiver == local}
         for kind, peers in (
             (Kind.HEALED, {name for pair in healed for name in pair} - {local}),
-            (Kind.CUT, outbound & inbound),
-            (Kind.CUT_TO, outbound - inbound),
-            (Kind.CUT_FROM, inbound - outbound),
+            (Kind.PARTITIONED, outbound & inbound),
+            (Kind.PARTITIONED_TO, outbound - inbound),
+            (Kind.PARTITIONED_FROM, inbound - outbound),
         ):
             if peers:
                 self._record(kind, self._term, tuple(sorted(peers)), 0)
 
     def _on_vote_reply(self, reply: RequestVoteReply) -> None:
         if reply.pre_vote:
-            kind = Kind.PRE_VOTED if reply.granted else Kind.REFUSED_PRE_VOTE
+            kind = Kind.PRE_VOTED if reply.granted else Kind.DENIED_PRE_VOTE
         else:
-            kind = Kind.VOTED if reply.granted else Kind.REFUSED_VOTE
+            kind = Kind.VOTED if reply.granted else Kind.DENIED_VOTE
         self._add(kind, reply.receiver, term=reply.term)
 
     def _diff_members(self, previous: Configuration, current: Configuration) -> None:

@@ -161,7 +161,7 @@ class RaftLoop:
         self.wake()
 
     def report_exited(self, store_id: raft.NodeId) -> None:
-        """Report that a peer's process has exited; see ``RawNode.report_ended``."""
+        """Report that a peer's process has exited; see ``RawNode.report_exited``."""
         self._exited.add(store_id)
         self.wake()
 
@@ -295,7 +295,7 @@ class RaftLoop:
                 message = message.announcement
             self.raw.step(message)
         while self._exited:
-            self.raw.report_ended(self._exited.pop())
+            self.raw.report_exited(self._exited.pop())
 
     def _halt_if_entries_lost(self) -> None:
         error = self.raw.lost_entries

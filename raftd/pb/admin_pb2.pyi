@@ -407,7 +407,7 @@ class RaftEvent(_message.Message):
     term: _builtins.int
     """for pre-votes, the term that the election would have"""
     event: _builtins.str
-    """a kind from raftd/monitoring/raft_events.py, for example voted or leads"""
+    """a kind from raftd/monitoring/raft_events.py, for example voted or became_leader"""
     index: _builtins.int
     """the log entry involved, for example the first of a term; 0 = none"""
     message: _builtins.str

@@ -224,7 +224,7 @@ def _enter_term(state: RaftState, message: Message) -> bool:
     leader_id = (
         message.sender if isinstance(message, AppendEntries | InstallSnapshot | TimeoutNow) else NO_NODE
     )
-    state.become_follower(message.term, leader_id, Event.HEARD_LATER_TERM)
+    state.become_follower(message.term, leader_id, Event.HIGHER_TERM)
     return True
 
 

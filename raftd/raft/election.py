@@ -19,7 +19,7 @@ def tick(state: RaftState) -> None:
         campaign(state)
 
 
-def leader_ended(state: RaftState, leader: NodeId) -> None:
+def leader_exited(state: RaftState, leader: NodeId) -> None:
     """Stop following a leader whose process has exited, and campaign without waiting for the election timeout.
 
     All followers detect the exit at about the same time, so they stagger their campaigns to avoid a split vote. The
@@ -27,7 +27,7 @@ def leader_ended(state: RaftState, leader: NodeId) -> None:
     """
     if state.role is not Role.FOLLOWER or state.leader != leader:
         return
-    state.become_follower(state.term, NO_NODE, Event.LEADER_ENDED)
+    state.become_follower(state.term, NO_NODE, Event.LEADER_EXITED)
     candidates = [node for node in state.configuration.all_voters() if node != leader]
     if state.id in candidates:
         state.election_elapsed = 0
@@ -210,7 +210,7 @@ def learn_commit(state: RaftState, message: RequestVote | RequestVoteReply) -> N
     learned = log.matches(message.commit, message.commit_term) and log.commit_to(message.commit)
     if learned and isinstance(message, RequestVote) and message.term - 1 > state.term:
         # Adopt the pre-candidate's own term: leaders of earlier terms may conflict with the committed entries.
-        state.become_follower(message.term - 1, NO_NODE, Event.HEARD_LATER_TERM)
+        state.become_follower(message.term - 1, NO_NODE, Event.HIGHER_TERM)
     campaigning = state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
     if learned and campaigning and log.has_unapplied_configuration():
         state.become_follower(state.term, NO_NODE, Event.LEARNED_CHANGE)

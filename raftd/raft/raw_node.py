@@ -223,13 +223,13 @@ class RawNode:
         if progress is not None and node != self.state.id and progress.unreachable():
             self.state.flush_needed = True
 
-    def report_ended(self, node: NodeId) -> None:
+    def report_exited(self, node: NodeId) -> None:
         """Report that a peer's process has exited: its connection broke, and reconnecting was refused.
 
         If it was the leader, this node campaigns early and stops ignoring vote requests. Do not call this for a peer
         that is merely unresponsive.
         """
-        election.leader_ended(self.state, node)
+        election.leader_exited(self.state, node)
 
     def has_ready(self) -> bool:
         """Return whether :meth:`ready` would contain anything."""

@@ -302,9 +302,9 @@ class Event(enum.StrEnum):
     WON = "won the election"
     LOST = "lost the election"
     VOTE_GRANTED = "gave a vote"
-    HEARD_LATER_TERM = "heard a later term"
+    HIGHER_TERM = "heard a later term"
     HEARD_LEADER = "heard the leader"
-    LEADER_ENDED = "learned that its leader has died"
+    LEADER_EXITED = "learned that its leader has died"
     LEARNED_CHANGE = "learned of a change"
     NO_QUORUM = "no answer from a quorum"
     DISK_STALLED = "own disk stalled"
@@ -338,9 +338,9 @@ ROLE_CHANGES: Mapping[Event, RoleChange] = {
     Event.WON: RoleChange((Role.CANDIDATE,), Role.LEADER),
     Event.LOST: RoleChange(_CAMPAIGNING, Role.FOLLOWER),
     Event.VOTE_GRANTED: RoleChange((Role.FOLLOWER, Role.PRE_CANDIDATE), Role.FOLLOWER),
-    Event.HEARD_LATER_TERM: RoleChange((*_NOT_LEADING, Role.LEADER), Role.FOLLOWER),
+    Event.HIGHER_TERM: RoleChange((*_NOT_LEADING, Role.LEADER), Role.FOLLOWER),
     Event.HEARD_LEADER: RoleChange(_NOT_LEADING, Role.FOLLOWER),
-    Event.LEADER_ENDED: RoleChange((Role.FOLLOWER,), Role.FOLLOWER),
+    Event.LEADER_EXITED: RoleChange((Role.FOLLOWER,), Role.FOLLOWER),
     Event.LEARNED_CHANGE: RoleChange(_CAMPAIGNING, Role.FOLLOWER),
     Event.NO_QUORUM: RoleChange((Role.LEADER,), Role.FOLLOWER),
     Event.DISK_STALLED: RoleChange((Role.LEADER,), Role.FOLLOWER),

@@ -114,9 +114,9 @@ def check_election_events(cluster: ProcessCluster, victim: str, leader: str, kil
         for line in cluster.run("events", "-o", "json", "--timeout", "20s").stdout.splitlines()
     ]
     after = [event for event in shown if datetime.fromisoformat(event["at"]) >= killed_after]
-    noticed = [event for event in after if event["change"] in ("peer_ended", "leader_silent")]
+    noticed = [event for event in after if event["change"] in ("peer_exited", "leader_timeout")]
     assert noticed[0]["peers"] == [victim]
-    won = next(event for event in after if event["change"] == "leads" and event["node"] == leader)
+    won = next(event for event in after if event["change"] == "became_leader" and event["node"] == leader)
     votes = [event for event in after if event["change"] == "voted" and event["term"] == won["term"]]
     assert votes[0]["peers"] == [leader]
     assert after.index(noticed[0]) < after.index(votes[0]) < after.index(won)
@@ -150,8 +150,8 @@ def test_slow_elections_can_be_watched_and_interrupt_no_task(cluster: ClusterFac
     new = made.leader()
     assert new != old
     events = made.json("raft", "timeline", "-n", "200", "--timeout", "20s")
-    [won] = [event for event in events if (event["change"], event["node"]) == ("leads", new)][-1:]
-    asked = [event for event in events if event["change"] == "asks_for_pre_votes" and event["node"] == new][
+    [won] = [event for event in events if (event["change"], event["node"]) == ("became_leader", new)][-1:]
+    asked = [event for event in events if event["change"] == "requested_pre_votes" and event["node"] == new][
         -1
     ]
     took = datetime.fromisoformat(won["at"]) - datetime.fromisoformat(asked["at"])

@@ -444,21 +444,21 @@ def event(at_ms: int, node: str, what: str, *peers: str, term: int = 2) -> dict[
 
 
 CUT_OFF = (
-    event(1_000, "n1", "leads"),
-    event(1_010, "n2", "follows", "n1"),
-    event(5_000, "n1", "cut", "n2", "n3"),
-    event(5_001, "n2", "cut", "n1"),
-    event(5_001, "n3", "cut", "n1"),
-    event(6_500, "n3", "leads", term=3),
-    event(6_510, "n2", "follows", "n3", term=3),
+    event(1_000, "n1", "became_leader"),
+    event(1_010, "n2", "became_follower", "n1"),
+    event(5_000, "n1", "partitioned", "n2", "n3"),
+    event(5_001, "n2", "partitioned", "n1"),
+    event(5_001, "n3", "partitioned", "n1"),
+    event(6_500, "n3", "became_leader", term=3),
+    event(6_510, "n2", "became_follower", "n3", term=3),
     event(6_600, "n1", "no_quorum"),
     event(9_000, "n1", "healed", "n2", "n3"),
 )
 KILLED = (  # n1 has forgotten its events: only n2 knows that it led
-    event(1_010, "n2", "follows", "n1"),
-    event(5_000, "n2", "peer_ended", "n1"),
-    event(5_001, "n3", "peer_ended", "n1"),
-    event(5_400, "n3", "leads", term=3),
+    event(1_010, "n2", "became_follower", "n1"),
+    event(5_000, "n2", "peer_exited", "n1"),
+    event(5_001, "n3", "peer_exited", "n1"),
+    event(5_400, "n3", "became_leader", term=3),
     event(9_000, "n1", "started", term=3),
 )
 

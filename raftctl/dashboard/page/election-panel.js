@@ -11,8 +11,8 @@ const ARROWHEAD_SIZE = 7
 
 /** The arrow class per event. Arrows point to the step's peers, or to all other nodes if it has none. */
 const ARROW_STYLES = {
-  asks_for_pre_votes: 'pre-vote', pre_voted: 'pre-vote', refused_pre_vote: 'rejected',
-  asks_for_votes: 'vote', voted: 'vote', refused_vote: 'rejected', transfer_started: 'vote',
+  requested_pre_votes: 'pre-vote', pre_voted: 'pre-vote', denied_pre_vote: 'rejected',
+  requested_votes: 'vote', voted: 'vote', denied_vote: 'rejected', transfer_started: 'vote',
 }
 
 export class ElectionPanel {
@@ -106,7 +106,7 @@ class SequenceDiagram {
 
   draw(selected, onSelect) {
     const { steps } = this.election
-    const winningStep = steps.findIndex(step => step.event === 'leads')
+    const winningStep = steps.findIndex(step => step.event === 'became_leader')
     const columns = steps.map((step, index) => {
       const column = createSvg('g', { class: index > selected ? 'later' : '', transform: `translate(${index * this.width} 0)` },
         createSvg('rect', { class: index === selected ? 'selected' : 'free', x: 1, y: 0, width: this.width - 2, height: this.height, rx: 6 }),
@@ -148,13 +148,13 @@ class SequenceDiagram {
   /** Draw a step's messages as arrows or, if there are none, mark the acting nodes. */
   #drawMessages({ event, nodes, peers, at_ms: time }) {
     const kind = ARROW_STYLES[event]
-    if (event === 'follows') return nodes.map(node => this.#drawArrow(peers[0], node, 'vote'))
+    if (event === 'became_follower') return nodes.map(node => this.#drawArrow(peers[0], node, 'vote'))
     if (kind) {
       return nodes.flatMap(node => (peers.length ? peers : this.names).filter(peer => peer !== node)
         .map(peer => this.#drawArrow(node, peer, kind, this.cluster.findAbsence(peer, time))))
     }
     return nodes.filter(node => !this.cluster.findAbsence(node, time)).map(node =>
-      createSvg('circle', { class: event === 'leads' ? 'won' : 'actor', cx: this.width / 2, cy: this.y(node), r: event === 'leads' ? 5 : 3.5 }))
+      createSvg('circle', { class: event === 'became_leader' ? 'won' : 'actor', cx: this.width / 2, cy: this.y(node), r: event === 'became_leader' ? 5 : 3.5 }))
   }
 
   /** Draw an arrow between two nodes. A dropped message stops short. */

@@ -2,7 +2,7 @@
 
 import { joinNames, joinWithVerb } from './format.js'
 
-const STEP_DOWN_EVENTS = new Set(['heard_later_term', 'no_quorum', 'disk_stalled', 'not_a_voter', 'started'])
+const STEP_DOWN_EVENTS = new Set(['higher_term', 'no_quorum', 'disk_stalled', 'not_a_voter', 'started'])
 const MERGE_WINDOW_MS = 1_000
 
 /**
@@ -14,9 +14,9 @@ const MERGE_WINDOW_MS = 1_000
 export function findLeaderships(events, absences) {
   const byTerm = new Map()
   for (const { event, node, peers, term, at_ms: time } of events) {
-    const leader = event === 'leads' ? node : event === 'follows' ? peers[0] : null
+    const leader = event === 'became_leader' ? node : event === 'became_follower' ? peers[0] : null
     if (leader && !byTerm.has(term)) byTerm.set(term, { node: leader, term, start: time, end: null })
-    if (leader && event === 'leads') byTerm.get(term).start = Math.min(time, byTerm.get(term).start)
+    if (leader && event === 'became_leader') byTerm.get(term).start = Math.min(time, byTerm.get(term).start)
   }
   const sorted = [...byTerm.values()].sort((a, b) => a.term - b.term)
   sorted.forEach((tenure, index) => {
@@ -35,7 +35,7 @@ export function findDowntimes(events) {
   const absences = []
   const ongoing = new Map()
   for (const { event, node, peers, at_ms: time } of events) {
-    if (event === 'peer_ended') {
+    if (event === 'peer_exited') {
       for (const peer of peers) {
         if (ongoing.has(peer)) continue // already reported by another node
         const last = absences.findLast(absence => absence.node === peer)
@@ -57,8 +57,8 @@ export function findPartitions(events, voters) {
   const ongoing = new Map()
   const blockedPeers = new Map(voters.map(node => [node, new Set()]))
   for (const { event, node, peers, at_ms: time } of events) {
-    if (!blockedPeers.has(node) || (event !== 'cut' && event !== 'healed')) continue
-    for (const peer of peers) event === 'cut' ? blockedPeers.get(node).add(peer) : blockedPeers.get(node).delete(peer)
+    if (!blockedPeers.has(node) || (event !== 'partitioned' && event !== 'healed')) continue
+    for (const peer of peers) event === 'partitioned' ? blockedPeers.get(node).add(peer) : blockedPeers.get(node).delete(peer)
     const isPartitioned = (voters.length - blockedPeers.get(node).size) * 2 <= voters.length
     if (isPartitioned && !ongoing.has(node)) {
       ongoing.set(node, { node, start: time, end: null, cause: 'partitioned' })

@@ -20,10 +20,12 @@ ELECTED_US = 1_700_000_000_000_000
 def election(cluster: ThreadedCluster) -> ThreadedCluster:
     """Return a cluster in which n3 is down and n2 restarted during the election."""
     asks = pb.RaftEvent(
-        time_us=ELECTED_US - 2_000, event="asks_for_votes", message="n1 requests votes in term 2"
+        time_us=ELECTED_US - 2_000, event="requested_votes", message="n1 requests votes in term 2"
     )
     votes = pb.RaftEvent(time_us=ELECTED_US - 1_500, event="voted", message="n2 votes for n1 in term 2")
-    leads = pb.RaftEvent(time_us=ELECTED_US + 2_000, event="leads", message="n1 is the leader in term 2")
+    leads = pb.RaftEvent(
+        time_us=ELECTED_US + 2_000, event="became_leader", message="n1 is the leader in term 2"
+    )
     asks.number, votes.number, leads.number, leads.term = 1, 1, 2, 2
     cluster.nodes["n1"].override_response("WatchRaft", events=[asks, leads])
     cluster.nodes["n2"].override_response("WatchRaft", events=[votes], since_us=votes.time_us)
@@ -54,7 +56,7 @@ def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
         "started_at": last["started_at"],
         "number": 2,
         "term": 2,
-        "change": "leads",
+        "change": "became_leader",
         "peers": [],
         "entry": None,
         "message": "n1 is the leader in term 2",
@@ -68,8 +70,10 @@ def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster
     cluster.no_leader()
     cluster.lead("n2")
     shown = [json.loads(line) for line in shell("events", "-o", "json").out.splitlines()]
-    found = [(one["change"], one["index"]) for one in shown if one["change"] in ("leads", "submitted")]
-    assert found == [("leads", None), ("submitted", index), ("leads", None)]
+    found = [
+        (one["change"], one["index"]) for one in shown if one["change"] in ("became_leader", "submitted")
+    ]
+    assert found == [("became_leader", None), ("submitted", index), ("became_leader", None)]
     submitted = shell("events", "--from-index", "1").out
     assert "t1     submitted" in submitted
     assert "votes" not in submitted, "an index selects changes in the log"

@@ -107,7 +107,7 @@ def test_an_election_is_told_step_by_step(name: str) -> None:
 
 def test_an_election_can_be_read_while_it_goes_on() -> None:
     events = load_events("killed_leader")
-    won = next(position for position, event in enumerate(events) if event.event == "leads")
+    won = next(position for position, event in enumerate(events) if event.event == "became_leader")
     last = find_elections(events[:won])[-1]
     assert (last.leader, last.term) == (None, 3)
     assert last.steps[-1].sentence == "n2, n3 and n4 vote for n5."
@@ -116,7 +116,7 @@ def test_an_election_can_be_read_while_it_goes_on() -> None:
 def test_a_node_that_is_cut_off_begins_no_election() -> None:
     events = load_events("later_term")
     healed = next(position for position, event in enumerate(events) if event.event == "healed")
-    assert events[healed - 1].event == "asks_for_pre_votes"
+    assert events[healed - 1].event == "requested_pre_votes"
     assert [one.leader for one in find_elections(events[:healed])] == ["n3"]
 
 
@@ -127,14 +127,14 @@ def test_each_rule_is_about_an_event_that_nodes_record() -> None:
 def test_an_election_that_goes_on_for_hours_has_few_steps() -> None:
     """The last node of a cluster without a majority is started again and again."""
     events = [
-        RaftEvent("n1", 1, 1, 0, 5, "leads", (), 0, ""),
-        RaftEvent("n2", 1, 1, 1, 5, "peer_ended", ("n1",), 0, ""),
+        RaftEvent("n1", 1, 1, 0, 5, "became_leader", (), 0, ""),
+        RaftEvent("n2", 1, 1, 1, 5, "peer_exited", ("n1",), 0, ""),
     ]
     for start in range(2, 3_000):
         events += [
             RaftEvent("n2", start, 1, start * 5_000, 5, "started", (), 0, ""),
-            RaftEvent("n2", start, 2, start * 5_000 + 900, 6, "asks_for_pre_votes", (), 0, ""),
+            RaftEvent("n2", start, 2, start * 5_000 + 900, 6, "requested_pre_votes", (), 0, ""),
         ]
     last = find_elections(events)[-1]
     assert (last.leader, len(last.steps)) == (None, MAX_STEPS)
-    assert (last.steps[0].event, last.steps[-1].at_ms) == ("peer_ended", events[-1].at_ms)
+    assert (last.steps[0].event, last.steps[-1].at_ms) == ("peer_exited", events[-1].at_ms)

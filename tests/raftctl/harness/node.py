@@ -193,6 +193,6 @@ class Node(Faults):
 
     async def forget_leader(self, term: int) -> None:
         """Simulate a failed election in this term."""
-        self.member.node.loop.raw.state.become_follower(term, NO_NODE, Event.HEARD_LATER_TERM)
+        self.member.node.loop.raw.state.become_follower(term, NO_NODE, Event.HIGHER_TERM)
         self.member.node.loop.wake()
         await asyncio.sleep(0)

@@ -116,7 +116,7 @@ def test_a_node_that_is_cut_off_for_long_does_not_fill_the_list() -> None:
     assert member.wait(has_asked_often) == ["n1 starts in term 4", "n1 requests pre-votes for term 5"]
     member.events.on_peer_exited(2)
     member.wait(lambda: sum(isinstance(one, RequestVote) for one in member.sent) > asks[0])
-    assert member.events.after(0)[-1].kind is RaftEventKind.ASKS_FOR_PRE_VOTES, (
+    assert member.events.after(0)[-1].kind is RaftEventKind.REQUESTED_PRE_VOTES, (
         "after another event, it is new"
     )
 

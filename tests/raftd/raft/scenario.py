@@ -193,12 +193,12 @@ class Interpreter:
         self.cluster.crash(int(node))
         for peer in self.cluster.peers.values():
             if peer.is_up:
-                peer.raw.report_ended(int(node))
+                peer.raw.report_exited(int(node))
         self.cluster.settle()
 
     def _do_report_ended(self, node: str, to: str) -> None:
         """Notify a node that a peer's process exited, whether or not it did."""
-        self.cluster[int(node)].raw.report_ended(int(to))
+        self.cluster[int(node)].raw.report_exited(int(to))
         self.cluster.settle()
 
     def _do_break_streams(self, count: str) -> None:

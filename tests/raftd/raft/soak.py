@@ -252,7 +252,7 @@ class Soak:
                     self._step_message(message)
             case "unreachable" if peer is not None:
                 # Include false reports about live nodes: safety must not depend on them.
-                report = self.random.choice((peer.raw.report_unreachable, peer.raw.report_ended))
+                report = self.random.choice((peer.raw.report_unreachable, peer.raw.report_exited))
                 report(self.random.choice(sorted(self.cluster.peers)))
             case "stall" if peer is not None:
                 count = self.random.randrange(5, 25)

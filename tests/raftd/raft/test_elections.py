@@ -336,11 +336,11 @@ def test_a_late_pre_vote_for_an_earlier_term_does_not_count() -> None:
 def test_voters_that_notice_the_end_of_the_leader_late_answer_then() -> None:
     cluster = CoreCluster(5).elect(1)
     cluster.crash(1)
-    cluster[2].raw.report_ended(1)
+    cluster[2].raw.report_exited(1)
     cluster.settle()
     assert cluster.leaders() == [], "the others have heard the leader recently, as far as they know"
     for node in (3, 4):
-        cluster[node].raw.report_ended(1)
+        cluster[node].raw.report_exited(1)
     cluster.settle()
     assert cluster.leaders() == [2], "no tick was needed"
 
@@ -349,10 +349,10 @@ def test_a_node_that_notices_the_end_of_the_leader_late_does_not_compete_with_on
     cluster = CoreCluster(5).elect(1)
     cluster.crash(1)
     for node in (3, 4):
-        cluster[node].raw.report_ended(1)
+        cluster[node].raw.report_exited(1)
     cluster.tick(2, only=[3])
     assert cluster[3].role is Role.PRE_CANDIDATE
-    cluster[2].raw.report_ended(1)  # node 2 should have campaigned first, but gets this report too late
+    cluster[2].raw.report_exited(1)  # node 2 should have campaigned first, but gets this report too late
     assert cluster[2].role is Role.FOLLOWER
     cluster.settle()
     assert cluster.leaders() == [3]
@@ -361,7 +361,7 @@ def test_a_node_that_notices_the_end_of_the_leader_late_does_not_compete_with_on
 def test_a_learner_survives_the_end_of_the_only_voter() -> None:
     learner = Peer(2, Configuration((1,), (2,)), log=make_log(1))
     learner.step(AppendEntries(1, 2, 1, 1, 1, (), 1))
-    learner.raw.report_ended(1)
+    learner.raw.report_exited(1)
     assert (learner.role, learner.leader) == (Role.FOLLOWER, NO_NODE)
 
 
@@ -376,7 +376,7 @@ def test_a_request_for_a_pre_vote_is_forgotten_when_the_leader_is_heard() -> Non
     cluster[2].step(RequestVote(3, 2, 2, 1, 1, pre_vote=True))
     cluster.tick()
     cluster.crash(1)
-    cluster[2].raw.report_ended(1)
+    cluster[2].raw.report_exited(1)
     assert cluster[2].role is Role.PRE_CANDIDATE
 
 
@@ -384,7 +384,7 @@ def test_a_node_that_has_just_granted_a_pre_vote_does_not_compete() -> None:
     """Otherwise two candidates could split the votes, and the next election would begin after a whole timeout."""
     cluster = CoreCluster(3).elect(1)
     cluster.crash(1)
-    cluster[3].raw.report_ended(1)
+    cluster[3].raw.report_exited(1)
     cluster.tick(only=[3])  # node 3 would campaign at the next tick
     cluster[3].step(RequestVote(2, 3, 2, 1, 1, pre_vote=True))
     cluster.tick(2, only=[3])
@@ -400,7 +400,7 @@ def test_the_next_follower_takes_its_turn_if_the_first_one_lacks_entries() -> No
     cluster.heal()
     cluster.crash(1)
     for node in (2, 3, 4, 5):
-        cluster[node].raw.report_ended(1)
+        cluster[node].raw.report_exited(1)
     cluster.tick(2)
     assert cluster.leaders() == [3]
 
@@ -408,7 +408,7 @@ def test_the_next_follower_takes_its_turn_if_the_first_one_lacks_entries() -> No
 def test_the_end_of_a_follower_changes_nothing() -> None:
     cluster = CoreCluster(3).elect(1)
     for node in (1, 2):
-        cluster[node].raw.report_ended(3)
+        cluster[node].raw.report_exited(3)
     cluster.tick()
     assert cluster.leaders() == [1]
     assert cluster[2].leader == 1

@@ -104,7 +104,7 @@ def with_a_change(role: Role) -> Peer:
 
 def report_leader_exit(peer: Peer) -> None:
     peer.step(AppendEntries(2, 1, peer.term, 0, 0, (), 0))
-    peer.raw.report_ended(2)
+    peer.raw.report_exited(2)
 
 
 CAUSES: dict[Event, Callable[[Peer], object]] = {
@@ -112,9 +112,9 @@ CAUSES: dict[Event, Callable[[Peer], object]] = {
     Event.WON: lambda peer: peer.step(RequestVoteReply(3, 1, peer.term, granted=True)),
     Event.LOST: reject_votes,
     Event.VOTE_GRANTED: lambda peer: peer.step(RequestVote(3, 1, peer.term, 1, 1)),
-    Event.HEARD_LATER_TERM: lambda peer: peer.step(later_append(peer)),
+    Event.HIGHER_TERM: lambda peer: peer.step(later_append(peer)),
     Event.HEARD_LEADER: lambda peer: peer.step(AppendEntries(2, 1, peer.term, 0, 0, (), 0)),
-    Event.LEADER_ENDED: report_leader_exit,
+    Event.LEADER_EXITED: report_leader_exit,
     Event.LEARNED_CHANGE: learn_commit,
     Event.NO_QUORUM: lambda peer: peer.tick(20),
     Event.DISK_STALLED: stall,
@@ -295,6 +295,6 @@ def test_a_message_is_traced_only_with_the_events_that_it_caused() -> None:
     peer.step(append)
     peer.tick(30)
     assert [(each.event, each.message) for each in traced[:2]] == [
-        (Event.HEARD_LATER_TERM, append),
+        (Event.HIGHER_TERM, append),
         (Event.PRE_VOTE_STARTED, None),
     ]

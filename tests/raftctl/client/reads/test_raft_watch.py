@@ -62,7 +62,7 @@ async def test_each_event_arrives_once_although_a_connection_begins_with_old_one
     silent: list[str] = []
 
     def won() -> list[str]:
-        return [event.node for event in seen if event.event == "leads"]
+        return [event.node for event in seen if event.event == "became_leader"]
 
     async def follow(client: AsyncClient) -> None:
         async with aclosing(client.admin.watch_raft()) as updates:

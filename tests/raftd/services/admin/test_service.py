@@ -114,7 +114,7 @@ async def test_raft_events_are_sent_at_once_and_when_they_happen(tmp_path: Path)
         assert list((await anext(watch)).events) == [began]
         events.on_peer_exited(1)
         later = await anext(watch)
-        assert [(event.event, list(event.peers)) for event in later.events] == [("peer_ended", ["n1"])]
+        assert [(event.event, list(event.peers)) for event in later.events] == [("peer_exited", ["n1"])]
 
 
 async def test_the_end_of_the_log_is_described(tmp_path: Path) -> None:
