@@ -39,7 +39,7 @@ class Administration:
     async def members(self, *, timeout: Duration | None = None) -> n.Membership:
         """Return the cluster membership according to the leader.
 
-        Without a leader, the node with the highest applied index responds, and ``leads`` is False.
+        Without a leader, the node with the highest applied index responds, and ``is_leader`` is False.
 
         Raises:
             NodeUnreachable: no node responds.
@@ -53,7 +53,7 @@ class Administration:
         if source is None:
             raise diagnosis.unreachable_error(self._router)
         response = await self._call(source.name, lambda s: s.admin.Members, admin.MembersRequest(), limit_s)
-        return wire.decode_membership(response, source.name, leads=leader is not None)
+        return wire.decode_membership(response, source.name, is_leader=leader is not None)
 
     async def add_member(
         self,

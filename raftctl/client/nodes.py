@@ -129,7 +129,7 @@ class Membership(Record):
         joint: whether this is a joint configuration, which needs majorities of both the old and the new voters.
         removed_stores: store ids that can never rejoin.
         served_by: the responding node.
-        leads: whether that node is the leader. If not, the response may be stale.
+        is_leader: whether that node is the leader. If not, the response may be stale.
         certificates: the signing certificates, for join files.
     """
 
@@ -137,7 +137,7 @@ class Membership(Record):
     joint: bool = False
     removed_stores: tuple[str, ...] = ()
     served_by: str = ""
-    leads: bool = False
+    is_leader: bool = False
     certificates: str = ""
 
     def member(self, name: str) -> Member | None:
@@ -180,7 +180,7 @@ class RaftEvent(Record):
         number: a per-process sequence number from 1. With `node` and `started_at_ms`, it identifies the event.
         at_ms: the timestamp. Fractional, because election events are less than a millisecond apart.
         term: for pre-votes, the prospective term.
-        event: the event type, such as ``requested_votes``, ``voted``, ``leads`` or ``peer_exited``.
+        event: the event type, such as ``requested_votes``, ``voted``, ``is_leader`` or ``peer_exited``.
         peers: the other nodes involved, such as the candidate voted for.
         index: the log entry involved, if any, such as the first entry of a term.
         message: a description such as ``n1 votes for n3 in term 5``.

@@ -58,7 +58,7 @@ _AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_mes
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
 _STATUS = ProtoMapper(m.Status, pb.StatusResponse)
 WATCH_BATCH = ProtoMapper(m.WatchBatch, pb.WatchResponse, only_record=["interruption"])
-_MEMBERSHIP = ProtoMapper(n.Membership, admin_pb2.MembersResponse, only_record=["served_by", "leads"])
+_MEMBERSHIP = ProtoMapper(n.Membership, admin_pb2.MembersResponse, only_record=["served_by", "is_leader"])
 
 READ_INFO = ProtoMapper(m.ReadInfo, pb.ReadInfo)
 _JOB = ProtoMapper(m.Job, pb.Job, only_record=["read"])
@@ -327,9 +327,9 @@ def decode_status(message: pb.StatusResponse) -> m.Status:
     )
 
 
-def decode_membership(message: admin_pb2.MembersResponse, served_by: str, *, leads: bool) -> n.Membership:
+def decode_membership(message: admin_pb2.MembersResponse, served_by: str, *, is_leader: bool) -> n.Membership:
     """Decode the membership as reported by the node `served_by`."""
-    return _MEMBERSHIP.from_message(message, served_by=served_by, leads=leads)
+    return _MEMBERSHIP.from_message(message, served_by=served_by, is_leader=is_leader)
 
 
 def decode_raft_event(

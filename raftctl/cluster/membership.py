@@ -41,7 +41,7 @@ async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PR
     if leader is not None:
         return leader.name
     members = await client.admin.members()  # with --address, this also finds a leader at another address
-    if not members.leads:
+    if not members.is_leader:
         raise await client.admin.why_no_leader()
     return members.served_by
 
@@ -278,14 +278,14 @@ async def remove_member(
     """
     members = await client.admin.members()
     if members.member(name) is not None:
-        if members.leads and not force:  # without a leader, let the request fail with the reason
+        if members.is_leader and not force:  # without a leader, let the request fail with the reason
             infos, _ = await client.admin.ask_all_nodes(timeout=SLOW_PROBE_TIMEOUT_S)
             check_quorum_without(name, members, infos, start_hint)
             await decommission(client, poller, name)
         poller.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # an interrupted command's request just removed it
             await client.admin.remove_member(name, force=force, timeout=poller.remaining_s)
-    elif not members.leads and not force:
+    elif not members.is_leader and not force:
         raise CliError("there is no leader", f"{prog()} node remove {name} --force", ExitCode.UNAVAILABLE)
     return await _await_removal(client, poller, name, force=force)
 
@@ -350,10 +350,10 @@ async def _await_removal(
     async def poll(members: Membership) -> str:
         nonlocal index
         if members.member(name) is not None:
-            return f"{name} is still a member" + ("" if members.leads else ", and there is no leader")
+            return f"{name} is still a member" + ("" if members.is_leader else ", and there is no leader")
         if members.joint:
             return "the membership change is in progress"
-        if force and members.leads:
+        if force and members.is_leader:
             return ""
         infos, _ = await client.admin.ask_all_nodes()
         if not index and members.served_by in infos:
@@ -430,7 +430,7 @@ async def _poll_members(
     async def poll() -> str:
         nonlocal members
         members = await client.admin.members(timeout=PROBE_TIMEOUT_S)
-        return await condition(members) if members.leads or not needs_leader else "there is no leader"
+        return await condition(members) if members.is_leader or not needs_leader else "there is no leader"
 
     await poller.until(poll)
     return members

@@ -147,7 +147,7 @@ async def transfer_leader(
       raftctl raft transfer-leader n2
     """
     membership = await client.admin.members()
-    previous = membership.served_by if membership.leads else None
+    previous = membership.served_by if membership.is_leader else None
     target = "" if node is None else await _resolve_member(client, node)
     if target == previous:
         leader, term = target, (await client.admin.node_info(target)).term

@@ -279,9 +279,9 @@ def dump_membership(membership: Membership, cluster: str) -> Data:
     """Serialize the membership, marked as stale unless it came from the leader."""
     return {
         "cluster": cluster,
-        "leader": membership.served_by if membership.leads else None,
-        "stale": not membership.leads,
-        **dump_fields(membership, leads=""),
+        "leader": membership.served_by if membership.is_leader else None,
+        "stale": not membership.is_leader,
+        **dump_fields(membership, is_leader=""),
         "members": [{**dump_fields(member, name="id"), "role": member.role} for member in membership.members],
     }
 

@@ -42,7 +42,7 @@ def build_rows(view: ClusterView | None, directory: ClusterDirectory | None) -> 
                 continue
             row |= {"process": process.label, "pid": process.pid, "started_at": process.started_at}
             if process.label != "running":
-                row |= {"raft_role": "unknown", "leads": False}
+                row |= {"raft_role": "unknown", "is_leader": False}
     return {name: rows[name] for name in sorted(rows, key=natural_key)}
 
 
@@ -54,7 +54,7 @@ def _build_cluster_rows(view: ClusterView) -> dict[str, Data]:
         if info is None and node.health == "up":
             row["health"] = "unresponsive"  # the replicated state remains `up` until the lease expires
         row |= {"stale": view.stale, "process": "unknown", "started_at": None}
-        row["leads"] = node.name == view.status.leader
+        row["is_leader"] = node.name == view.status.leader
         rows[node.name] = row | {key: None if info is None else getattr(info, key) for key in _INFO_KEYS}
     return rows
 
@@ -71,7 +71,7 @@ def _build_placeholder(node: NodeRecord) -> Data:
         "responsive": False,
         "reachable": False,
         "kinds": [],
-        "leads": False,
+        "is_leader": False,
         **dict.fromkeys(("memory_mib", "memory_free_mib", "gpus", "gpus_free")),
         **dict.fromkeys(("incarnation", "slots", "slots_free", "last_seen_ms", *_INFO_KEYS, "stale")),
     }
@@ -84,7 +84,7 @@ def render_table(nodes: Iterable[Data], view: ClusterView | None, *, wide: bool)
     for row in nodes:
         table.add_row(
             row["id"],
-            style.colorize(row["raft_role"] if row["role"] == "voter" or row["leads"] else row["role"]),
+            style.colorize(row["raft_role"] if row["role"] == "voter" or row["is_leader"] else row["role"]),
             style.colorize(row["process"]),
             style.colorize("unhealthy" if row.get("fault") else row["health"]),
             "-" if row["slots"] is None else f"{row['slots_free']}/{row['slots']}",

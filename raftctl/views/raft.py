@@ -49,11 +49,11 @@ def render_status(
 
 def render_members(membership: Membership, cluster: str) -> Group:
     """Render the member table, including pending membership changes."""
-    header = _render_header(cluster, membership.served_by if membership.leads else None)
+    header = _render_header(cluster, membership.served_by if membership.is_leader else None)
     if membership.joint:
         header.append("  joint configuration: membership change in progress", style="yellow")
     parts: list[RenderableType] = [header]
-    if not membership.leads:
+    if not membership.is_leader:
         parts.append(Text(f"STALE: according to {membership.served_by}", style="bold yellow"))
     counts = _format_counts(membership)
     table = style.make_table("Members", "NODE", "ROLE", "ADDRESS", "STORE", "PENDING", note=counts)

@@ -155,7 +155,7 @@ def install(state: RaftState, configuration: Configuration) -> None:
                 # This last message lets the node learn that its removal is committed.
                 leader.send_commit(state, node, progress)
     if configuration != state.configuration:
-        state.tracker.reconfigure(configuration, state.log.last_index, leads=state.role is Role.LEADER)
+        state.tracker.reconfigure(configuration, state.log.last_index, is_leader=state.role is Role.LEADER)
         state.trace(Event.CONFIGURATION_CHANGED)
     if state.role is not Role.FOLLOWER and not configuration.is_voter(state.id):
         _step_down_if_demoted(state)

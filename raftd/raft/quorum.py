@@ -81,10 +81,10 @@ class Tracker:
         """Reset all progress for a new leader, which probes each follower from the end of its own log."""
         self.progress = {node: self._new_progress(node, last_index) for node in self.configuration.members()}
 
-    def reconfigure(self, configuration: Configuration, last_index: int, *, leads: bool) -> None:
+    def reconfigure(self, configuration: Configuration, last_index: int, *, is_leader: bool) -> None:
         """Switch to a new configuration. Remaining members keep their progress."""
         self.configuration = configuration
-        if not leads:
+        if not is_leader:
             return
         previous = self.progress
         self.progress = {}

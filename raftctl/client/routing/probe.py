@@ -151,7 +151,7 @@ async def discover_members(router: Router, timeout_s: float) -> tuple[Member, ..
         return ()
     for member in response.members:
         router.nodes.learn(member.name, member.address)
-    return wire.decode_membership(response, "", leads=False).members
+    return wire.decode_membership(response, "", is_leader=False).members
 
 
 def find_leader(infos: Iterable[NodeInfo]) -> NodeInfo | None:

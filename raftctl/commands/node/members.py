@@ -180,7 +180,7 @@ async def remove(
             start_hint = locate(options.target).wake
             members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         else:
-            if not members.leads and not force:
+            if not members.is_leader and not force:
                 raise await client.admin.why_no_leader()
             is_dead = False
             if launcher and local:

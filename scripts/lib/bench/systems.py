@@ -189,8 +189,8 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
 
     async def processes(self) -> dict[str, list[int]]:
         return {
-            "leader": [node["pid"] for node in self._nodes if node["leads"]],
-            "followers": [node["pid"] for node in self._nodes if not node["leads"]],
+            "leader": [node["pid"] for node in self._nodes if node["is_leader"]],
+            "followers": [node["pid"] for node in self._nodes if not node["is_leader"]],
             "workers": [pid for node in self._nodes for pid in processes.descendants(node["pid"])],
         }
 

@@ -25,7 +25,7 @@ async def test_members_come_from_the_leader(cluster: ThreadedCluster) -> None:
     cluster.lead("n2")
     async with make_client(cluster) as client:
         found = await client.admin.members()
-        assert (found.served_by, found.leads, found.joint) == ("n2", True, False)
+        assert (found.served_by, found.is_leader, found.joint) == ("n2", True, False)
         assert [member.role for member in found.members] == ["voter"] * 3
 
 
@@ -33,14 +33,14 @@ async def test_members_come_from_the_leader(cluster: ThreadedCluster) -> None:
 async def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     async with make_client(cluster) as client:
-        assert (await client.admin.members()).leads is False
+        assert (await client.admin.members()).is_leader is False
 
 
 async def test_one_address_is_enough_to_find_the_leader(cluster: ThreadedCluster) -> None:
     only = cluster.nodes["n3"]
     async with AsyncClient(Endpoints((("", only.address),), cluster.token, CERTIFICATES)) as client:
         found = await client.admin.members()
-        assert (found.served_by, found.leads) == ("n1", True)
+        assert (found.served_by, found.is_leader) == ("n1", True)
 
 
 async def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: ThreadedCluster) -> None:

@@ -197,7 +197,7 @@ def test_its_methods_have_types(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         accepted = assert_type(client.submit(Submission("noop")), Accepted)
         assert [task.task_id for task in assert_type(client.tasks(), Iterator[Task])] == [accepted.task_id]
-        assert assert_type(client.admin.members(), Membership).leads
+        assert assert_type(client.admin.members(), Membership).is_leader
         with pytest.raises(TypeError, match="colour"):
             client.task(accepted.task_id, colour="red")  # type: ignore[call-arg]  # the wrong argument
 

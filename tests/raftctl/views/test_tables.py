@@ -227,7 +227,7 @@ def test_the_table_of_members() -> None:
         joint=True,
         removed_stores=("00000000000000b1",),
         served_by="n1",
-        leads=True,
+        is_leader=True,
     )
     text = render_text(raft.render_members(found, "default"))
     assert "default  leader n1  joint configuration: membership change in progress" in text
@@ -237,7 +237,7 @@ def test_the_table_of_members() -> None:
     assert "n5    learner  127.0.0.1:40001  00000000000000a1  replaces n1 when caught up" in text
     assert "removed stores: 00000000000000b1" in text
     stale = render_text(
-        raft.render_members(replace(found, leads=False, joint=False, removed_stores=()), "default")
+        raft.render_members(replace(found, is_leader=False, joint=False, removed_stores=()), "default")
     )
     assert "leader none" in stale
     assert "STALE: according to n1" in stale

@@ -114,9 +114,9 @@ MUTANTS = (
             Edit(
                 RECONFIGURATION,
                 "    install(state, configuration)\n    return configuration\n",
-                "    leads = state.role is Role.LEADER\n"
+                "    is_leader = state.role is Role.LEADER\n"
                 "    left = Configuration(configuration.voters, configuration.learners)\n"
-                "    install(state, left if leads else configuration)\n    return configuration\n",
+                "    install(state, left if is_leader else configuration)\n    return configuration\n",
             ),
         ),
         checks=DEFAULT_CHECKS,
