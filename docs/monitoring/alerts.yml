@@ -121,8 +121,8 @@ groups:
 
       - alert: RaftdManyTasksFail
         expr: >-
-          sum by (job) (increase(raftd_tasks_ended_total{state="failed"}[15m]))
-          > 10 + sum by (job) (increase(raftd_tasks_ended_total{state="succeeded"}[15m]))
+          sum by (job) (increase(raftd_tasks_finished_total{state="failed"}[15m]))
+          > 10 + sum by (job) (increase(raftd_tasks_finished_total{state="succeeded"}[15m]))
         for: 1m
         labels:
           severity: warning

@@ -8,7 +8,7 @@
     async def info(options: GlobalOptions, client: AsyncClient, job_id: str) -> None:
         '''Show a job's progress.'''
         job = await client.job(job_id)
-        output.emit(options, views.data.dump_job(job), [job.job_id], lambda: f"{job.ended}/{job.total}")
+        output.emit(options, views.data.dump_job(job), [job.job_id], lambda: f"{job.finished}/{job.total}")
 
 ``options`` and a ``client`` for the target cluster are injected; a command that sends no RPCs can omit ``client``.
 Typer turns the remaining parameters into arguments and options, and the docstring into help text. Raise

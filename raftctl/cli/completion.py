@@ -278,7 +278,7 @@ async def _fetch_recent(options: GlobalOptions, *, jobs: bool) -> Candidates:
         async with client, asyncio.timeout(RPC_TIMEOUT_S):
             if jobs:
                 return {
-                    job.job_id: f"{job.name or job.kind or 'graph'} ({job.ended}/{job.total})"
+                    job.job_id: f"{job.name or job.kind or 'graph'} ({job.finished}/{job.total})"
                     async for job in client.jobs(newest_first=True, limit=MAX_RECENT_IDS, stale=True)
                 }
             tasks = client.tasks(newest_first=True, limit=MAX_RECENT_IDS, stale=True)

@@ -398,7 +398,7 @@ class Administration:
         """
         request = admin.RenewKeyRequest(certificates=certificates)
         response = await self._sender.call_once(lambda s: s.admin.RenewKey, request, timeout)
-        return n.KeyRenewal(response.certificates, dict(response.missing), response.ended)
+        return n.KeyRenewal(response.certificates, dict(response.missing), response.finished)
 
     async def invitations(self, *, timeout: Duration | None = None) -> tuple[n.Invitation, ...]:
         """Return the invitations that are valid or still have workers, oldest first."""

@@ -678,7 +678,7 @@ class AsyncClient(Caller, FileTransfers):
         *,
         job_id: m.Selector = "",
         timeout: Duration | None = None,
-        on_ended: Callable[[m.Task], None] | None = None,
+        on_finished: Callable[[m.Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
         on_update: Callable[[m.Task], None] | None = None,
     ) -> list[m.Task]:
@@ -688,9 +688,9 @@ class AsyncClient(Caller, FileTransfers):
             task_ids: one or more tasks, jobs and names. A name selects your newest submission with that name.
             job_id: a job whose `Job.task_ids` contains all the tasks. This reduces network traffic.
             timeout: seconds to wait. None waits forever.
-            on_ended: called with each task as it finishes or, for a job in `task_ids`, when the whole job does.
+            on_finished: called with each task as it finishes or, for a job in `task_ids`, when the whole job does.
             on_interruption: called with the reason if the connection is lost. The client reconnects and keeps waiting.
-            on_update: called with each observed state of a task, before `on_ended`. Not called for a job in `task_ids`.
+            on_update: called with each observed state of a task, before `on_finished`. Not called for a job in `task_ids`.
 
         Returns:
             The tasks, in the order of `task_ids`. With `job_id`, tasks that were cancelled before their record was
@@ -705,7 +705,7 @@ class AsyncClient(Caller, FileTransfers):
 
         async def wait_tasks(ids: Sequence[str], job: str = "") -> list[m.Task]:
             read = partial(self._read_tasks, job)
-            finished = await self._watcher.wait_tasks(ids, job, read, on_ended, on_interruption, on_update)
+            finished = await self._watcher.wait_tasks(ids, job, read, on_finished, on_interruption, on_update)
             return [finished[task_id] for task_id in ids if task_id in finished]
 
         async with wait_timeout(to_s(timeout), targets):
@@ -718,10 +718,12 @@ class AsyncClient(Caller, FileTransfers):
                 raise errors.InvalidRequest("job_id cannot be used with jobs", "omit job_id")
             results = {task.task_id: [task] for task in await wait_tasks([*filter(is_task_id, targets)])}
             for job in filter(is_job, dict.fromkeys(targets)):
-                results[job] = await self._wait_job_tasks(job, on_ended)
+                results[job] = await self._wait_job_tasks(job, on_finished)
         return list({task.task_id: task for ident in targets for task in results[ident]}.values())
 
-    async def _wait_job_tasks(self, job_id: str, on_ended: Callable[[m.Task], None] | None) -> list[m.Task]:
+    async def _wait_job_tasks(
+        self, job_id: str, on_finished: Callable[[m.Task], None] | None
+    ) -> list[m.Task]:
         """Wait for a job and return its tasks in index order."""
         while True:  # a retry may start between these reads
             job = await self.wait_job(job_id)
@@ -732,9 +734,9 @@ class AsyncClient(Caller, FileTransfers):
             message = f"{job_id} finished, but only {len(results)} of its {job.total} tasks are retained"
             message += f": the others were never created, {errors.EVICTED}"
             raise errors.TaskNotFound(message, f"wait_job({job_id!r}), which returns the counts")
-        if on_ended is not None:
+        if on_finished is not None:
             for task in results.values():
-                on_ended(task)
+                on_finished(task)
         return [results[task_id] for task_id in job.task_ids]
 
     async def wait_job(self, job_id: m.Selector, *, timeout: Duration | None = None) -> m.Job:

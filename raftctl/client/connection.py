@@ -137,7 +137,7 @@ class Connection:
     def _on_transfer_progress(self) -> None:
         self.driver.on_contact()
 
-    def _record_call(self, call: Call, end: pb.TaskEnd) -> None:
+    def _record_call(self, call: Call, end: pb.TaskFinished) -> None:
         self._last = end.task_id, end.request_id
         if self.keepalive.unsubmitted:
             self.keepalive.mark_submitted(call.template.files.values())

@@ -365,7 +365,7 @@ class Attempt(Record, kw_only=True):
         reason_fields: as in `Task`.
         occupied_at_ms: when the attempt was assigned its slot.
         started_at_ms: when execution started.
-        ended_at_ms: when execution finished.
+        finished_at_ms: when execution finished.
         stopping: whether a stop has been requested but has not completed.
         prefetched: whether it is prefetched, waiting behind the slot's current attempt.
         extra_slots: the additional slots of a multi-slot task.
@@ -391,7 +391,7 @@ class Attempt(Record, kw_only=True):
     reason_fields: Mapping[str, str] = field(default_factory=dict)
     occupied_at_ms: int | None
     started_at_ms: int | None
-    ended_at_ms: int | None
+    finished_at_ms: int | None
     stopping: bool
     prefetched: bool = False
     extra_slots: tuple[int, ...] = ()
@@ -599,7 +599,7 @@ class Job(ReadResult):
         return tuple(f"t{self.first_task_id + offset}" for offset in range(self.total))
 
     @property
-    def ended(self) -> int:
+    def finished(self) -> int:
         """The number of finished tasks."""
         return self.succeeded + self.failed + self.cancelled
 

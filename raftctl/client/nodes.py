@@ -251,12 +251,12 @@ class KeyRenewal(Record):
     Attributes:
         certificates: the signing certificates for the current step.
         missing: the nodes that have not completed this step, each with a hint.
-        ended: whether all nodes now reject the old key and token.
+        finished: whether all nodes now reject the old key and token.
     """
 
     certificates: str
     missing: Mapping[str, str]
-    ended: bool
+    finished: bool
 
 
 class Setting(Record):

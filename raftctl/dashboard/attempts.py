@@ -8,11 +8,11 @@ from raftctl.client.reads.history import OUTCOMES, AttemptHistory
 
 Row = tuple[int, ...]
 
-COLUMNS = ("task", "attempt", "node", "slot", "started", "ended", "outcome", "job", "index", "name")
+COLUMNS = ("task", "attempt", "node", "slot", "started", "finished", "outcome", "job", "index", "name")
 """The row layout.
 
 ``task`` and ``job`` are numeric ids (17 for t17; 0 for no job). ``node`` and ``name`` index the string table, and
-``outcome`` indexes `OUTCOME_NAMES`. ``started`` and ``ended`` are Unix milliseconds; ``ended`` is 0 while running.
+``outcome`` indexes `OUTCOME_NAMES`. ``started`` and ``finished`` are Unix milliseconds; ``finished`` is 0 while running.
 ``index`` is -1 outside job arrays.
 """
 
@@ -34,7 +34,7 @@ class AttemptTable:
         if history is not None:
             columns = (
                 history.task_ids, history.numbers, history.nodes, history.slots, history.started_at_ms,
-                history.ended_at_ms, history.outcomes, history.job_ids, history.array_indexes, history.names,
+                history.finished_at_ms, history.outcomes, history.job_ids, history.array_indexes, history.names,
             )  # fmt: skip
             self._rows = {row[:2]: row for row in zip(*columns, strict=True)}
             self.texts = list(history.texts)
@@ -73,7 +73,7 @@ class AttemptTable:
                 self._intern(attempt.node),
                 attempt.slot,
                 attempt.started_at_ms or attempt.occupied_at_ms or 0,
-                attempt.ended_at_ms or 0,
+                attempt.finished_at_ms or 0,
                 _OUTCOME_CODES[attempt.outcome],
                 parse_id(task.job_id) if task.job_id else 0,
                 -1 if task.array_index is None else task.array_index,

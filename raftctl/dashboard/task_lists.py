@@ -93,7 +93,7 @@ class TaskQueries:
             "attempt": attempt and attempt.number,
             "node": attempt and attempt.node,
             "started": attempt and (attempt.started_at_ms or attempt.occupied_at_ms),
-            "ended": attempt and attempt.ended_at_ms,
+            "finished": attempt and attempt.finished_at_ms,
         }
 
     async def list_failures(self, query: TaskFilter) -> Data:

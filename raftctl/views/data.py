@@ -48,7 +48,7 @@ def dump(value: Any) -> Any:
 
 
 def dump_fields(value: Any, **keys: str) -> Data:
-    """Convert a record to a dict. Timestamps such as ``ended_at_ms`` become ``ended_at``, in ISO 8601.
+    """Convert a record to a dict. Timestamps such as ``finished_at_ms`` become ``finished_at``, in ISO 8601.
 
     Args:
         keys: key overrides by field name. An empty key omits the field.
@@ -111,8 +111,8 @@ def dump_csv_row(task: m.Task) -> Data:
     fields = dump_fields(attempt) if attempt else {}
     if attempt and attempt.usage:
         fields |= dump_fields(attempt.usage)
-    if attempt is not None and attempt.started_at_ms is not None and attempt.ended_at_ms is not None:
-        fields["run_time_ms"] = attempt.ended_at_ms - attempt.started_at_ms
+    if attempt is not None and attempt.started_at_ms is not None and attempt.finished_at_ms is not None:
+        fields["run_time_ms"] = attempt.finished_at_ms - attempt.started_at_ms
     fields |= dump_task(task) | {"args": shlex.join(task.args)}
     values = {f"{{{v.name}}}" if v.name in ("", *CSV_COLUMNS) else v.name: v.text for v in task.values}
     return {name: fields.get(name) for name in CSV_COLUMNS} | values

@@ -114,8 +114,8 @@ class History:
             failed = attempt.outcome not in ("succeeded", "cancelled", "retracted", "not_started")
             if failed:
                 bucket.failed.add(node)
-            if attempt.started_at_ms and attempt.ended_at_ms:
-                run_ms = min(max(attempt.ended_at_ms - attempt.started_at_ms, 1), 1000)
+            if attempt.started_at_ms and attempt.finished_at_ms:
+                run_ms = min(max(attempt.finished_at_ms - attempt.started_at_ms, 1), 1000)
                 bucket.slot_time_s[node] += run_ms / 1000 * task.slots
             text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {shorten_reason(attempt)}"
             rank = FAILURE if failed else ROUTINE

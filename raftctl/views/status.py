@@ -404,7 +404,7 @@ def render_recent(view: ClusterView, details: Details, now: int) -> Section:
             task.task_id,
             style.colorize(str(task.state)),
             attempt.node if (attempt := task.last_attempt) is not None else "-",
-            format_span(attempt.started_at_ms, attempt.ended_at_ms) if attempt is not None else "-",
+            format_span(attempt.started_at_ms, attempt.finished_at_ms) if attempt is not None else "-",
             format_time(task.finished_at_ms),
             task.owner or "-",
             task.title,

@@ -121,8 +121,8 @@ def format_outcome(task: Task) -> str:
     text = f"{task.task_id} {task.state}"
     if attempt is not None:
         text += f" on {attempt.node}"
-        if attempt.started_at_ms is not None and attempt.ended_at_ms is not None:
-            text += f" in {format_duration(attempt.ended_at_ms - attempt.started_at_ms)}"
+        if attempt.started_at_ms is not None and attempt.finished_at_ms is not None:
+            text += f" in {format_duration(attempt.finished_at_ms - attempt.started_at_ms)}"
     if task.output_files:
         text += f" and returned {summarize_files([task])}"
     reason = sanitize(task.reason)
@@ -136,7 +136,7 @@ def format_run_time(attempt: Attempt, now: int) -> str:
     """Format an attempt's run time, or the elapsed time if it is still running."""
     if attempt.outcome is AttemptOutcome.RUNNING:
         return format_span(attempt.started_at_ms or attempt.occupied_at_ms, now)
-    return format_span(attempt.started_at_ms, attempt.ended_at_ms)
+    return format_span(attempt.started_at_ms, attempt.finished_at_ms)
 
 
 def stack(parts: Sequence[RenderableType]) -> Group:
@@ -234,12 +234,12 @@ def render_jobs(jobs: Sequence[Job], now: int) -> Table:
     table = style.make_table("Jobs", *columns, note="" if jobs else "none")
     for job in jobs:
         counts = (job.total, job.pending, job.running, job.failed)
-        is_cancelled = job.stopping and job.cancelled > 0 and job.ended == job.total
+        is_cancelled = job.stopping and job.cancelled > 0 and job.finished == job.total
         table.add_row(
             job.job_id,
             style.colorize("paused" if job.paused else "cancelled")
             if is_cancelled or job.paused
-            else style.render_progress(job.ended / job.total if job.total else 1.0),
+            else style.render_progress(job.finished / job.total if job.total else 1.0),
             *(str(count) if count else "-" for count in counts),
             format_age(job.submitted_at_ms, now),
             *([job.owner or "-"] if owner else []),
@@ -264,7 +264,7 @@ def render_job(job: Job, now: int, groups: Sequence[FailureGroup] = ()) -> Rende
             _render_command(job),
             ("owner", job.owner or None),
             ("tasks", f"{job.total} ({span})" if span else str(job.total)),
-            ("progress", style.render_progress(job.ended / job.total if job.total else 1.0)),
+            ("progress", style.render_progress(job.finished / job.total if job.total else 1.0)),
             ("states", counts),
             ("evicted", format_eviction(job) if job.evicted_count else None),
             ("paused", f"until `{prog()} resume {job.job_id}`" if job.paused else None),

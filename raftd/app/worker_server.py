@@ -146,12 +146,12 @@ class WorkerServer:
         last_activity, since_ms = None, 0
         while True:
             # Without a leader the worker cannot receive tasks, so finding one resets the idle timer.
-            activity = attach.ended_count, attach.lease_valid
+            activity = attach.finished_count, attach.lease_valid
             if activity != last_activity or self._has_readers or not attach.is_idle:
                 last_activity, since_ms = activity, boottime_ms()
             elif boottime_ms() - since_ms >= max(timeout_ms, 0 if attach.lease_valid else NO_LEADER_MS):
                 await self._replicate_output()
-                if self.executor.slots.is_empty and attach.ended_count == activity[0]:  # still idle
+                if self.executor.slots.is_empty and attach.finished_count == activity[0]:  # still idle
                     # Do this before yielding to the event loop, so that no new task can start.
                     self.executor.slots.shut_down(0)
                     return f"idle for {format_duration(timeout_ms)}"

@@ -43,7 +43,7 @@ from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
-    AttemptEnded,
+    AttemptFinished,
     AttemptProgress,
     Heartbeat,
     Hello,
@@ -85,8 +85,8 @@ class AttachLoop:
     Attributes:
         attached_to: the name of the leader that accepted this executor; empty while detached.
         last_error: the most recent attach failure; None after a success.
-        ended_count: the number of attempts that have finished on this node.
-        has_held_reports: whether ``HealthMonitor`` has reports that it has yet to pass to ``on_ended``.
+        finished_count: the number of attempts that have finished on this node.
+        has_held_reports: whether ``HealthMonitor`` has reports that it has yet to pass to ``on_finished``.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class AttachLoop:
         self.incarnation = incarnation
         self.attached_to: str = ""
         self.last_error: RaftdError | None = None
-        self.ended_count = 0
+        self.finished_count = 0
         self.has_held_reports = False
         self._config = config
         self._secret = secrets.token_bytes(SECRET_BYTES)
@@ -119,7 +119,7 @@ class AttachLoop:
         self._uploaded = upload_progress
         self._lease = Lease(clock, config.lease_ms)
         self._heartbeat_ms = config.heartbeat_ms
-        self._unacked: dict[FencingToken, AttemptEnded] = {}
+        self._unacked: dict[FencingToken, AttemptFinished] = {}
         self._sent_at_ms: dict[FencingToken, int] = {}  # last send time of each report on this stream
         self._report_due = False  # whether the next message must flush pending reports
         self._report_timer: asyncio.TimerHandle | None = None
@@ -140,7 +140,7 @@ class AttachLoop:
 
     # --- called by the slots and the executor -----------------------------------------------------------------------
 
-    def on_ended(self, report: AttemptEnded | None, can_defer: bool = False) -> None:
+    def on_finished(self, report: AttemptFinished | None, can_defer: bool = False) -> None:
         """Report a finished attempt to the leader, resending until the report is acknowledged.
 
         Args:
@@ -149,7 +149,7 @@ class AttachLoop:
                 one log entry per attempt is far more expensive for every node.
         """
         self._changed.set()
-        self.ended_count += 1
+        self.finished_count += 1
         if report is None:
             return
         self._unacked[report.token] = report
@@ -443,7 +443,7 @@ class AttachLoop:
                 progress.append(AttemptProgress(assignment.token, attempt.fraction, attempt.message))
         return tuple(progress)
 
-    def _next_report_batch(self) -> tuple[AttemptEnded, ...]:
+    def _next_report_batch(self) -> tuple[AttemptFinished, ...]:
         """Return the next batch of reports: new ones, and those still unacknowledged after ``_RESEND_TIMEOUT_MS``.
 
         Leaves ``_report_due`` set if the batch is full.

@@ -23,7 +23,7 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import StorageError
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.slot_states import AttemptState
-from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 
 log = logging.getLogger(__name__)
@@ -57,15 +57,15 @@ class HealthMonitor:
         self._probe = probe
         self._attach = attach
         self._fault = ""
-        self._held: deque[tuple[AttemptState, AttemptEnded, bool]] = deque()
+        self._held: deque[tuple[AttemptState, AttemptFinished, bool]] = deque()
         self._wakeup = asyncio.Event()
 
-    def on_ended(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
-        """Forward a report to ``AttachLoop.on_ended``, after a probe if the attempt failed. Preserves the order."""
-        if ended is None or not (self._held or attempt.disk_error or _has_failed(ended)):
-            self._attach.on_ended(ended, can_defer)
+    def on_finished(self, attempt: AttemptState, finished: AttemptFinished | None, can_defer: bool) -> None:
+        """Forward a report to ``AttachLoop.on_finished``, after a probe if the attempt failed. Preserves the order."""
+        if finished is None or not (self._held or attempt.disk_error or _has_failed(finished)):
+            self._attach.on_finished(finished, can_defer)
             return
-        self._held.append((attempt, ended, can_defer))
+        self._held.append((attempt, finished, can_defer))
         self._attach.has_held_reports = True
         if self._fault:
             self._release(len(self._held))
@@ -112,31 +112,33 @@ class HealthMonitor:
 
     def _release(self, count: int) -> None:
         for _ in range(count):
-            attempt, ended, can_defer = self._held.popleft()
-            self._attach.on_ended(self._attribute(attempt, ended), can_defer)
+            attempt, finished, can_defer = self._held.popleft()
+            self._attach.on_finished(self._attribute(attempt, finished), can_defer)
         self._attach.has_held_reports = bool(self._held)
 
-    def _attribute(self, attempt: AttemptState, ended: AttemptEnded) -> AttemptEnded:
+    def _attribute(self, attempt: AttemptState, finished: AttemptFinished) -> AttemptFinished:
         """Give a failure that this node caused an outcome that uses no retry."""
         report = attempt.report
         disk_error = attempt.disk_error or (report is not None and report.disk_error)
-        if _has_failed(ended) and (disk_error or self._fault):
+        if _has_failed(finished) and (disk_error or self._fault):
             in_setup = report is not None and report.in_setup
-        elif ended.outcome is AttemptOutcome.NOT_STARTED and disk_error:
+        elif finished.outcome is AttemptOutcome.NOT_STARTED and disk_error:
             in_setup = True
         else:
-            return ended
-        is_free = in_setup and ended.attempt - attempt.assignment.input_waits <= MAX_FREE_ATTEMPTS
+            return finished
+        is_free = in_setup and finished.attempt - attempt.assignment.input_waits <= MAX_FREE_ATTEMPTS
         outcome = AttemptOutcome.NOT_STARTED if is_free else AttemptOutcome.CRASHED
         code = ReasonCode.NODE_UNHEALTHY if self._fault else ReasonCode.DISK_ERROR
-        cause = ended.reason or Reason.of(ReasonCode.TASK_ERROR)
+        cause = finished.reason or Reason.of(ReasonCode.TASK_ERROR)
         reason = cause.wrapped(code, node=self._name, fault=self._fault)
-        return replace(ended, outcome=outcome, reason=reason, result=None)
+        return replace(finished, outcome=outcome, reason=reason, result=None)
 
 
-def _has_failed(ended: AttemptEnded) -> bool:
+def _has_failed(finished: AttemptFinished) -> bool:
     """A ``map`` chunk succeeds even if its calls raise, so check the reason too."""
-    return ended.outcome in _FAILURES or (ended.reason is not None and ended.reason.code in _CALL_FAILURES)
+    return finished.outcome in _FAILURES or (
+        finished.reason is not None and finished.reason.code in _CALL_FAILURES
+    )
 
 
 def probe_directories(directories: Iterable[Path], sync: bool) -> None:

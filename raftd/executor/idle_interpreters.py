@@ -47,7 +47,7 @@ class IdleInterpreters:
         self._victims = tuple(filter(is_running, self._victims))
         return self._victims
 
-    def on_ended(self, attempt: AttemptState) -> None:
+    def on_finished(self, attempt: AttemptState) -> None:
         """Record a finished attempt, and mark its interpreter, if any, as most recently used."""
         key = self._running.pop(attempt, None)
         if key is not None and attempt.report is not None and attempt.report.interpreter is not None:

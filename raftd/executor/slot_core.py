@@ -3,23 +3,23 @@
 Events enter ``SlotCore`` as method calls, and all effects go through a ``SlotPort``, so tests can explore every
 interleaving. ``slot_pool.SlotPool`` implements the port with real processes.
 
-An attempt starts in UNSENT and is dropped once it reaches ENDED (``slot_states.Phase``):
+An attempt starts in UNSENT and is dropped once it reaches FINISHED (``slot_states.Phase``):
 
     phase        event                                                     next phase
     -----------  --------------------------------------------------------  -----------
     UNSENT       the process can accept it and the lease is valid          SENT
-                 stopped, discarded, or queued behind a waiting attempt    ENDED
-                 the node becomes unhealthy or requires a restart          ENDED
+                 stopped, discarded, or queued behind a waiting attempt    FINISHED
+                 the node becomes unhealthy or requires a restart          FINISHED
     SENT         drained from the queue                                    UNSENT
                  stopped or timed out: SIGTERM, later SIGKILL              SENT
                  discarded: SIGKILL                                        SENT
                  report: terminated by an external SIGTERM                 INTERRUPTED
                  report: the result is in a file and still needed          STORING
-                 any other report, or the process exits                    ENDED
-    INTERRUPTED  SIGTERM_WAIT_MS elapse: the report is applied             STORING or ENDED
-                 stopped or discarded                                      ENDED
-    STORING      the upload succeeds or fails permanently                  ENDED
-                 stopped, discarded, or the grace period expires           ENDED
+                 any other report, or the process exits                    FINISHED
+    INTERRUPTED  SIGTERM_WAIT_MS elapse: the report is applied             STORING or FINISHED
+                 stopped or discarded                                      FINISHED
+    STORING      the upload succeeds or fails permanently                  FINISHED
+                 stopped, discarded, or the grace period expires           FINISHED
 
 A slot process starts in ABSENT and receives attempts only in READY (``slot_states.SlotProcessState``):
 
@@ -63,7 +63,7 @@ from raftd.executor.slot_states import (
     SlotProcessState,
     SlotState,
 )
-from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptEnded
+from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.records import BlobRef, FencingToken
 
@@ -128,11 +128,13 @@ class SlotPort(Protocol):
     def remove_result(self, path: bytes) -> None:
         """Delete an unneeded result file."""
 
-    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
+    def finish_attempt(
+        self, attempt: AttemptState, finished: AttemptFinished | None, can_defer: bool
+    ) -> None:
         """Release a finished attempt's resources, cancel its result upload, and report it.
 
         Args:
-            ended: the report for the leader; None if the attempt was discarded.
+            finished: the report for the leader; None if the attempt was discarded.
             can_defer: whether the slot has enough queued work to delay the report briefly.
         """
 
@@ -273,8 +275,8 @@ class SlotCore:
             return
         attempt = AttemptState(assignment, str(assignment.token))
         if rejection := self._validate_assignment(assignment):
-            ended = attempt.end(AttemptOutcome.NOT_STARTED, rejection, None, self._port.now_ms())
-            self._port.end_attempt(attempt, ended, False)
+            finished = attempt.end(AttemptOutcome.NOT_STARTED, rejection, None, self._port.now_ms())
+            self._port.finish_attempt(attempt, finished, False)
             return
         slot = self._ensure_slot(assignment.slot)
         slot.max_token = assignment.token
@@ -682,10 +684,10 @@ class SlotCore:
     ) -> None:
         """Remove an attempt and report it unless it was discarded. It must no longer be running."""
         del self._attempts[attempt.assignment.token]
-        self._detach(attempt, Phase.ENDED)
-        ended = None if attempt.discarded else attempt.end(outcome, reason, result, self._port.now_ms())
+        self._detach(attempt, Phase.FINISHED)
+        finished = None if attempt.discarded else attempt.end(outcome, reason, result, self._port.now_ms())
         slot = self._slots[attempt.assignment.slot]
-        self._port.end_attempt(attempt, ended, slot.attempt_count > slot.refill_threshold)
+        self._port.finish_attempt(attempt, finished, slot.attempt_count > slot.refill_threshold)
 
     def _detach(self, attempt: AttemptState, phase: Phase) -> None:
         """Detach an attempt that is not running from its slot, so that the next one can start."""

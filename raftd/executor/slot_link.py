@@ -211,7 +211,7 @@ class SlotLink:
 class _OutputPipe:
     """Reader for one stdout or stderr pipe.
 
-    A slot does not start its next attempt until its pipes are empty (see ``EndReport.has_output``), so all buffered
+    A slot does not start its next attempt until its pipes are empty (see ``AttemptReport.has_output``), so all buffered
     output belongs to the oldest unreported attempt.
 
     An interpreter's threads and subprocesses can also write between attempts. That output is dropped unless the current

@@ -27,11 +27,11 @@ from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor import ExitCause
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput, OutputStore, last_line
-from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import (
+    AttemptReport,
     Continue,
-    EndReport,
     FetchBlob,
     FetchRequest,
     Frame,
@@ -225,7 +225,7 @@ class SlotPool(SlotPort):
         """See ``LinkHandler.on_frames``."""
         report_count = 0
         for frame in frames:
-            if isinstance(frame, EndReport):
+            if isinstance(frame, AttemptReport):
                 report_count += 1
                 self._enrich_report(link, frame)
                 if not self.core.on_report(link.slot, frame):
@@ -267,7 +267,7 @@ class SlotPool(SlotPort):
             self._down_since_ms.pop(link.slot, None)
             self.core.on_slot_ready(link.slot)
 
-    def _enrich_report(self, link: SlotLink, report: EndReport) -> None:
+    def _enrich_report(self, link: SlotLink, report: AttemptReport) -> None:
         """Drain an attempt's output, and add the output excerpts and OOM diagnosis to its report."""
         self._blobs.cancel_transfers(link)
         if report.has_output:
@@ -294,7 +294,7 @@ class SlotPool(SlotPort):
 
     def find_dump_file(self, task_id: int) -> DumpFile | None:
         """Return the dump file of the interpreter that is running this task, if any."""
-        assignments = (attempt.assignment for attempt, output in self._outputs.items() if not output.ended)
+        assignments = (attempt.assignment for attempt, output in self._outputs.items() if not output.finished)
         return next((self._dump_file(item) for item in assignments if item.task_id == task_id), None)
 
     def _dump_file(self, assignment: Assignment) -> DumpFile | None:
@@ -302,8 +302,8 @@ class SlotPool(SlotPort):
         return next((file for file in link.dump_files if file.belongs_to(assignment)), None) if link else None
 
     def _add_post_mortem(
-        self, attempt: AttemptState, ended: AttemptEnded, output: AttemptOutput
-    ) -> AttemptEnded:
+        self, attempt: AttemptState, finished: AttemptFinished, output: AttemptOutput
+    ) -> AttemptFinished:
         """Append an interrupted attempt's stacks to its stderr, and its location to the reason."""
         dump_file = self._dump_file(attempt.assignment)
         stacks, location = dump_file.post_mortem() if dump_file else ("", {})
@@ -313,8 +313,10 @@ class SlotPool(SlotPort):
             data = b"".join(call_output.encode(call_output.Diagnostic(text))) if is_call else text.encode()
             output.write(STDERR, data)
         if not location:
-            return ended
-        return replace(ended, reason=(ended.reason or Reason.of(ReasonCode.STOPPED)).with_fields(**location))
+            return finished
+        return replace(
+            finished, reason=(finished.reason or Reason.of(ReasonCode.STOPPED)).with_fields(**location)
+        )
 
     # --- slot_core.SlotPort -----------------------------------------------------------------------------------------
 
@@ -375,20 +377,26 @@ class SlotPool(SlotPort):
     def remove_result(self, path: bytes) -> None:
         self._blobs.remove_file(path)
 
-    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
+    def finish_attempt(
+        self, attempt: AttemptState, finished: AttemptFinished | None, can_defer: bool
+    ) -> None:
         output = self._outputs.pop(attempt, None)
-        if output is not None and not output.ended:
-            if ended is not None and ended.result is None and ended.outcome is not AttemptOutcome.SUCCEEDED:
-                ended = self._add_post_mortem(attempt, ended, output)
+        if output is not None and not output.finished:
+            if (
+                finished is not None
+                and finished.result is None
+                and finished.outcome is not AttemptOutcome.SUCCEEDED
+            ):
+                finished = self._add_post_mortem(attempt, finished, output)
             output.end()
         if attempt in self._uploads:
             self._uploads.pop(attempt).cancel()
-        self._idle_interpreters.on_ended(attempt)
-        if ended is not None:
+        self._idle_interpreters.on_finished(attempt)
+        if finished is not None:
             stdout_bytes, stderr_bytes = (output.length(STDOUT), output.length(STDERR)) if output else (0, 0)
-            stats = replace(ended.stats, stdout_bytes=stdout_bytes, stderr_bytes=stderr_bytes)
-            ended = replace(ended, stats=stats)
-        self.health.on_ended(attempt, ended, can_defer)
+            stats = replace(finished.stats, stdout_bytes=stdout_bytes, stderr_bytes=stderr_bytes)
+            finished = replace(finished, stats=stats)
+        self.health.on_finished(attempt, finished, can_defer)
 
     def report_waiting(self) -> None:
         self.attach.on_waiting()

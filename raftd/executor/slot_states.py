@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.records import BlobRef, FencingToken
 
@@ -45,12 +45,12 @@ class Phase(Enum):
     """Terminated by an external SIGTERM. The outcome is deferred in case the node is shutting down."""
     STORING = "storing"
     """Finished; the result is being uploaded."""
-    ENDED = "ended"
+    FINISHED = "finished"
     """Reported or discarded."""
 
 
 class Report(Protocol):
-    """The subset of ``frames.EndReport`` that the core reads."""
+    """The subset of ``frames.AttemptReport`` that the core reads."""
 
     token: str
     outcome: Literal["succeeded", "failed", "stopped", "not_started"]
@@ -59,7 +59,7 @@ class Report(Protocol):
     data: bytes
     path: bytes
     started_at_ms: int
-    ended_at_ms: int
+    finished_at_ms: int
     sigterm: bool
     has_output: bool
     output_files: dict[str, tuple[str, int, int, int]]
@@ -113,7 +113,7 @@ class AttemptState(Struct, eq=False):
 
     def end(
         self, outcome: AttemptOutcome, reason: Reason | None, result: bytes | BlobRef | None, now_ms: int
-    ) -> AttemptEnded:
+    ) -> AttemptFinished:
         """Build the attempt's final report for the leader."""
         report = self.report
         output_files: tuple[tuple[str, BlobRef], ...] = ()
@@ -123,9 +123,9 @@ class AttemptState(Struct, eq=False):
         if self.input_unreadable and outcome is AttemptOutcome.NOT_STARTED:
             reason = Reason.of(ReasonCode.INPUT_UNREADABLE, reason.text if reason else "")
         if report is None:
-            started_ms, ended_ms = self.started_at_ms, now_ms if self.started_at_ms else 0
+            started_ms, finished_ms = self.started_at_ms, now_ms if self.started_at_ms else 0
         else:
-            started_ms, ended_ms = report.started_at_ms, report.ended_at_ms
+            started_ms, finished_ms = report.started_at_ms, report.finished_at_ms
             if outcome is self.stop_outcome:
                 # raftd's timeout timer can start before the process starts the attempt. Report the earlier time, so
                 # that a timed-out attempt never appears shorter than its timeout.
@@ -137,7 +137,9 @@ class AttemptState(Struct, eq=False):
                     [(name, BlobRef(*fields)) for name, fields in sorted(report.output_files.items())]
                 )
         ids = (self.assignment.task_id, self.assignment.attempt, self.assignment.token)
-        return AttemptEnded(*ids, outcome, reason, result, (), started_ms, ended_ms, output_files, stats)
+        return AttemptFinished(
+            *ids, outcome, reason, result, (), started_ms, finished_ms, output_files, stats
+        )
 
 
 class SlotProcessState(Enum):

@@ -208,7 +208,7 @@ class MemberMetrics:
 
     def _finished_tasks(self, state: State) -> Metric:
         metric = CounterMetricFamily(
-            "raftd_tasks_ended", "Finished tasks. Leader only.", labels=("state", "kind")
+            "raftd_tasks_finished", "Finished tasks. Leader only.", labels=("state", "kind")
         )
         for final_state in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED):
             counts = {

@@ -14,7 +14,7 @@ from raftd.output.segments import StoredOutput, read_range
 class LiveOutput(Protocol):
     """The subset of ``store.AttemptOutput`` that a reader uses."""
 
-    ended: bool
+    finished: bool
 
     def reading(self) -> AbstractContextManager[None]:
         """Register a reader for the duration of the block."""
@@ -38,9 +38,9 @@ class OutputReader:
         self._output = output
 
     @property
-    def ended(self) -> bool:
+    def finished(self) -> bool:
         """Whether the attempt has finished, so that no more output will arrive."""
-        return self._output is None or self._output.ended
+        return self._output is None or self._output.finished
 
     def end(self, stream: str) -> int:
         """Return the end offset of a stream's data on disk."""
@@ -75,7 +75,7 @@ class OutputReader:
     async def changed(self) -> None:
         """Wait until more output arrives or the attempt finishes.
 
-        This is edge-triggered. To avoid a lost wakeup, read until no data is left, check ``ended``, and call this
+        This is edge-triggered. To avoid a lost wakeup, read until no data is left, check ``finished``, and call this
         method with no ``await`` in between.
         """
         if self._output is not None:

@@ -77,13 +77,13 @@ class AttemptOutput:
         "_store",
         "_tails",
         "_writers",
-        "ended",
+        "finished",
         "key",
     )
 
     def __init__(self, store: OutputStore, key: AttemptKey, limit_bytes: int) -> None:
         self.key = key
-        self.ended = False
+        self.finished = False
         self._store = store
         self._limit = limit_bytes
         self._writers: dict[str, SegmentWriter] = {}
@@ -141,7 +141,7 @@ class AttemptOutput:
                 writer.close()
             except OSError as error:
                 self._log_failure(error)
-        self.ended = True
+        self.finished = True
         if self._changed is not None:
             self._changed.set()
         self._finalize()
@@ -159,7 +159,7 @@ class AttemptOutput:
 
     async def changed(self) -> None:
         """Wait until more output arrives or the attempt finishes."""
-        if self.ended:
+        if self.finished:
             return
         if self._changed is None or self._changed.is_set():
             self._changed = asyncio.Event()
@@ -210,7 +210,7 @@ class CompleteOutput(AttemptOutput):
                 self._acked[stream] = segments[1].start
             self._writers[stream] = SegmentWriter(partial(store.path, key, stream), limit_bytes, segments)
             self._writers[stream].retain_from(self._acked[stream])
-        self.ended = bool(stored)
+        self.finished = bool(stored)
         self._start_client_timer()
 
     @property
@@ -308,7 +308,7 @@ class CompleteOutput(AttemptOutput):
         callbacks, self._waiters = self._waiters, []
         for callback in callbacks:
             callback()
-        if not self.ended or self._finalized:
+        if not self.finished or self._finalized:
             return
         if self._needs_buffer:
             self._store.enforce_unread_limits()
@@ -504,7 +504,7 @@ class OutputStore:
     @property
     def unread(self) -> list[CompleteOutput]:
         """Finished outputs that are still buffered for their clients. They are not replicated until consumed."""
-        return [item for item in self._running.values() if isinstance(item, CompleteOutput) and item.ended]
+        return [item for item in self._running.values() if isinstance(item, CompleteOutput) and item.finished]
 
     def is_backlogged(self, job_id: int) -> bool:
         """Return whether a job's finished, unread output is approaching the limits at which it would be dropped."""

@@ -1518,10 +1518,10 @@ class RenewKeyResponse(_message.Message):
 
     MISSING_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
-    ENDED_FIELD_NUMBER: _builtins.int
+    FINISHED_FIELD_NUMBER: _builtins.int
     certificates: _builtins.str
     """PEM; the current step's signing certificates"""
-    ended: _builtins.bool
+    finished: _builtins.bool
     @_builtins.property
     def missing(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """nodes that have not applied the current step, each with a hint"""
@@ -1531,11 +1531,11 @@ class RenewKeyResponse(_message.Message):
         *,
         missing: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         certificates: _builtins.str = ...,
-        ended: _builtins.bool = ...,
+        finished: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "ended", b"ended", "missing", b"missing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "finished", b"finished", "missing", b"missing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

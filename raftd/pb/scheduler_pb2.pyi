@@ -724,7 +724,7 @@ class RunResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REPLIES_FIELD_NUMBER: _builtins.int
-    ENDED_FIELD_NUMBER: _builtins.int
+    FINISHED_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
@@ -733,7 +733,7 @@ class RunResponse(_message.Message):
         """Rejections are sent immediately. Acceptances are delayed briefly, and dropped if the task finishes first."""
 
     @_builtins.property
-    def ended(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskEnd]: ...
+    def finished(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskFinished]: ...
     @_builtins.property
     def running(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """request ids of tasks that started and did not finish immediately"""
@@ -750,21 +750,21 @@ class RunResponse(_message.Message):
         self,
         *,
         replies: _abc.Iterable[Global___SubmitReply] | None = ...,
-        ended: _abc.Iterable[Global___TaskEnd] | None = ...,
+        finished: _abc.Iterable[Global___TaskFinished] | None = ...,
         running: _abc.Iterable[_builtins.str] | None = ...,
         missing: _abc.Iterable[_builtins.str] | None = ...,
         responses: _abc.Iterable[Global___SubmitResponse] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "missing", b"missing", "replies", b"replies", "responses", b"responses", "running", b"running"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "missing", b"missing", "replies", b"replies", "responses", b"responses", "running", b"running"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RunResponse: _TypeAlias = RunResponse  # noqa: Y015
 
 @_typing.final
-class TaskEnd(_message.Message):
+class TaskFinished(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -834,7 +834,7 @@ class TaskEnd(_message.Message):
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
-Global___TaskEnd: _TypeAlias = TaskEnd  # noqa: Y015
+Global___TaskFinished: _TypeAlias = TaskFinished  # noqa: Y015
 
 @_typing.final
 class GraphEdge(_message.Message):
@@ -1606,7 +1606,7 @@ class Attempt(_message.Message):
     REASON_FIELDS_FIELD_NUMBER: _builtins.int
     OCCUPIED_AT_MS_FIELD_NUMBER: _builtins.int
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
-    ENDED_AT_MS_FIELD_NUMBER: _builtins.int
+    FINISHED_AT_MS_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
     PREFETCHED_FIELD_NUMBER: _builtins.int
     EXTRA_SLOTS_FIELD_NUMBER: _builtins.int
@@ -1629,7 +1629,7 @@ class Attempt(_message.Message):
     """when the scheduler assigned the slot"""
     started_at_ms: _builtins.int
     """when it started on the slot"""
-    ended_at_ms: _builtins.int
+    finished_at_ms: _builtins.int
     """when it finished on the slot"""
     stopping: _builtins.bool
     """told to stop, but not finished yet"""
@@ -1674,7 +1674,7 @@ class Attempt(_message.Message):
         reason_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         occupied_at_ms: _builtins.int = ...,
         started_at_ms: _builtins.int = ...,
-        ended_at_ms: _builtins.int = ...,
+        finished_at_ms: _builtins.int = ...,
         stopping: _builtins.bool = ...,
         prefetched: _builtins.bool = ...,
         extra_slots: _abc.Iterable[_builtins.int] | None = ...,
@@ -1688,7 +1688,7 @@ class Attempt(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "prefetched", b"prefetched", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "slot", b"slot", "started_at_ms", b"started_at_ms", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "cancelling", b"cancelling", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "finished_at_ms", b"finished_at_ms", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "prefetched", b"prefetched", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "slot", b"slot", "started_at_ms", b"started_at_ms", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -2895,7 +2895,7 @@ class ListAttemptsResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     SLOTS_FIELD_NUMBER: _builtins.int
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
-    ENDED_AT_MS_FIELD_NUMBER: _builtins.int
+    FINISHED_AT_MS_FIELD_NUMBER: _builtins.int
     OUTCOMES_FIELD_NUMBER: _builtins.int
     JOB_IDS_FIELD_NUMBER: _builtins.int
     ARRAY_INDEXES_FIELD_NUMBER: _builtins.int
@@ -2921,7 +2921,7 @@ class ListAttemptsResponse(_message.Message):
     @_builtins.property
     def started_at_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
-    def ended_at_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    def finished_at_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """0 = still running; for a lost attempt: last contact with its node"""
 
     @_builtins.property
@@ -2950,7 +2950,7 @@ class ListAttemptsResponse(_message.Message):
         nodes: _abc.Iterable[_builtins.int] | None = ...,
         slots: _abc.Iterable[_builtins.int] | None = ...,
         started_at_ms: _abc.Iterable[_builtins.int] | None = ...,
-        ended_at_ms: _abc.Iterable[_builtins.int] | None = ...,
+        finished_at_ms: _abc.Iterable[_builtins.int] | None = ...,
         outcomes: _abc.Iterable[Global___AttemptOutcome.ValueType] | None = ...,
         job_ids: _abc.Iterable[_builtins.int] | None = ...,
         array_indexes: _abc.Iterable[_builtins.int] | None = ...,
@@ -2960,7 +2960,7 @@ class ListAttemptsResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["array_indexes", b"array_indexes", "ended_at_ms", b"ended_at_ms", "job_ids", b"job_ids", "names", b"names", "new_texts", b"new_texts", "next_index", b"next_index", "nodes", b"nodes", "numbers", b"numbers", "outcomes", b"outcomes", "slots", b"slots", "started_at_ms", b"started_at_ms", "task_ids", b"task_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["array_indexes", b"array_indexes", "finished_at_ms", b"finished_at_ms", "job_ids", b"job_ids", "names", b"names", "new_texts", b"new_texts", "next_index", b"next_index", "nodes", b"nodes", "numbers", b"numbers", "outcomes", b"outcomes", "slots", b"slots", "started_at_ms", b"started_at_ms", "task_ids", b"task_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4050,7 +4050,7 @@ class AttachUp(_message.Message):
 
     HELLO_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
-    ENDED_FIELD_NUMBER: _builtins.int
+    FINISHED_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
@@ -4060,7 +4060,7 @@ class AttachUp(_message.Message):
     leaving: _builtins.bool
     """shutting down, unhealthy or restart required: no new attempts for the rest of the stream"""
     clock_ms: _builtins.int
-    """the executor's monotonic clock when it sent this message; 0 if `ended` is empty"""
+    """the executor's monotonic clock when it sent this message; 0 if `finished` is empty"""
     stopped: _builtins.bool
     """a leaving worker releases its lease once all its results are recorded"""
     fault: _builtins.str
@@ -4074,7 +4074,7 @@ class AttachUp(_message.Message):
     @_builtins.property
     def heartbeat(self) -> Global___Heartbeat: ...
     @_builtins.property
-    def ended(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptEnded]: ...
+    def finished(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptFinished]: ...
     @_builtins.property
     def waiting(self) -> Global___Waiting:
         """in the first message after the Welcome, and after each change"""
@@ -4084,7 +4084,7 @@ class AttachUp(_message.Message):
         *,
         hello: Global___Hello | None = ...,
         heartbeat: Global___Heartbeat | None = ...,
-        ended: _abc.Iterable[Global___AttemptEnded] | None = ...,
+        finished: _abc.Iterable[Global___AttemptFinished] | None = ...,
         leaving: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
         waiting: Global___Waiting | None = ...,
@@ -4094,7 +4094,7 @@ class AttachUp(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "waiting", b"waiting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "ended", b"ended", "fault", b"fault", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "restart_required", b"restart_required", "stopped", b"stopped", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "fault", b"fault", "finished", b"finished", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "restart_required", b"restart_required", "stopped", b"stopped", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4255,7 +4255,7 @@ class AttemptProgress(_message.Message):
 Global___AttemptProgress: _TypeAlias = AttemptProgress  # noqa: Y015
 
 @_typing.final
-class AttemptEnded(_message.Message):
+class AttemptFinished(_message.Message):
     """The executor resends this, even on later streams, until AttachDown.recorded acknowledges the token."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -4289,7 +4289,7 @@ class AttemptEnded(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     BLOB_LOCATIONS_FIELD_NUMBER: _builtins.int
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
-    ENDED_AT_MS_FIELD_NUMBER: _builtins.int
+    FINISHED_AT_MS_FIELD_NUMBER: _builtins.int
     OUTPUT_FILES_FIELD_NUMBER: _builtins.int
     STATS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
@@ -4297,7 +4297,7 @@ class AttemptEnded(_message.Message):
     outcome: Global___AttemptOutcome.ValueType
     started_at_ms: _builtins.int
     """On the executor's monotonic clock (AttachUp.clock_ms); 0 if the attempt was not started."""
-    ended_at_ms: _builtins.int
+    finished_at_ms: _builtins.int
     @_builtins.property
     def token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -4323,17 +4323,17 @@ class AttemptEnded(_message.Message):
         result: Global___TaskResult | None = ...,
         blob_locations: _abc.Iterable[_builtins.str] | None = ...,
         started_at_ms: _builtins.int = ...,
-        ended_at_ms: _builtins.int = ...,
+        finished_at_ms: _builtins.int = ...,
         output_files: _abc.Mapping[_builtins.str, Global___BlobRef] | None = ...,
         stats: Global___AttemptStats | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "result", b"result", "stats", b"stats", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "blob_locations", b"blob_locations", "ended_at_ms", b"ended_at_ms", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "stats", b"stats", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "blob_locations", b"blob_locations", "finished_at_ms", b"finished_at_ms", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "stats", b"stats", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AttemptEnded: _TypeAlias = AttemptEnded  # noqa: Y015
+Global___AttemptFinished: _TypeAlias = AttemptFinished  # noqa: Y015
 
 @_typing.final
 class Reason(_message.Message):

@@ -17,9 +17,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftd.slot.frames import (
+    AttemptReport,
     BlobResponse,
     Channel,
-    EndReport,
     FetchBlob,
     Frame,
     ProgressReport,
@@ -86,7 +86,7 @@ class AttemptLink:
         )
         return self._context
 
-    def diagnose(self, report: EndReport, error: BaseException | None = None) -> EndReport:
+    def diagnose(self, report: AttemptReport, error: BaseException | None = None) -> AttemptReport:
         """Record in a failure report whether the node is to blame. ``error`` must not come from task code."""
         if report.outcome == "failed":
             report.in_setup = self.in_setup
@@ -94,8 +94,8 @@ class AttemptLink:
             report.disk_error |= is_disk_error or not os.path.isdir(self.run_dir)
         return report
 
-    def end_attempt(self) -> None:
-        """Mute progress from lingering threads, which could interleave with a large ``EndReport``."""
+    def finish_attempt(self) -> None:
+        """Mute progress from lingering threads, which could interleave with a large ``AttemptReport``."""
         with self._send_lock:
             self._token = ""
 

@@ -273,14 +273,14 @@ Outcome: TypeAlias = Literal["succeeded", "failed", "stopped", "not_started"]
 """An attempt's outcome as the slot sees it. ``stopped`` means that a stop request arrived while it was running."""
 
 
-class EndReport(Frame, tag=21):
+class AttemptReport(Frame, tag=21):
     """An attempt has finished. Even a failed attempt can have a result.
 
     Attributes:
         reason: why it did not succeed. The text is one line.
         result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (at ``path``, which raftd
             deletes) or ``stdout`` (the tail of the output that raftd captured).
-        started_at_ms, ended_at_ms: in ``syscalls.boottime_ms``; both 0 if the attempt never started.
+        started_at_ms, finished_at_ms: in ``syscalls.boottime_ms``; both 0 if the attempt never started.
         sigterm: the attempt received SIGTERM, from raftd or elsewhere.
         sigkill: the process, or the program that its shell ran, died of a SIGKILL unrelated to a limit.
         only_status: the reason is a bare exit status, so raftd appends the last line of stderr.
@@ -302,7 +302,7 @@ class EndReport(Frame, tag=21):
     data: bytes = b""
     path: bytes = b""
     started_at_ms: int = 0
-    ended_at_ms: int = 0
+    finished_at_ms: int = 0
     sigterm: bool = False
     sigkill: bool = False
     only_status: bool = False
@@ -319,7 +319,7 @@ class EndReport(Frame, tag=21):
 
 
 # An interpreter receives its first ``RunRequest`` from the slot, then consumes the queue directly. It releases the
-# queue by sending ``Idle``, ``CommandLine``, an ``EndReport`` to forward, or another program's ``RunRequest``.
+# queue by sending ``Idle``, ``CommandLine``, an ``AttemptReport`` to forward, or another program's ``RunRequest``.
 
 
 class Idle(Frame, tag=32):
@@ -351,7 +351,7 @@ _decoder = msgspec.msgpack.Decoder(
     | ProcessExited
     | StopAcknowledged
     | OutputPipes
-    | EndReport
+    | AttemptReport
     | Idle
     | CommandLine
     | Isolated
@@ -481,7 +481,7 @@ class Channel:
 # --- results and reports ----------------------------------------------------------------------------------------------
 
 
-def add_result(report: EndReport, result: Any, mode: str, request: RunRequest, run_dir: Path) -> None:
+def add_result(report: AttemptReport, result: Any, mode: str, request: RunRequest, run_dir: Path) -> None:
     """Attach the task's return value to its report, or fail the attempt if it is too large or of the wrong type.
 
     Args:
@@ -517,13 +517,13 @@ def add_result(report: EndReport, result: Any, mode: str, request: RunRequest, r
         _add_data(report, data, mode == "blob", request, run_dir)
 
 
-def add_failure_result(report: EndReport, data: bytes, request: RunRequest, run_dir: Path) -> None:
+def add_failure_result(report: AttemptReport, data: bytes, request: RunRequest, run_dir: Path) -> None:
     """Attach a failed task's result to its report. An oversized result is dropped, preserving the failure reason."""
     if 0 < len(data) <= request.result_limit_bytes:
         _add_data(report, data, False, request, run_dir)
 
 
-def _add_data(report: EndReport, data: bytes, as_blob: bool, request: RunRequest, run_dir: Path) -> None:
+def _add_data(report: AttemptReport, data: bytes, as_blob: bool, request: RunRequest, run_dir: Path) -> None:
     if len(data) <= request.reported_bytes and not as_blob:
         report.result, report.data = "inline", data
         return
@@ -536,22 +536,22 @@ def _add_data(report: EndReport, data: bytes, as_blob: bool, request: RunRequest
     report.result, report.path = "file", bytes(path)
 
 
-_REPORT_FILE = "ended"
+_REPORT_FILE = "report"
 
 
-def write_report(run_dir: Path, report: EndReport) -> None:
+def write_report(run_dir: Path, report: AttemptReport) -> None:
     """Write the report to a file, for the slot to read after this process exits."""
     with replacing(run_dir / _REPORT_FILE, durable=False) as file:  # never read after a reboot
         file.write(encode(report))
 
 
-def read_report(run_dir: Path) -> EndReport | None:
+def read_report(run_dir: Path) -> AttemptReport | None:
     """Return the report left by ``write_report``, if any."""
     try:
         (report,) = Decoder().feed((run_dir / _REPORT_FILE).read_bytes())
     except FileNotFoundError:
         return None
-    assert isinstance(report, EndReport)
+    assert isinstance(report, AttemptReport)
     return report
 
 

@@ -12,7 +12,7 @@ reports an attempt that was stopped or whose task may run again.
 
 stdout and stderr are pipes to raftd, which therefore captures output from native code and child processes too, and can
 truncate it without causing write errors in the task. All of an attempt's output is in the pipes before raftd receives
-its ``EndReport``. Each interpreter has its own pipes, because its threads and children may keep printing while the slot
+its ``AttemptReport``. Each interpreter has its own pipes, because its threads and children may keep printing while the slot
 runs another program's task.
 """
 
@@ -34,10 +34,10 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import debugging, interpreter_shutdown, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
+    AttemptReport,
     Channel,
     CommandLine,
     Continue,
-    EndReport,
     Idle,
     Isolated,
     OutputPipes,
@@ -157,7 +157,7 @@ class Interpreter:
                 continue
             debugging.HEADER.pack_into(dump_header, 0, request.task_id, request.attempt, NO_ITEM)
             result = self._run_attempt(request)
-            self._link.end_attempt()
+            self._link.finish_attempt()
             if isinstance(result, CommandLine):
                 self._slot.send(result)
                 request = self._receive_from_slot()
@@ -212,7 +212,7 @@ class Interpreter:
 
     # --- attempts ---------------------------------------------------------------------------------------------------
 
-    def _run_attempt(self, request: RunRequest) -> CommandLine | tuple[EndReport, bool]:
+    def _run_attempt(self, request: RunRequest) -> CommandLine | tuple[AttemptReport, bool]:
         """Run an attempt.
 
         Returns:
@@ -227,21 +227,23 @@ class Interpreter:
             kind = self._kind
         except Exception as error:  # importing a third-party kind can raise anything
             reason = Reason.of(ReasonCode.NOT_STARTED, describe_error(error))
-            return EndReport(request.token, "not_started", reason), True
+            return AttemptReport(request.token, "not_started", reason), True
         if syscalls.boottime_ms() >= request.deadline_ms:
-            return EndReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED)), True
+            return AttemptReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED)), True
         if kind.program is not None:
             try:
                 kind.check_env(request.env)
                 return CommandLine(tuple(kind.program(request.args)))
             except Exception as error:  # third-party code can raise anything
                 reason = Reason.of(ReasonCode.LAUNCH_FAILED, describe_error(error))
-                return EndReport(request.token, "failed", reason), True
+                return AttemptReport(request.token, "failed", reason), True
         return self._invoke(kind, request, context)
 
-    def _invoke(self, kind: TaskKind, request: RunRequest, context: TaskContext) -> tuple[EndReport, bool]:
+    def _invoke(
+        self, kind: TaskKind, request: RunRequest, context: TaskContext
+    ) -> tuple[AttemptReport, bool]:
         """Call the kind's function. Return the report and whether this process is reusable."""
-        report = EndReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
+        report = AttemptReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
         missing_module = ""
         try:
@@ -296,7 +298,7 @@ class Interpreter:
             # The task may be requeued, and a fresh interpreter will resend this result's warnings.
             is_final = False
         can_continue = is_clean and is_final and not (kind.isolated or _must_recycle(request))
-        report.ended_at_ms = syscalls.boottime_ms()
+        report.finished_at_ms = syscalls.boottime_ms()
         return report, can_continue
 
     def _isolate(self, request: RunRequest, context: TaskContext) -> None:
@@ -382,7 +384,7 @@ class Interpreter:
         traceback.print_exception(type(error), error, trace.tb_next if trace else None)
         return describe_error(error), b""
 
-    def _finalize_report(self, report: EndReport, mode: str, request: RunRequest, result: Any) -> bool:
+    def _finalize_report(self, report: AttemptReport, mode: str, request: RunRequest, result: Any) -> bool:
         """Clean up and attach the result to the report. Return whether this process is reusable."""
         is_clean = False
         try:

@@ -29,10 +29,10 @@ from raftd.slot import debugging, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import (
+    AttemptReport,
     Channel,
     CommandLine,
     Continue,
-    EndReport,
     Idle,
     Isolated,
     Outcome,
@@ -144,7 +144,7 @@ class Slot:
         if process is None:
             threads = self._thread_budget.threads_for(request.slots)
             result = self._try_launch(request, lambda launch: self._interpreters.start(launch, threads))
-            if isinstance(result, EndReport):
+            if isinstance(result, AttemptReport):
                 self._send_report(result)
                 return None
             process = result
@@ -154,8 +154,8 @@ class Slot:
         process.channel.send(request)
         return self._supervise(process, request)
 
-    def _try_launch(self, request: RunRequest, action: Callable[[Launch], T]) -> T | EndReport:
-        """Call ``action`` with the attempt's launch parameters, converting any failure to an ``EndReport``."""
+    def _try_launch(self, request: RunRequest, action: Callable[[Launch], T]) -> T | AttemptReport:
+        """Call ``action`` with the attempt's launch parameters, converting any failure to an ``AttemptReport``."""
         outcome: Outcome = "failed"
         try:
             context = self._link.begin_attempt(request)
@@ -177,13 +177,13 @@ class Slot:
         except Exception as error:
             # A missing program or a full disk, for example, must fail the attempt rather than crash the slot.
             reason = Reason.of(ReasonCode.LAUNCH_FAILED, describe_spawn_error(error))
-            return self._link.diagnose(EndReport(request.token, outcome, reason), error)
-        return EndReport(request.token, outcome, reason=reason)
+            return self._link.diagnose(AttemptReport(request.token, outcome, reason), error)
+        return AttemptReport(request.token, outcome, reason=reason)
 
-    def _run_program(self, argv: Sequence[str], request: RunRequest) -> EndReport:
+    def _run_program(self, argv: Sequence[str], request: RunRequest) -> AttemptReport:
         started_at_ms = syscalls.boottime_ms()
         if started_at_ms >= request.deadline_ms:
-            return EndReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED))
+            return AttemptReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED))
         report = self._try_launch(request, lambda launch: self._programs.run(argv, launch))
         # Some programs, such as Node.js, leave the pipes non-blocking. The next program would then lose output.
         for fd in (1, 2):
@@ -191,10 +191,10 @@ class Slot:
         self._link.clean_workdir()
         if self._link.stopped:
             report.outcome, report.result, report.only_status = "stopped", "none", False
-        report.started_at_ms, report.ended_at_ms = started_at_ms, syscalls.boottime_ms()
+        report.started_at_ms, report.finished_at_ms = started_at_ms, syscalls.boottime_ms()
         return self._link.diagnose(report)
 
-    def _send_report(self, report: EndReport, *, from_interpreter: bool = False) -> None:
+    def _send_report(self, report: AttemptReport, *, from_interpreter: bool = False) -> None:
         """Report an attempt whose processes are all gone, and wait for raftd to drain its output."""
         # The slot cannot tell whether an interpreter's pipes are empty.
         report.has_output = report.has_output or from_interpreter or has_unread_output()
@@ -231,7 +231,7 @@ class Slot:
                     self._interpreters.set_idle(process)
                     self._send_report(self._run_program(frame.argv, request))
                     return None
-                case EndReport():
+                case AttemptReport():
                     self._finish_call(process, frame)
                     return None
                 case Isolated():
@@ -245,8 +245,8 @@ class Slot:
                 syscalls.send_signal((process.pid,), signal.SIGTERM)
                 syscalls.send_signal((process.pid,), signal.SIGCONT)  # in case it is suspended
             if process.usage is not None and (violation := process.usage.check_limits()):
-                report = EndReport(request.token, "failed", violation, started_at_ms=started_at_ms)
-                report.ended_at_ms = syscalls.boottime_ms()
+                report = AttemptReport(request.token, "failed", violation, started_at_ms=started_at_ms)
+                report.finished_at_ms = syscalls.boottime_ms()
                 syscalls.send_signal((process.pid,), debugging.DUMP_SIGNAL)
                 time.sleep(debugging.DUMP_WAIT_S)
                 self._finish_call(process, report)
@@ -254,7 +254,7 @@ class Slot:
             timeout_ms = None if process.usage is None else USAGE_POLL_MS
             self._children.wait([process.channel.fileno()], timeout_ms)
 
-    def _finish_call(self, process: InterpreterProcess, report: EndReport) -> None:
+    def _finish_call(self, process: InterpreterProcess, report: AttemptReport) -> None:
         """Add usage to an interpreter's report, keep or remove the interpreter, and forward the report."""
         report.sigterm = process.was_terminated
         if process.usage is not None:
@@ -281,7 +281,7 @@ class Slot:
         if report is None and process.is_isolated and not installation.is_mismatch_exit(status):
             reason = status_reason(status) or Reason.of(ReasonCode.TASK_ERROR, "exited without a result")
             only_status = status != 0
-            report = EndReport(
+            report = AttemptReport(
                 request.token, "failed", reason=reason, only_status=only_status, sigkill=is_sigkill(status)
             )
         if report is not None:

@@ -22,7 +22,7 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
-from raftd.slot.frames import EndReport, RunRequest, describe_error, shorten
+from raftd.slot.frames import AttemptReport, RunRequest, describe_error, shorten
 from raftd.slot.launch import Launch, set_limits
 from raftd.slot.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.resource_limits import (
@@ -54,7 +54,7 @@ class ProgramRunner:
         self._limits: Mapping[int, tuple[int, int]] = {}
         """The subset that differs from the slot's own rlimits."""
 
-    def run(self, argv: Sequence[str], launch: Launch) -> EndReport:
+    def run(self, argv: Sequence[str], launch: Launch) -> AttemptReport:
         """Stage the input files, run the program and store its output files.
 
         A program with input or output files runs in a private directory. In the submitter's directory, it could
@@ -94,7 +94,7 @@ class ProgramRunner:
             try:
                 context.files.add_matching(request.outputs, workdir)
             except TaskFailed as error:  # possibly because a leftover process was killed
-                return EndReport(
+                return AttemptReport(
                     request.token,
                     "failed",
                     Reason.of(ReasonCode.TASK_ERROR, shorten(str(error))),
@@ -140,7 +140,7 @@ class ProgramRunner:
         directory: Path | str,
         variables: Mapping[str, str] = MappingProxyType({}),
         logs: LogFiles = _NO_LOG_FILES,
-    ) -> EndReport:
+    ) -> AttemptReport:
         """Run a program to completion and kill its leftover processes. The result is the tail of its stdout.
 
         Args:
@@ -191,7 +191,7 @@ class ProgramRunner:
                 killed = children.kill_task_processes()  # closing the pipe first would kill them unreported
         reason = violation or status_reason(status)
         peak_bytes = max(children.peak_bytes, 0 if usage is None else usage.peak_bytes)
-        report = EndReport(
+        report = AttemptReport(
             request.token,
             "succeeded",
             result="stdout",
@@ -275,18 +275,18 @@ class ProgramRunner:
 class BuildFailed(Exception):
     """A project's dependencies could not be installed. ``report`` describes the failed uv run."""
 
-    def __init__(self, report: EndReport) -> None:
+    def __init__(self, report: AttemptReport) -> None:
         super().__init__(report.reason)
         self.report = report
 
 
-def _exec_failure(token: str, error: OSError, message: str) -> EndReport:
+def _exec_failure(token: str, error: OSError, message: str) -> AttemptReport:
     """Return the report for a program that could not be executed."""
     reason = Reason.of(ReasonCode.LAUNCH_FAILED, shorten(message))
-    return EndReport(token, "failed", reason, stats=AttemptStats(exit_status=exec_error_status(error)))
+    return AttemptReport(token, "failed", reason, stats=AttemptStats(exit_status=exec_error_status(error)))
 
 
-def _flag_new_files(report: EndReport, workdir: Path, inputs: set[str]) -> EndReport:
+def _flag_new_files(report: AttemptReport, workdir: Path, inputs: set[str]) -> AttemptReport:
     """Record in the report whether the program created files that will be lost with its temporary directory."""
     if report.outcome == "succeeded" and not inputs.issuperset(visible_files(workdir)):
         report.stats = replace(report.stats, files_deleted=True)

@@ -5,7 +5,7 @@
 - ``TOKEN``: a program's working directory, reused by the next program if left empty.
 - ``TOKEN.result``: a result staged for the result store.
 - ``python-N``: an interpreter's directory. It holds working directories (``TOKEN``), staged blobs (``TOKEN.blob``),
-  ``shared_memory`` markers (``*.shm``) and, if the task closed all sockets, the last report (``ended``).
+  ``shared_memory`` markers (``*.shm``) and, if the task closed all sockets, the last report (``report``).
 
 A slot cleans up after itself; raftd does so if the slot is killed.
 """

@@ -210,7 +210,7 @@ def test_the_other_nodes_start_despite_used_ports_and_a_damaged_store(cluster: C
 
 def test_a_second_raftd_on_the_same_directory_is_refused(three: ProcessCluster) -> None:
     leader, pid = three.leader(), three.pid("n1")
-    ended = subprocess.run(
+    finished = subprocess.run(
         [
             sys.executable,
             "-m",
@@ -229,8 +229,8 @@ def test_a_second_raftd_on_the_same_directory_is_refused(three: ProcessCluster) 
         check=False,
         env=three.environment,
     )
-    assert ended.returncode == 3, ended.stderr
-    assert "error:" in ended.stderr
+    assert finished.returncode == 3, finished.stderr
+    assert "error:" in finished.stderr
     assert (three.status()["leader"], three.pid("n1")) == (leader, pid)
     assert three.nodes()["n1"]["process"] == "running"
 

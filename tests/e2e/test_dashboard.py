@@ -202,8 +202,8 @@ def test_a_recording_shows_the_same_without_a_server(three: ProcessCluster, page
         task = int(three.submit("--name", "</script><b>", "noop").removeprefix("t"))
 
         def has_task() -> bool:
-            counts, ended = read_recording(path)
-            return counts[-1] == before + 1 and task in ended
+            counts, finished = read_recording(path)
+            return counts[-1] == before + 1 and task in finished
 
         wait_until(has_task, TIMEOUT_S, "the end of the task in the recording")
         recorder.send_signal(signal.SIGTERM)

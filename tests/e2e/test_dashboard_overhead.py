@@ -94,7 +94,7 @@ HISTORY = """(async () => {
   const cluster = new Cluster()
   cluster.apply({
     type: 'everything', now: Date.now(), cluster: 'large', node_actions: [], problem: '', texts, raft: [],
-    columns: ['task', 'attempt', 'node', 'slot', 'started', 'ended', 'outcome', 'job', 'index', 'name'],
+    columns: ['task', 'attempt', 'node', 'slot', 'started', 'finished', 'outcome', 'job', 'index', 'name'],
     outcomes: ['running', 'succeeded', 'failed'],
     attempts: {
       task: rows.map(row => row + 1), attempt: rows.map(() => 1), node: rows.map(row => row % 5),

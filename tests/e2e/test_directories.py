@@ -36,8 +36,8 @@ def test_the_directory_of_a_removed_node_is_refused(
     address = made.nodes()["n2"]["address"]
     kept = Path(made.json("node", "remove", "n2", "--keep-data")["data_dir"]) / "data"
     said = tmp_path / "said"
-    ended = start_member(made, kept, said, address)
-    assert ended.wait(COMMAND_TIMEOUT_S) == 3
+    finished = start_member(made, kept, said, address)
+    assert finished.wait(COMMAND_TIMEOUT_S) == 3
     assert "n2" in said.read_text()
     assert "was removed from its cluster" in said.read_text()
     made.run("node", "start", "n2", code=3)

@@ -33,7 +33,7 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
     environment["PATH"] = os.pathsep.join((str(Path(sys.executable).resolve().parent), environment["PATH"]))
     # Nobody is there to press `q`. test_live_screen.py runs the live screen on a terminal.
     script = "".join(blocks).replace("raftctl status --watch\n", "raftctl wait last\nraftctl status\n")
-    ended = subprocess.run(
+    finished = subprocess.run(
         ["bash", "-exc", script],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -43,7 +43,7 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
         cwd=clone,
         env=environment,
     )
-    assert ended.returncode == 0, ended.stdout
+    assert finished.returncode == 0, finished.stdout
     for line in (
         "task 5",
         "train --lr 0.01 --depth 5",
@@ -51,7 +51,7 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
         "50 succeeded",
         "deleted default",
     ):
-        assert line in ended.stdout
+        assert line in finished.stdout
     assert (clone / "spheres.png").exists()
 
 

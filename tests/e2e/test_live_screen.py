@@ -112,8 +112,10 @@ def test_each_step_of_the_readme_fault_injection_is_visible(cluster: ClusterFact
         step("heal")
         step("wait last")
         wait_for(screens, lambda frame: frame.startswith("All 5 nodes are up.") and "50 succeeded" in frame)
-        ended = re.compile(r"\d+ +Vacate +t\d+ on n\d")
-        wait_until(lambda: ended.search(strip_colours([screens[-1].terminal.text()])), 120, "a Vacate in Log")
+        finished = re.compile(r"\d+ +Vacate +t\d+ on n\d")
+        wait_until(
+            lambda: finished.search(strip_colours([screens[-1].terminal.text()])), 120, "a Vacate in Log"
+        )
 
 
 @pytest.mark.nightly

@@ -12,7 +12,7 @@ def test_a_cluster_serves_metrics_and_writes_its_logs_as_json(cluster: ClusterFa
     made.run("submit", "noop", "--wait")
     urls = metrics_urls(made)
     member, worker = read_url(urls["n1"]), read_url(urls["w1"])
-    assert 'raftd_tasks_ended_total{kind="noop",state="succeeded"} 1.0' in member
+    assert 'raftd_tasks_finished_total{kind="noop",state="succeeded"} 1.0' in member
     assert "raftd_task_start_delay_seconds_count 1.0" in member
     assert 'raftd_node_info{node="w1",role="worker"' in worker
     assert 'raftd_degraded_blobs{state="lost"} 0.0' in member

@@ -66,7 +66,7 @@ with RaftExecutor(require=node) as executor:
 
 @pytest.mark.main_path
 def test_functions_that_call_functions_end_on_a_worker_with_one_slot(pair: ProcessCluster) -> None:
-    ended = subprocess.run(
+    finished = subprocess.run(
         [sys.executable, "-c", RECURSION, "w1"],
         cwd=pair.home,
         env=pair.environment,
@@ -75,7 +75,7 @@ def test_functions_that_call_functions_end_on_a_worker_with_one_slot(pair: Proce
         timeout=170,
         check=False,
     )
-    assert (ended.stdout, ended.returncode) == ("3\n", 0), ended.stderr
+    assert (finished.stdout, finished.returncode) == ("3\n", 0), finished.stderr
 
 
 def test_a_program_that_waits_for_a_task_ends_on_a_member_with_one_slot(pair: ProcessCluster) -> None:

@@ -35,7 +35,7 @@ def test_the_tasks_of_a_slow_leader_end_there(cluster: ClusterFactory, patient: 
     task = made.submit("--require", "place=here", "sleep", "3")
     made.wait_running(task)
     run_runbook_entry(made, "slow-node", slow)
-    ended = made.task(task)
-    assert (ended["state"], len(ended["attempts"])) == ("succeeded", 1)
+    finished = made.task(task)
+    assert (finished["state"], len(finished["attempts"])) == ("succeeded", 1)
     assert made.leader() != slow
     assert made.nodes()[slow]["eligibility"] == "ready"

@@ -48,7 +48,7 @@ def run(single: ProcessCluster, tmp_path: Path) -> Run:
         (tmp_path / "work" / "__init__.py").touch()
         for name in ("my program.py", "work/program.py"):
             (tmp_path / name).write_text(program)
-        ended = subprocess.run(
+        finished = subprocess.run(
             [sys.executable, *(words or ["my program.py"])],
             cwd=tmp_path,
             env=single.environment if is_local else remote_environment(single, tmp_path),
@@ -57,8 +57,8 @@ def run(single: ProcessCluster, tmp_path: Path) -> Run:
             timeout=100,
             check=False,
         )
-        assert ended.returncode == 0, ended.stderr
-        return ended
+        assert finished.returncode == 0, finished.stderr
+        return finished
 
     return run
 

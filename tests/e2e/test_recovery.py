@@ -11,7 +11,7 @@ FRAME = bytes(1_000_000)
 
 def test_the_work_survives_the_loss_of_two_disks(cluster: ClusterFactory) -> None:
     old = cluster(3)
-    ended = old.submit("--out", "frame", "--wait", *shell(f"head -c {len(FRAME)} /dev/zero > frame"))
+    finished = old.submit("--out", "frame", "--wait", *shell(f"head -c {len(FRAME)} /dev/zero > frame"))
     old.submit("--array", "0-3", "sleep", "1000")
     # The test is about what one node has. So choose one with the result, and wait until it has the whole log.
     left = old.json("blob", "stat", digest_of(FRAME))["locations"][0]
@@ -38,6 +38,6 @@ def test_the_work_survives_the_loss_of_two_disks(cluster: ClusterFactory) -> Non
     new.run("cluster", "up", "--from", "left.backup", "-n", "1")
     tasks = new.tasks()
     assert {task["task_id"]: task["args"] for task in tasks} == before
-    assert {task["state"] for task in tasks if task["task_id"] != ended} == {"pending"}
-    new.run("task", "result", ended, "--into", "results")
+    assert {task["state"] for task in tasks if task["task_id"] != finished} == {"pending"}
+    new.run("task", "result", finished, "--into", "results")
     assert (old.home / "results" / "frame").read_bytes() == FRAME

@@ -48,7 +48,7 @@ def test_a_shell_task_has_the_directory_and_environment_of_its_submitter(
     (directory / "job.sh").chmod(0o755)
     (directory / "job.json").write_text('{"kind": "shell", "args": ["./job.sh"]}')
     for words in (["shell", "--", "./job.sh"], ["--file", "job.json"]):
-        ended = subprocess.run(
+        finished = subprocess.run(
             [sys.executable, "-m", "raftctl", "submit", "--wait", "-o", "json", *words],
             cwd=directory,
             env={**pair.environment, "SECRET": "tiger", "PYTHONPATH": os.getcwd()},
@@ -57,10 +57,10 @@ def test_a_shell_task_has_the_directory_and_environment_of_its_submitter(
             timeout=100,
             check=False,
         )
-        assert ended.returncode == 0, ended.stderr
+        assert finished.returncode == 0, finished.stderr
         assert (directory / "result.txt").read_text() == "tiger\n"
         (directory / "result.txt").unlink()
-        assert "tiger" not in ended.stdout, "the environment of the submitter is not shown"
+        assert "tiger" not in finished.stdout, "the environment of the submitter is not shown"
     monkeypatch.setenv("XDG_STATE_HOME", str(pair.home))
     monkeypatch.setenv("SECRET", "tiger")
     monkeypatch.chdir(directory)
@@ -110,7 +110,7 @@ def test_functions_on_another_machine_find_the_modules_of_their_program(
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
-    ended = subprocess.run(
+    finished = subprocess.run(
         [sys.executable, directory / "program.py"],
         cwd=directory,
         env={**remote_environment(pair, tmp_path), "SECRET": "tiger", "PATH": "/nowhere"},
@@ -119,8 +119,8 @@ def test_functions_on_another_machine_find_the_modules_of_their_program(
         timeout=100,
         check=False,
     )
-    assert ended.returncode == 0, ended.stderr
-    text, number, secret, where, path = ended.stdout.strip().split("|")
+    assert finished.returncode == 0, finished.stderr
+    text, number, secret, where, path = finished.stdout.strip().split("|")
     assert (text, number, secret) == ("some data", "42", "tiger")
     assert where.startswith(str(pair.home)), "a private directory of the node"
     assert path != "/nowhere"
@@ -190,7 +190,7 @@ def test_functions_see_the_main_program_as_in_a_process_pool(
 ) -> None:
     (tmp_path / "my-program.py").write_text(PROGRAM)  # this name cannot be imported
     (tmp_path / "options.py").write_text(OPTIONS)
-    ended = subprocess.run(
+    finished = subprocess.run(
         [sys.executable, "my-program.py", "--lr", "0.5"],
         cwd=tmp_path,
         env=pair.environment if is_local else remote_environment(pair, tmp_path),
@@ -199,7 +199,7 @@ def test_functions_see_the_main_program_as_in_a_process_pool(
         timeout=100,
         check=False,
     )
-    assert ended.stdout == "done\n", ended.stderr
+    assert finished.stdout == "done\n", finished.stderr
 
 
 VISIBLE = "visible-argument"

@@ -118,7 +118,7 @@ if __name__ == "__main__":
 )
 def test_nothing_is_left_of_the_cluster_of_a_program(home: Path, then: str, code: int) -> None:
     made = ProcessCluster("unused", home)
-    ended = subprocess.run(
+    finished = subprocess.run(
         [sys.executable, "-c", OWN_CLUSTER.format(then=then)],
         capture_output=True,
         text=True,
@@ -126,8 +126,8 @@ def test_nothing_is_left_of_the_cluster_of_a_program(home: Path, then: str, code
         check=False,
         env=made.environment,
     )
-    assert ended.returncode == code, ended.stderr
-    name, *rest = ended.stdout.split()
+    assert finished.returncode == code, finished.stderr
+    name, *rest = finished.stdout.split()
     assert name.startswith("local-")
     assert rest == ([] if code else ["1"])
     assert made.json("cluster", "list") == []

@@ -80,7 +80,7 @@ class HostileWorker:
                 metadata=self.caller.metadata(self.remote)
             )
             tracker = StatusTracker(call)
-            owed = sum(len(one.ended) for one in messages) + 1
+            owed = sum(len(one.finished) for one in messages) + 1
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await call.write(first.SerializeToString())
                 await call.read()
@@ -176,7 +176,9 @@ def test_a_hello_with_a_bad_value_is_refused(attacker: HostileWorker, hello: dic
 
 
 def test_too_many_ends_in_one_message_end_the_stream(attacker: HostileWorker) -> None:
-    assert "more than 256" in attacker.attach(pb.AttachUp(ended=[pb.AttemptEnded(**attacker.start())] * 257))
+    assert "more than 256" in attacker.attach(
+        pb.AttachUp(finished=[pb.AttemptFinished(**attacker.start())] * 257)
+    )
 
 
 def test_only_its_own_waiting_attempts_get_into_the_log(attacker: HostileWorker) -> None:
@@ -216,7 +218,7 @@ def test_a_result_or_a_file_that_is_not_stored_fails_the_attempt(attacker: Hosti
         end = attacker.start()
         number = int(end["task_id"][1:])
         attacker.call("Blobs/Record", blobs_pb2.RecordBlobRequest(blob=NOWHERE, task_id=number))
-        assert attacker.attach(pb.AttachUp(ended=[pb.AttemptEnded(**end, **fields)])) == ""
+        assert attacker.attach(pb.AttachUp(finished=[pb.AttemptFinished(**end, **fields)])) == ""
         task = attacker.leader.state.tasks[number]
         assert (task.state, reason in describe_reason(task.reason)) == (TaskState.FAILED, True), task.reason
     attacker.check_cluster()
@@ -226,8 +228,8 @@ def test_a_result_has_its_real_size_and_its_real_holders(attacker: HostileWorker
     end = attacker.start()
     ref = attacker.store(b"result", end["task_id"])
     ref.size_bytes = 1 << 40
-    said = pb.AttemptEnded(**end, result=pb.TaskResult(blob=ref), blob_locations=["w1"])
-    assert attacker.attach(pb.AttachUp(ended=[said])) == ""
+    said = pb.AttemptFinished(**end, result=pb.TaskResult(blob=ref), blob_locations=["w1"])
+    assert attacker.attach(pb.AttachUp(finished=[said])) == ""
     assert attacker.cluster.tasks[end["task_id"]].result.blob.size_bytes == 6
     assert [one.locations for one in attacker.leader.state.blobs.values() if one.ref.size_bytes == 6] == [
         ("n1", "n2")
@@ -335,23 +337,29 @@ def messages(descriptor: Any) -> st.SearchStrategy[Any]:
 @settings(max_examples=20 * EFFORT, deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     hello=messages(pb.Hello.DESCRIPTOR),
-    ended=messages(pb.AttemptEnded.DESCRIPTOR),
+    finished=messages(pb.AttemptFinished.DESCRIPTOR),
     further=messages(pb.AttachUp.DESCRIPTOR),
     record=messages(blobs_pb2.RecordBlobRequest.DESCRIPTOR),
     info=messages(admin_pb2.NodeInfoResponse.DESCRIPTOR),
     data=st.data(),
 )
 def test_no_message_of_a_worker_harms_the_cluster(
-    attacker: HostileWorker, hello: Any, ended: Any, further: Any, record: Any, info: Any, data: st.DataObject
+    attacker: HostileWorker,
+    hello: Any,
+    finished: Any,
+    further: Any,
+    record: Any,
+    info: Any,
+    data: st.DataObject,
 ) -> None:
     other = attacker.leader.state.tasks[1]
-    own = pb.AttemptEnded(**attacker.start())
-    ended.task_id, ended.attempt, ended.outcome = own.task_id, 1, ended.outcome or own.outcome
-    ended.token.CopyFrom(own.token)
+    own = pb.AttemptFinished(**attacker.start())
+    finished.task_id, finished.attempt, finished.outcome = own.task_id, 1, finished.outcome or own.outcome
+    finished.token.CopyFrom(own.token)
     record.task_id = int(own.task_id[1:])
     with suppress(RaftdError):
         attacker.call("Blobs/Record", record)
-    attacker.attach(pb.AttachUp(ended=[ended], clock_ms=further.clock_ms), further)
+    attacker.attach(pb.AttachUp(finished=[finished], clock_ms=further.clock_ms), further)
     # With more than one bad value, most of these messages would be refused for the same reason.
     name = data.draw(st.sampled_from(["role", "slots", "labels", "kinds", "address", "version", "format"]))
     attacker.incarnation += 1

@@ -85,7 +85,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "stored": STORAGE_STEPS,
     },
     Attempt: {
-        "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
+        "number node slot token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping extra_slots "
         "stats": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "incarnation gpus": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "seal": f"{STORAGE_STEPS} packed",
@@ -108,7 +108,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     model.PendingRetry: {"request_id job_id owner memory_mib worklist": STORAGE_STEPS},
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
-        "operator_labels drain_deadline_ms prefetched out_of_memory_at_ms waiting added_slots ended_at_ms "
+        "operator_labels drain_deadline_ms prefetched out_of_memory_at_ms waiting added_slots finished_at_ms "
         "invitation revocation temporary ends_at_ms stopped evict_at_ms down_at_ms": STORAGE_STEPS,
     },
     Settings: {
@@ -137,12 +137,12 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
 MOVED: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes uncharged_attempts result reason finished_at_ms changed_index "
     "after output_files stored schedule upstream_failed attempts_before_retry input_waits",
-    Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
+    Attempt: "number node slot incarnation token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping "
     "extra_slots seal gpus stats",
     Job: "id first_task_id total pending running succeeded failed cancelled evicted_count stopping finished_at_ms "
     "changed_index unmaterialized retained_files usage unmaterialized_cancelled retried",
     model.Node: "name store_id incarnation role health eligibility executing changed_index prefetched "
-    "waiting added_slots ended_at_ms invitation revocation stopped evict_at_ms down_at_ms",
+    "waiting added_slots finished_at_ms invitation revocation stopped evict_at_ms down_at_ms",
 }
 
 # Small values that are tested only as parts of the records in `ROUTES`.
@@ -354,11 +354,11 @@ def through_snapshot(record: Any) -> object:
 
 
 def through_packing(task: Task) -> object:
-    ended = replace(
+    finished = replace(
         task, state=TaskState.SUCCEEDED if task.state is TaskState.PENDING else TaskState.FAILED, after=()
     )
-    assert unpack(pack(ended)) == ended
-    return pack(ended)
+    assert unpack(pack(finished)) == finished
+    return pack(finished)
 
 
 def through_api(record: Any) -> Any:

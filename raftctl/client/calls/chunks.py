@@ -189,8 +189,8 @@ class ChunkDriver:
     def _complete(
         self, task: Future[Any], futures: list[ChunkedFuture], outcomes: list[tuple[bool, bytes]]
     ) -> None:
-        succeeded = pb.TaskEnd(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_SUCCEEDED)
-        failed = pb.TaskEnd(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_FAILED)
+        succeeded = pb.TaskFinished(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_SUCCEEDED)
+        failed = pb.TaskFinished(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_FAILED)
         for future, (has_succeeded, data) in zip(futures, outcomes, strict=False):
             self._driver.complete(future, succeeded if has_succeeded else failed, data)
 

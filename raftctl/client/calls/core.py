@@ -167,7 +167,7 @@ class FinishCall(Struct, frozen=True):
     """Complete a call's future. If the result is a blob, fetch it first and then call `CallCore.remove`."""
 
     call: Call
-    end: pb.TaskEnd
+    end: pb.TaskFinished
 
 
 class Resolve(Struct, frozen=True):
@@ -332,8 +332,8 @@ class CallCore:
         """Handle a response from the cluster."""
         for batch in response.responses:
             self._on_request_replies(batch.replies, now_s)
-        for end in response.ended:
-            self._on_task_end(end)
+        for end in response.finished:
+            self._on_task_finished(end)
         if rejected := [
             call for reply in response.replies if (call := self._on_call_reply(reply)) is not None
         ]:
@@ -341,7 +341,7 @@ class CallCore:
             self._window = max(self._in_flight_count, 1)
             self._send_calls_at_s = now_s + self._backoff.next_delay()
             self._emit(SetTimer(self._send_calls_at_s))
-        elif response.ended or response.replies:
+        elif response.finished or response.replies:
             self._backoff.reset()
             if self._window < math.inf:
                 self._window += max(self._window // 8, 1)  # probe for more capacity
@@ -505,7 +505,7 @@ class CallCore:
             self._fail(call, error)
         return None
 
-    def _on_task_end(self, end: pb.TaskEnd) -> None:
+    def _on_task_finished(self, end: pb.TaskFinished) -> None:
         """Handle a finished task, ignoring duplicate reports."""
         call = self._sent.get(end.request_id)
         if call is None or call.stage is Stage.FETCHING:

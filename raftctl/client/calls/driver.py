@@ -69,7 +69,7 @@ class CallDriver:
         self,
         sender: Sender,
         blobs: CallBlobStore,
-        on_finished: Callable[[Call, pb.TaskEnd], None],
+        on_finished: Callable[[Call, pb.TaskFinished], None],
         title: str,
         max_in_flight: int,
         unreachable_timeout_s: float,
@@ -386,7 +386,7 @@ class CallDriver:
     def on_response(self, response: pb.RunResponse) -> bool:
         """See `StreamObserver`."""
         actions = self._core.on_response(response, self._now_s())
-        made_progress = bool(response.ended or response.replies or response.responses) and not any(
+        made_progress = bool(response.finished or response.replies or response.responses) and not any(
             isinstance(action, call_core.Reconnect) for action in actions
         )
         if made_progress:
@@ -473,7 +473,7 @@ class CallDriver:
         else:
             self.complete(action.call.future, action.end, action.end.inline)
 
-    def complete(self, future: Future[Any], end: pb.TaskEnd, data: bytes) -> None:
+    def complete(self, future: Future[Any], end: pb.TaskFinished, data: bytes) -> None:
         """Complete a future with a pickled result or exception, after its output. Call this on the event loop."""
         future.node = end.node
         if end.may_have_output:
@@ -492,7 +492,7 @@ class CallDriver:
         """Complete a future with an error. Call this on the event loop."""
         self._completer.fail(future, error)
 
-    async def _fetch(self, call: Call, end: pb.TaskEnd) -> None:
+    async def _fetch(self, call: Call, end: pb.TaskFinished) -> None:
         try:
             data = await self._retry(partial(self.blobs.fetch, end.blob.digest, end.blob.size_bytes))
         except Exception as error:  # any error must reach the future, or it would hang

@@ -372,7 +372,7 @@ def notify_cancelled(future: Future[Any]) -> None:
         future.set_running_or_notify_cancel()
 
 
-def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
+def set_outcome(future: Future[Any], task: pb.TaskFinished, data: bytes) -> None:
     """Complete a future from its task's outcome and pickled result (`data`, possibly empty), unless it is done.
 
     This may run user code, through callbacks and unpickling.
@@ -401,7 +401,7 @@ def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
         fail_call(future, error, task)
 
 
-def fail_call(future: Future[Any], error: BaseException, task: pb.TaskEnd | None = None) -> None:
+def fail_call(future: Future[Any], error: BaseException, task: pb.TaskFinished | None = None) -> None:
     """Set a call's exception, with a note that names its ``map`` item, task and node as far as they are known."""
     items = [vars(error).pop(ITEM_ATTRIBUTE)] if ITEM_ATTRIBUTE in vars(error) else future._items
     details = []
@@ -416,7 +416,7 @@ def fail_call(future: Future[Any], error: BaseException, task: pb.TaskEnd | None
     future.set_exception(error)
 
 
-def _decode_error(task: pb.TaskEnd, data: bytes) -> BaseException:
+def _decode_error(task: pb.TaskFinished, data: bytes) -> BaseException:
     if data:
         error = pickling.load_error(task.task_id, data)
         if task.reason_code == ReasonCode.MISSING_MODULE:

@@ -320,7 +320,7 @@ class NamedMap:
             text = f"call {index} of map {self._name} has no result: {reason}"
             self._driver.fail(future, errors.TaskNotFound(text, "rerun the call under a new name"))
             return
-        end = pb.TaskEnd(
+        end = pb.TaskFinished(
             task_id=task.task_id,
             state=wire.encode_state(task.state),
             reason=task.reason,
@@ -336,7 +336,7 @@ class NamedMap:
         else:
             self._driver.complete(future, end, (task.result and task.result.inline) or b"")
 
-    async def _fetch(self, future: Future[Any], end: pb.TaskEnd, blob: BlobRef) -> None:
+    async def _fetch(self, future: Future[Any], end: pb.TaskFinished, blob: BlobRef) -> None:
         try:
             data = await retry(
                 partial(self._driver.blobs.fetch, blob.digest, blob.size_bytes), self._should_retry

@@ -17,7 +17,7 @@ from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 _COLUMNS = (
-    "task_ids", "numbers", "nodes", "slots", "started_at_ms", "ended_at_ms", "outcomes", "job_ids",
+    "task_ids", "numbers", "nodes", "slots", "started_at_ms", "finished_at_ms", "outcomes", "job_ids",
     "array_indexes", "names",
 )  # fmt: skip
 OUTCOMES: dict[int, AttemptOutcome] = {
@@ -34,7 +34,7 @@ class AttemptRow(Record):
 
     Attributes:
         number: the attempt number within its task, starting at 1.
-        ended_at_ms: None while running. For a lost attempt, the time of the last contact with its node.
+        finished_at_ms: None while running. For a lost attempt, the time of the last contact with its node.
         name: the task name, or its kind if unnamed.
     """
 
@@ -43,7 +43,7 @@ class AttemptRow(Record):
     node: str
     slot: int
     started_at_ms: int
-    ended_at_ms: int | None
+    finished_at_ms: int | None
     outcome: AttemptOutcome
     job_id: str | None
     array_index: int | None
@@ -58,7 +58,7 @@ class AttemptHistory(Record):
         numbers: attempt numbers within each task, starting at 1.
         nodes: node names, as indexes into `texts`.
         names: task names, as indexes into `texts`.
-        ended_at_ms: finish times; 0 while running.
+        finished_at_ms: finish times; 0 while running.
         outcomes: values of the ``AttemptOutcome`` enum in ``scheduler.proto``; 0 while running.
         job_ids: numeric job ids: 3 for j3; 0 outside a job.
         array_indexes: -1 outside a job array.
@@ -70,7 +70,7 @@ class AttemptHistory(Record):
     nodes: Sequence[int]
     slots: Sequence[int]
     started_at_ms: Sequence[int]
-    ended_at_ms: Sequence[int]
+    finished_at_ms: Sequence[int]
     outcomes: Sequence[int]
     job_ids: Sequence[int]
     array_indexes: Sequence[int]
@@ -90,7 +90,7 @@ class AttemptHistory(Record):
             node=self.texts[self.nodes[position]],
             slot=self.slots[position],
             started_at_ms=self.started_at_ms[position],
-            ended_at_ms=self.ended_at_ms[position] or None,
+            finished_at_ms=self.finished_at_ms[position] or None,
             outcome=OUTCOMES.get(self.outcomes[position], AttemptOutcome.RUNNING),
             job_id=f"j{job_id}" if job_id else None,
             array_index=None if index < 0 else index,

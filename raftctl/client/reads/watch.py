@@ -131,7 +131,7 @@ class Watcher:
         task_ids: Iterable[str],
         job_id: str,
         read_tasks: Callable[[Sequence[str]], Awaitable[tuple[list[Task], int]]],
-        on_ended: Callable[[Task], None] | None = None,
+        on_finished: Callable[[Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
         on_update: Callable[[Task], None] | None = None,
     ) -> dict[str, Task]:
@@ -142,7 +142,7 @@ class Watcher:
         Args:
             job_id: the job that contains all the tasks; empty if there is none or it is unknown.
             read_tasks: returns the tasks and the applied index of that read.
-            on_ended: called with each task as it finishes.
+            on_finished: called with each task as it finishes.
             on_interruption: called with the reason when the connection is lost. The wait continues.
             on_update: called with each observed state of a task, until it first finishes.
         """
@@ -159,8 +159,8 @@ class Watcher:
             if task.state.terminal and task.task_id in unfinished_ids:
                 unfinished_ids.discard(task.task_id)
                 finished[task.task_id] = task
-                if on_ended is not None:
-                    on_ended(task)
+                if on_finished is not None:
+                    on_finished(task)
 
         def observe_updates() -> None:
             for task in updates:
@@ -212,7 +212,7 @@ class Watcher:
             async for batch in batches:
                 if any(change.change == "job_finished" for change in batch.changes):
                     await _retry_read(read)
-                if job.ended == job.total:
+                if job.finished == job.total:
                     break
         return job
 

@@ -45,7 +45,7 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
         if client.cluster:  # fetch the members' join files from their hosts
             await Launcher(ClusterDirectory(client.cluster)).refresh()
         certificates = _save_certificates(options, client, step.certificates)
-        if step.ended:
+        if step.finished:
             return ""
         if not step.missing and certificates != step.certificates:
             raise CliError(

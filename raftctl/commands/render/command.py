@@ -286,7 +286,7 @@ async def _collect_tiles(
             if label := _label_tile(task):
                 canvas.labels[rect] = label
 
-    def on_ended(task: Task) -> None:
+    def on_finished(task: Task) -> None:
         if task.state is not TaskState.SUCCEEDED:
             reason = f": {task.reason}" if task.reason else ""
             raise TaskFailed(
@@ -300,7 +300,7 @@ async def _collect_tiles(
             tasks = await client.wait(
                 job.task_ids,
                 job_id=job.job_id,
-                on_ended=on_ended,
+                on_finished=on_finished,
                 on_update=on_update,
                 # A message would erase the preview during failover. The progress line reports longer outages.
                 on_interruption=None if canvas else partial(output.notify, options),

@@ -48,7 +48,7 @@ class ArrayPrinter:
                 spool = Spool(self.client, file, group)
                 group.create_task(self._print_all(spool, finished, order))
                 tasks = await self.client.wait(
-                    task_ids, job_id=job_id, on_update=spool.update, on_ended=finished.put_nowait
+                    task_ids, job_id=job_id, on_update=spool.update, on_finished=finished.put_nowait
                 )
                 finished.put_nowait(None)
         return tasks

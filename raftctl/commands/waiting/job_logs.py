@@ -174,7 +174,7 @@ class TaggedLines:
             if len(rest) >= MAX_LINE_BYTES:
                 self._end_line(chunk.stream)
 
-    def end_attempt(self) -> None:
+    def finish_attempt(self) -> None:
         """Print and terminate any partial lines."""
         self.write(self.decoder.flush())
         for stream in OutputStream:
@@ -261,7 +261,7 @@ class LiveLogs:
             if isinstance(event, Output):
                 lines.write(lines.decoder.feed(event.chunk))
                 continue
-            lines.end_attempt()
+            lines.finish_attempt()
             if isinstance(event, Rerun):
                 output.notify(self._options, f"{event.task_id}: {event.description}")
             elif isinstance(event, Missing):

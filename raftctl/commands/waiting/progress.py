@@ -97,7 +97,7 @@ def _make_poller(
         total = len(task_ids) + sum(job.total for job in jobs)
         line = line or TaskProgress(ids[0] if len(ids) == 1 else pluralize(total, "task"), total)
         line.update(
-            finished=len(tasks) + sum(job.ended for job in jobs),
+            finished=len(tasks) + sum(job.finished for job in jobs),
             running=len(running) + sum(job.running for job in jobs),
             failed=sum(task.state is TaskState.FAILED for task in tasks) + sum(job.failed for job in jobs),
             paused=bool(paused) or any(job.paused for job in jobs),

@@ -178,7 +178,7 @@ async def _watch(
         if task_ids := [ident for ident in ids if not is_job(ident)]:
             await client.wait(
                 task_ids,
-                on_ended=on_finished,
+                on_finished=on_finished,
                 on_interruption=lambda reason: notify(options, f"{reason}: connecting to another node"),
             )
 

@@ -17,7 +17,7 @@ const OUTCOME_LABELS = { lost: 'node lost', out_of_memory: 'node ran out of memo
 
 const COLUMN_TYPES = {
   task: Float64Array, attempt: Uint32Array, node: Uint32Array, slot: Uint32Array, started: Float64Array,
-  ended: Float64Array, outcome: Uint8Array, job: Float64Array, index: Float64Array, name: Uint32Array,
+  finished: Float64Array, outcome: Uint8Array, job: Float64Array, index: Float64Array, name: Uint32Array,
 }
 
 export class AttemptTable {
@@ -80,10 +80,10 @@ export class AttemptTable {
   }
 
   category(row) { return this.categories[this.outcome[row]] }
-  isRunning(row) { return this.ended[row] === 0 }
+  isRunning(row) { return this.finished[row] === 0 }
   nodeName(row) { return this.texts[this.node[row]] }
   /** Return an attempt's end time, or `now` if it is still running. */
-  endTime(row, now) { return this.ended[row] || now }
+  endTime(row, now) { return this.finished[row] || now }
   title(row) {
     const name = this.texts[this.name[row]]
     return this.titles.get(this.task[row]) ?? (this.index[row] < 0 ? name : `${name}[${this.index[row]}]`)
@@ -116,7 +116,7 @@ export class AttemptTable {
 
   /** Return the latest end time, or 0 if there is none. */
   lastEnd() {
-    return Math.max(0, ...[...this.lanes.values()].map(lane => this.ended[lane.at(-1)]))
+    return Math.max(0, ...[...this.lanes.values()].map(lane => this.finished[lane.at(-1)]))
   }
 
   /** Count the attempts that succeeded or failed in [from, to). */
@@ -126,8 +126,8 @@ export class AttemptTable {
       for (let position = lane.length; position--;) {
         const row = lane[position]
         const isResult = this.category(row) === Category.SUCCEEDED || this.category(row) === Category.FAILED
-        if (isResult && this.ended[row] >= from && this.ended[row] < to) count++
-        if (this.ended[row] && this.ended[row] < from) break
+        if (isResult && this.finished[row] >= from && this.finished[row] < to) count++
+        if (this.finished[row] && this.finished[row] < from) break
       }
     }
     return count

@@ -122,7 +122,7 @@ export class Cluster {
         node: attempts.nodeName(row),
         slot: attempts.slot[row],
         started_at: attempts.started[row],
-        ended_at: attempts.ended[row],
+        finished_at: attempts.finished[row],
       })),
     }
   }
@@ -134,9 +134,9 @@ export class Cluster {
   refreshRow(task, fetchedAt) {
     const { attempts } = this
     const row = attempts.latest.get(task.number)
-    const minAttempt = (task.attempt ?? 0) + (task.ended ? 1 : 0)
+    const minAttempt = (task.attempt ?? 0) + (task.finished ? 1 : 0)
     if (!['running', 'pending'].includes(task.state) || row === undefined || attempts.attempt[row] < minAttempt) {
-      return { ...task, until: task.ended || fetchedAt }
+      return { ...task, until: task.finished || fetchedAt }
     }
     const outcome = attempts.outcomes[attempts.outcome[row]]
     const reason = this.reasons.get(task.number)

@@ -199,7 +199,7 @@ function renderTask(task) {
   const reason = task.reason ?? task.waits
   const usage = task.attempts.findLast(attempt => attempt.usage)?.usage
   const started = task.attempts.at(-1)?.started_at ?? task.attempts.at(-1)?.occupied_at
-  const times = [['Submitted', task.submitted_at], ['Started', started], ['Ended', task.finished_at], ['Next run', !task.finished_at && task.schedule?.next_at]]
+  const times = [['Submitted', task.submitted_at], ['Started', started], ['Finished', task.finished_at], ['Next run', !task.finished_at && task.schedule?.next_at]]
   const required = Object.entries(task.require ?? {}).map(([name, value]) => `--require ${name}=${value}`)
   const fields = [
     ['State', task.state],
@@ -224,7 +224,7 @@ function renderTask(task) {
   ].filter(Boolean)
 }
 
-function describeAttempt({ number, outcome, node, slot, gpus, started_at: start, ended_at: end }) {
+function describeAttempt({ number, outcome, node, slot, gpus, started_at: start, finished_at: end }) {
   const time = start && end ? formatDuration(new Date(end) - new Date(start)) : ''
   return [`Attempt ${number}`, outcome.replaceAll('_', ' '), `${node}, slot ${slot}${gpus?.length ? `, GPU ${gpus}` : ''}`, time]
 }

@@ -86,7 +86,7 @@ export async function findTasks({ attempts, reasons, state }, filter) {
   const started = [...attempts.latest].sort(([a], [b]) => b - a).map(([number, row]) => ({
     number, title: attempts.title(row), state: STATES[attempts.category(row)], reason: reasons.get(number),
     job: `j${attempts.job[row]}`, attempt: attempts.attempt[row], node: attempts.nodeName(row),
-    started: attempts.started[row], ended: attempts.ended[row],
+    started: attempts.started[row], finished: attempts.finished[row],
   }))
   const waiting = state.waiting.filter(({ task }) => !attempts.latest.has(task))
     .map(({ task, title }) => ({ number: task, title, state: 'pending' }))

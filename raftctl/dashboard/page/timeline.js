@@ -145,7 +145,7 @@ export class Timeline {
   /** Centre the next failure, wrapping around after the last one. */
   showNextFailure() {
     const { attempts } = this.cluster
-    const times = attempts.failures.map(row => attempts.ended[row]).sort((a, b) => a - b)
+    const times = attempts.failures.map(row => attempts.finished[row]).sort((a, b) => a - b)
     const middle = (this.view.from + this.view.to) / 2
     const next = times.find(time => time > middle + 1) ?? times[0]
     if (next !== undefined) this.centre(next)

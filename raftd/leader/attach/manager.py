@@ -282,11 +282,11 @@ class SessionManager:
                 self._update_attached()
             now_ms = self._member.cluster_clock.now_ms()
             reports = self.results.accept(session, message)
-            ended = [to_cluster_time(end, message.clock_ms, now_ms) for end in reports]
+            finished = [to_cluster_time(end, message.clock_ms, now_ms) for end in reports]
             if message.waiting is not None:
-                session.handlers.spawn(self.results.record_waiting(session, message.waiting, ended))
-            elif ended:
-                session.handlers.spawn(self.results.record(session, ended))
+                session.handlers.spawn(self.results.record_waiting(session, message.waiting, finished))
+            elif finished:
+                session.handlers.spawn(self.results.record(session, finished))
             if message.heartbeat is not None:
                 session.handlers.spawn(self._renew(session, message.heartbeat, received_ms))
                 if message.heartbeat.out_of_memory:

@@ -14,7 +14,7 @@ from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session, split_batches
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_result
-from raftd.scheduler.state.attach import AttachDown, AttachUp, AttemptEnded, Waiting
+from raftd.scheduler.state.attach import AttachDown, AttachUp, AttemptFinished, Waiting
 from raftd.scheduler.state.commands import SetWaiting, Vacate
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.replicated import State
@@ -34,14 +34,14 @@ class ResultRecorder:
         self._member = member
         self.exclusions = Exclusions()  # shared with the planner
 
-    def accept(self, session: Session, message: AttachUp) -> list[AttemptEnded]:
+    def accept(self, session: Session, message: AttachUp) -> list[AttemptFinished]:
         """Return the reports for attempts that the applied state assigns to this node, and drop the rest.
 
         Attempt ids and fencing tokens are guessable, even before they are applied, so it is not enough to drop the
         attempts that are known to belong to other nodes.
         """
         name, accepted, unknown = session.hello.name, [], []
-        for report in message.ended:
+        for report in message.finished:
             task = self._member.state.tasks.get(report.task_id)
             if task is not None and any(a.token == report.token and a.node == name for a in task.attempts):
                 accepted.append(_verify_blobs(report, self._member.state))
@@ -53,16 +53,16 @@ class ResultRecorder:
             session.push(AttachDown(recorded=tuple(unknown)))
         return accepted
 
-    async def record(self, session: Session, ended: Sequence[AttemptEnded]) -> None:
+    async def record(self, session: Session, finished: Sequence[AttemptFinished]) -> None:
         """Commit and acknowledge results.
 
         The state machine rejects a superseded attempt's result. It is acknowledged too, so that it is not resent.
         """
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
         settings = state.settings
-        ended = [self.exclusions.observe(state, report, now_ms) for report in ended]
-        ended = await self._store_results(ended, settings.max_inline_result_bytes)
-        vacates = [vacate_command(report, settings) for report in ended]
+        finished = [self.exclusions.observe(state, report, now_ms) for report in finished]
+        finished = await self._store_results(finished, settings.max_inline_result_bytes)
+        vacates = [vacate_command(report, settings) for report in finished]
         # Each batch fits in one log entry, and its acknowledgements fit in one message.
         for batch, size in split_batches(vacates, vacate_bytes):
             replies = await self._member.node.propose(
@@ -83,45 +83,49 @@ class ResultRecorder:
                     )
             session.push(AttachDown(recorded=tuple(report.token for report in batch)))
 
-    async def _store_results(self, ended: Sequence[AttemptEnded], limit_bytes: int) -> Sequence[AttemptEnded]:
+    async def _store_results(
+        self, finished: Sequence[AttemptFinished], limit_bytes: int
+    ) -> Sequence[AttemptFinished]:
         """Move results that are too large for the log into small blobs.
 
         On failure the affected reports are omitted, and the executor resends them a few seconds later.
         """
         results = {
             report.token: report.result
-            for report in ended
+            for report in finished
             if isinstance(report.result, bytes) and limit_bytes < len(report.result) <= SMALL_BLOB_BYTES
         }
         if not results:
-            return ended
+            return finished
         try:
             refs, locations = await self._member.blobs.store(results.values())
         except RaftdError as error:
             log.warning("failed to store %d results: %s", len(results), error.message)
-            return [report for report in ended if report.token not in results]
+            return [report for report in finished if report.token not in results]
         stored = dict(zip(results, refs, strict=True))
         return [
             replace(report, result=stored[report.token], blob_locations=locations)
             if report.token in stored
             else report
-            for report in ended
+            for report in finished
         ]
 
-    def _has_backlog(self, name: str, ended_count: int) -> bool:
+    def _has_backlog(self, name: str, finished_count: int) -> bool:
         """Return whether the node has at least two prefetched tasks per finished attempt.
 
         Prefetched tasks start without the leader, so the node stays busy even if its results are committed late.
         """
         node = self._member.state.nodes.get(name)
-        return node is not None and sum(map(len, node.prefetched)) >= 2 * ended_count
+        return node is not None and sum(map(len, node.prefetched)) >= 2 * finished_count
 
-    async def record_waiting(self, session: Session, waiting: Waiting, ended: Sequence[AttemptEnded]) -> None:
+    async def record_waiting(
+        self, session: Session, waiting: Waiting, finished: Sequence[AttemptFinished]
+    ) -> None:
         """Commit results, then any change in which attempts are blocked on other tasks."""
         session.waiting = tuple(
             sorted(assigned_tokens(self._member.state, session.hello.name).intersection(waiting.attempts))
         )
-        await self.record(session, ended)
+        await self.record(session, finished)
         # Serialize updates: until the previous ``SetWaiting`` is applied, the comparison would use stale state.
         async with session.waiting_lock:
             node, tasks = self._member.state.nodes.get(session.hello.name), self._member.state.tasks
@@ -143,7 +147,7 @@ def assigned_tokens(state: State, name: str) -> frozenset[FencingToken]:
     return frozenset(state.tasks[task].attempts[-1].token for task in tasks)
 
 
-def to_cluster_time(report: AttemptEnded, clock_ms: int, now_ms: int) -> AttemptEnded:
+def to_cluster_time(report: AttemptFinished, clock_ms: int, now_ms: int) -> AttemptFinished:
     """Convert a report's timestamps to cluster time.
 
     Args:
@@ -155,11 +159,11 @@ def to_cluster_time(report: AttemptEnded, clock_ms: int, now_ms: int) -> Attempt
         return min(max(1, now_ms - (clock_ms - time_ms)), now_ms) if time_ms else 0
 
     return replace(
-        report, started_at_ms=convert(report.started_at_ms), ended_at_ms=convert(report.ended_at_ms)
+        report, started_at_ms=convert(report.started_at_ms), finished_at_ms=convert(report.finished_at_ms)
     )
 
 
-def _verify_blobs(report: AttemptEnded, state: State) -> AttemptEnded:
+def _verify_blobs(report: AttemptFinished, state: State) -> AttemptFinished:
     """Check that a report references only blobs stored by its task, and fail the attempt otherwise."""
     report = replace(report, blob_locations=())  # the locations of an executor's blobs are already in the log
     if not report.output_files and not isinstance(report.result, BlobRef):
@@ -183,13 +187,13 @@ def _verify_blobs(report: AttemptEnded, state: State) -> AttemptEnded:
     return replace(report, result=result, output_files=files)
 
 
-def _without_result(report: AttemptEnded, reason: Reason) -> AttemptEnded:
+def _without_result(report: AttemptFinished, reason: Reason) -> AttemptFinished:
     if report.outcome is AttemptOutcome.SUCCEEDED:
         report = replace(report, outcome=AttemptOutcome.FAILED, reason=reason)
     return replace(report, result=None, output_files=())
 
 
-def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
+def vacate_command(report: AttemptFinished, settings: Settings) -> Vacate:
     """Return the Vacate command for a report.
 
     An oversized result fails the attempt. The state machine enforces the same limit, but only once the result is
@@ -206,7 +210,7 @@ def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
         result=report.result,
         blob_locations=report.blob_locations,
         started_at_ms=report.started_at_ms,
-        ended_at_ms=report.ended_at_ms,
+        finished_at_ms=report.finished_at_ms,
         output_files=report.output_files,
         stats=report.stats,
     )

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from raftd.base.reasons import Reason, ReasonCode, code_of
-from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import AttemptOutcome, Node, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
@@ -94,14 +94,14 @@ class _Workload:
             return True
         # A nearly full disk passes its probe, and would use up the task's crash limit within seconds.
         for attempt in task.attempts_since_retry if isinstance(task, Task) else ():
-            is_recent = now_ms < attempt.ended_at_ms + MAX_BACKOFF_MS
+            is_recent = now_ms < attempt.finished_at_ms + MAX_BACKOFF_MS
             if is_recent and attempt.node == suspect and code_of(attempt.reason) == ReasonCode.DISK_ERROR:
                 return True
         return streak.failures >= self.tolerance + MAX_FAILURES and now_ms < streak.until_ms
 
     def record_missing_module(
-        self, state: State, task: Task, report: AttemptEnded, now_ms: int
-    ) -> AttemptEnded:
+        self, state: State, task: Task, report: AttemptFinished, now_ms: int
+    ) -> AttemptFinished:
         """Rewrite a missing-module failure as NOT_STARTED if another node can try; otherwise name the nodes."""
         module = _missing_module(report.reason)
         expiry_ms = self.missing[module] = self.missing.pop(module, {})
@@ -142,7 +142,7 @@ class Exclusions:
     def __init__(self) -> None:
         self._workloads: dict[tuple[str, int | str], _Workload] = {}
 
-    def observe(self, state: State, report: AttemptEnded, now_ms: int) -> AttemptEnded:
+    def observe(self, state: State, report: AttemptFinished, now_ms: int) -> AttemptFinished:
         """Record an attempt's result, and return the report to commit."""
         has_failed = report.outcome in _FAILURES or (report.reason and report.reason.code in _FAILURE_CODES)
         task = state.tasks.get(report.task_id) if has_failed or self._workloads else None

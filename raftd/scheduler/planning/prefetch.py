@@ -66,9 +66,12 @@ class RunTimeEstimator:
     def observe(self, task: Task) -> None:
         """Update the estimate from a task's just-finished attempt."""
         attempt = task.attempts[-1]
-        if attempt.outcome not in _SAMPLED_OUTCOMES or not 0 < attempt.started_at_ms <= attempt.ended_at_ms:
+        if (
+            attempt.outcome not in _SAMPLED_OUTCOMES
+            or not 0 < attempt.started_at_ms <= attempt.finished_at_ms
+        ):
             return
-        run_us = 1_000 * (attempt.ended_at_ms - attempt.started_at_ms)
+        run_us = 1_000 * (attempt.finished_at_ms - attempt.started_at_ms)
         estimate_us = self._estimates_us.get(task.spec.kind, run_us)
         # Rise quickly and decay slowly. An underestimate strands a task behind a long one, which costs more than
         # several good prefetches save.

@@ -15,7 +15,7 @@ from raftd.base.attempt_stats import AttemptStats
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.blob_records import remove_location
 from raftd.scheduler.rules.guards import MAX_TEXT_CHARS, guard_registration
-from raftd.scheduler.rules.occupy_vacate import end_attempt
+from raftd.scheduler.rules.occupy_vacate import finish_attempt
 from raftd.scheduler.state.attach import MAX_WAITING
 from raftd.scheduler.state.commands import (
     DeclareDead,
@@ -92,14 +92,14 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         changed_index=ctx.index,
         operator_labels=() if old is None else old.operator_labels,
         drain_deadline_ms=0 if old is None else old.drain_deadline_ms,
-        ended_at_ms=(ctx.now_ms,) * command.slots,
+        finished_at_ms=(ctx.now_ms,) * command.slots,
         invitation=command.invitation,
         temporary=command.temporary and member is None,
         ends_at_ms=command.ends_at_ms,
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:
-        _end_attempts(ctx, old, Reason.of(ReasonCode.NODE_RESTARTED, node=old.name), command.heard_ms)
+        _finish_attempts(ctx, old, Reason.of(ReasonCode.NODE_RESTARTED, node=old.name), command.heard_ms)
     return Registered(command.name, command.incarnation)
 
 
@@ -126,12 +126,12 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
         updated = replace(updated, evict_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, updated)
     reason = Reason.of(ReasonCode.NODE_LOST, node=node.name)
-    ended_count = _end_attempts(ctx, node, reason, command.heard_ms, kept)
+    finished_count = _finish_attempts(ctx, node, reason, command.heard_ms, kept)
     if not kept and (node.revocation or node.store_id in state.removed_stores):
         drop_node(ctx, updated)
         if node.revocation is Revocation.GRACEFUL:
             ctx.node_changed(NodeChange.REMOVED, updated)
-    return Lost(node.name, ended_count)
+    return Lost(node.name, finished_count)
 
 
 def _handle_shutdown(ctx: ApplyContext, node: Node) -> Reply:
@@ -143,7 +143,7 @@ def _handle_shutdown(ctx: ApplyContext, node: Node) -> Reply:
     reason = Reason.of(ReasonCode.NODE_STOPPED, node=node.name)
     no_output = AttemptStats(stdout_bytes=0, stderr_bytes=0)
     for task_id in node.task_ids:
-        end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason, stats=no_output)
+        finish_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason, stats=no_output)
     if node.temporary or node.revocation or node.store_id in ctx.state.removed_stores:
         revoke_worker(ctx, updated, Revocation.IMMEDIATE)
     return Lost(node.name, len(node.task_ids))
@@ -290,7 +290,7 @@ def _parse_host(address: str) -> str:
     return address.rpartition(":")[0]
 
 
-def _end_attempts(
+def _finish_attempts(
     ctx: ApplyContext, node: Node, reason: Reason, seen_ms: int, exclude: Collection[int] = ()
 ) -> int:
     """End a node's running and prefetched attempts. Their slots must already have been freed.
@@ -311,12 +311,14 @@ def _end_attempts(
         # Read each task inside the loop: ending one attempt can modify other tasks in its job.
         task = ctx.state.tasks[task_id]
         # The attempt may have been placed after the last contact.
-        ended_ms = min(max(seen_ms, task.attempts[-1].occupied_at_ms), ctx.now_ms) if seen_ms else ctx.now_ms
+        finished_ms = (
+            min(max(seen_ms, task.attempts[-1].occupied_at_ms), ctx.now_ms) if seen_ms else ctx.now_ms
+        )
         if recent_oom and task.state is TaskState.RUNNING:
             oom_reason = Reason.of(ReasonCode.NODE_OUT_OF_MEMORY, node=node.name)
-            end_attempt(ctx, task, AttemptOutcome.OUT_OF_MEMORY, oom_reason, times_ms=(0, ended_ms))
+            finish_attempt(ctx, task, AttemptOutcome.OUT_OF_MEMORY, oom_reason, times_ms=(0, finished_ms))
         else:
-            end_attempt(ctx, task, AttemptOutcome.LOST, reason, times_ms=(0, ended_ms))
+            finish_attempt(ctx, task, AttemptOutcome.LOST, reason, times_ms=(0, finished_ms))
     return len(task_ids)
 
 

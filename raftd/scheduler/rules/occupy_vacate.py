@@ -359,16 +359,16 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     slots = ctx.node_slots(state.nodes[attempt.node])
     times_ms = None
     if command.started_at_ms:
-        times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.ended_at_ms, ctx.now_ms)
-    ended = end_attempt(ctx, task, outcome, reason, result, outputs, times_ms, stats)
+        times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.finished_at_ms, ctx.now_ms)
+    finished = finish_attempt(ctx, task, outcome, reason, result, outputs, times_ms, stats)
     if stats.usage is not None and task.job_id is not None:
         _add_usage(ctx, task.job_id, stats.usage)
-    if isinstance(ended.result, BlobRef):
-        record_locations(state, ended.result, command.blob_locations)
+    if isinstance(finished.result, BlobRef):
+        record_locations(state, finished.result, command.blob_locations)
     if attempt.node in state.under_replicated_output and command.started_at_ms and stats.may_have_output:
         state.under_replicated_output[attempt.node] += 1  # the member may be removed before its next handoff
     slots.remove(attempt.slots, task.id)
-    return Vacated(task.id, ended.state)
+    return Vacated(task.id, finished.state)
 
 
 def _is_valid_usage(usage: Usage) -> bool:
@@ -428,7 +428,7 @@ def _report_running(ctx: ApplyContext, task: Task, node: str) -> None:
     ctx.task_changed(TaskChange.RUNNING, task, node)
 
 
-def end_attempt(
+def finish_attempt(
     ctx: ApplyContext,
     task: Task,
     outcome: AttemptOutcome,
@@ -447,18 +447,18 @@ def end_attempt(
     attempt = task.attempts[-1]
     was_prefetched = task.state is TaskState.PREFETCHED
     reason = reason and reason.truncated()
-    started_at_ms, ended_at_ms = times_ms or (0, ctx.now_ms)
+    started_at_ms, finished_at_ms = times_ms or (0, ctx.now_ms)
     settlement = settle(task, outcome, reason, stats, state.settings.crash_limit, ctx.random_u64)
-    ended = replace(
+    finished = replace(
         attempt,
         started_at_ms=started_at_ms,
-        ended_at_ms=ended_at_ms,
+        finished_at_ms=finished_at_ms,
         outcome=outcome,
         reason=reason or attempt.reason,
         stats=stats,
         seal=b"",
     )
-    settled = _apply_settlement(ctx, task, ended, settlement, result)
+    settled = _apply_settlement(ctx, task, finished, settlement, result)
     if output_files and settled.state is TaskState.SUCCEEDED:
         settled = replace(settled, output_files=output_files)
     state.replace_task(task, settled)
@@ -469,7 +469,7 @@ def end_attempt(
     )
     if settled.state is TaskState.PENDING and settlement.charge is Charge.NOTHING and was_prefetched:
         return settled  # no event: users already saw the prefetched task as pending
-    ctx.task_changed(CHANGE_BY_STATE[settled.state], settled, attempt.node, reason=ended.reason)
+    ctx.task_changed(CHANGE_BY_STATE[settled.state], settled, attempt.node, reason=finished.reason)
     ctx.count_in_job(task.job_id, task.state, settled.state)
     return settled
 
@@ -481,22 +481,22 @@ def _restart_queue_timeouts(ctx: ApplyContext, job: Job, timeout_ms: int) -> Non
 
 
 def _apply_settlement(
-    ctx: ApplyContext, task: Task, ended: Attempt, settlement: Settlement, result: bytes | BlobRef | None
+    ctx: ApplyContext, task: Task, finished: Attempt, settlement: Settlement, result: bytes | BlobRef | None
 ) -> Task:
     terminal = settlement.state.terminal
     # A failed attempt's result describes the error. Keep it only for the final attempt.
-    task_error = settlement.state is TaskState.FAILED and ended.outcome is AttemptOutcome.FAILED
+    task_error = settlement.state is TaskState.FAILED and finished.outcome is AttemptOutcome.FAILED
     charge, delay_ms = settlement.charge, settlement.delay_ms
     return replace(
         task,
         state=settlement.state,
         not_before_ms=min(ctx.now_ms + delay_ms, MAX_TIME_MS) if delay_ms else task.not_before_ms,
-        attempts=(*task.attempts[:-1], ended),
+        attempts=(*task.attempts[:-1], finished),
         failures=task.failures + (charge is Charge.FAILURE),
         crashes=task.crashes + (charge is Charge.CRASH),
         uncharged_attempts=task.uncharged_attempts + (charge is Charge.REQUEUE),
         input_waits=task.input_waits
-        + (charge is Charge.REQUEUE and code_of(ended.reason) == ReasonCode.INPUT_UNREADABLE),
+        + (charge is Charge.REQUEUE and code_of(finished.reason) == ReasonCode.INPUT_UNREADABLE),
         result=result if task_error or settlement.state is TaskState.SUCCEEDED else None,
         reason=settlement.reason,
         finished_at_ms=ctx.now_ms if terminal else 0,

@@ -156,7 +156,7 @@ def purge(ctx: ApplyContext, command: Purge) -> Reply:
     if rejection := guard_purge(command):
         return rejection
     if not command.task_ids and not command.job_ids:
-        return Purged(_purge_by_age(state, command.ended_before_ms, command.states))
+        return Purged(_purge_by_age(state, command.finished_before_ms, command.states))
     return _purge_by_id(state, command)
 
 
@@ -194,13 +194,13 @@ def _purge_job(state: State, job_id: int, limit: int) -> int:
     return len(tasks)
 
 
-def _purge_by_age(state: State, ended_before_ms: int, states: tuple[TaskState, ...]) -> int:
+def _purge_by_age(state: State, finished_before_ms: int, states: tuple[TaskState, ...]) -> int:
     keys: list[int] = []
     for task_state, finished in state.indexes.finished.items():
         if not states or task_state in states:
             keys += islice(finished, MAX_PURGED)
     keys.sort()
-    keys = [key for key in keys[:MAX_PURGED] if key_order(key) < ended_before_ms]
+    keys = [key for key in keys[:MAX_PURGED] if key_order(key) < finished_before_ms]
     for key in keys:
         evict_task(state, state.tasks[key_task_id(key)])
     return len(keys)

@@ -101,7 +101,7 @@ class Waiting(Message):
     attempts: tuple[FencingToken, ...]
 
 
-class AttemptEnded(Message):
+class AttemptFinished(Message):
     """Reports a finished attempt.
 
     The executor resends it on every new connection until the leader acknowledges it in ``AttachDown.recorded``.
@@ -109,7 +109,7 @@ class AttemptEnded(Message):
     Attributes:
         blob_locations: the nodes that store the result. Empty if they are already in the log, as they are for results
             that the executor uploaded.
-        started_at_ms, ended_at_ms: on the executor's monotonic clock; 0 if the attempt never started.
+        started_at_ms, finished_at_ms: on the executor's monotonic clock; 0 if the attempt never started.
     """
 
     task_id: TaskId
@@ -120,7 +120,7 @@ class AttemptEnded(Message):
     result: bytes | BlobRef | None
     blob_locations: tuple[str, ...]
     started_at_ms: int
-    ended_at_ms: int
+    finished_at_ms: int
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     stats: AttemptStats = NO_STATS
 
@@ -130,7 +130,7 @@ class AttachUp(Message):
 
     Attributes:
         leaving: the executor accepts no new attempts for the rest of the stream, for example during shutdown.
-        clock_ms: the send time on the executor's monotonic clock; 0 if ``ended`` is empty.
+        clock_ms: the send time on the executor's monotonic clock; 0 if ``finished`` is empty.
         waiting: attempts blocked on other tasks. Sent in the first message after Welcome, and on every change.
         stopped: the worker is leaving, all its results are acknowledged, and it releases its lease. The leader responds
             with ``IncarnationLost`` once the release is in the log.
@@ -140,7 +140,7 @@ class AttachUp(Message):
 
     hello: Hello | None = None
     heartbeat: Heartbeat | None = None
-    ended: tuple[AttemptEnded, ...] = ()
+    finished: tuple[AttemptFinished, ...] = ()
     leaving: bool = False
     clock_ms: int = 0
     waiting: Waiting | None = None

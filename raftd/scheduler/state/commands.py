@@ -245,12 +245,12 @@ class Purge(Record, tag=13):
 
     Attributes:
         job_ids: jobs whose tasks have all finished.
-        states: restricts ``ended_before_ms`` to these states; empty for all.
+        states: restricts ``finished_before_ms`` to these states; empty for all.
     """
 
     task_ids: tuple[int, ...] = ()
     job_ids: tuple[int, ...] = ()
-    ended_before_ms: int = 0
+    finished_before_ms: int = 0
     states: tuple[TaskState, ...] = ()
 
 
@@ -307,7 +307,7 @@ class Vacate(Record, tag=4):
     result: bytes | BlobRef | None = None
     blob_locations: tuple[str, ...] = ()
     started_at_ms: int = 0
-    ended_at_ms: int = 0
+    finished_at_ms: int = 0
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     stats: AttemptStats = NO_STATS
 

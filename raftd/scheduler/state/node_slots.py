@@ -23,18 +23,18 @@ class NodeSlots:
         executing: per slot, the id of the running task, or None.
         prefetched: per slot, the queue of prefetched task ids.
         waiting: ids of the tasks blocked on other tasks.
-        ended_at_ms: per slot, when the last attempt finished.
+        finished_at_ms: per slot, when the last attempt finished.
         changed: whether the node record needs to be rewritten.
     """
 
-    __slots__ = ("changed", "ended_at_ms", "executing", "node", "prefetched", "waiting")
+    __slots__ = ("changed", "executing", "finished_at_ms", "node", "prefetched", "waiting")
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.executing = list(node.executing)
         self.prefetched = [list(queue) for queue in node.prefetched] or [[] for _ in node.executing]
         self.waiting = node.waiting
-        self.ended_at_ms = list(node.ended_at_ms) or [0] * len(node.executing)
+        self.finished_at_ms = list(node.finished_at_ms) or [0] * len(node.executing)
         self.changed = False
 
     def is_occupied(self, slot: int) -> bool:
@@ -87,10 +87,10 @@ class NodeSlots:
             self.prefetched[slot].clear()
             if task_id not in task_ids:
                 self.executing[slot] = None
-                self.ended_at_ms[slot] = now_ms
+                self.finished_at_ms[slot] = now_ms
 
     def record_run(
-        self, slots: Sequence[int], started_at_ms: int, ended_at_ms: int, now_ms: int
+        self, slots: Sequence[int], started_at_ms: int, finished_at_ms: int, now_ms: int
     ) -> tuple[int, int]:
         """Record an attempt's start and end times, and return them adjusted for causality.
 
@@ -98,12 +98,12 @@ class NodeSlots:
         Consecutive attempts on a slot may then appear to overlap, in which case the later one is shifted forward.
         """
         started_at_ms = min(started_at_ms, now_ms)
-        overlap_ms = max(0, max([self.ended_at_ms[slot] for slot in slots]) - started_at_ms)
+        overlap_ms = max(0, max([self.finished_at_ms[slot] for slot in slots]) - started_at_ms)
         started_at_ms += overlap_ms
-        ended_at_ms = max(started_at_ms, min(ended_at_ms + overlap_ms, now_ms))
+        finished_at_ms = max(started_at_ms, min(finished_at_ms + overlap_ms, now_ms))
         for slot in slots:
-            self.ended_at_ms[slot] = ended_at_ms
-        return started_at_ms, ended_at_ms
+            self.finished_at_ms[slot] = finished_at_ms
+        return started_at_ms, finished_at_ms
 
     def promote(self) -> list[int]:
         """Start the next prefetched task on each free slot, and return the started task ids."""
@@ -125,7 +125,7 @@ class NodeSlots:
             changed_index=index,
             waiting=self.waiting,
             added_slots=added_slots,
-            ended_at_ms=tuple(self.ended_at_ms),
+            finished_at_ms=tuple(self.finished_at_ms),
         )
 
     def _resize(self) -> int:
@@ -140,5 +140,5 @@ class NodeSlots:
             self.executing.append(None)
             self.prefetched.append([])
         # Keep removed slots' timestamps, so that attempts on a re-added slot cannot overlap earlier ones.
-        self.ended_at_ms += [0] * (needed - len(self.ended_at_ms))
+        self.finished_at_ms += [0] * (needed - len(self.finished_at_ms))
         return len(self.executing) - self.node.slots

@@ -46,7 +46,7 @@ def _validate_priority(command: commands.SetPriority) -> Rejection | None:
 
 
 def _validate_purge(command: commands.Purge) -> Rejection | None:
-    if bool(command.task_ids or command.job_ids) == bool(command.ended_before_ms):
+    if bool(command.task_ids or command.job_ids) == bool(command.finished_before_ms):
         return Rejection("invalid_request", "purge requires either ids or a time")
     non_terminal = [task_state for task_state in command.states if not task_state.terminal]
     if non_terminal:

@@ -55,7 +55,9 @@ class KeyRotationMixin(MemberService):
         if member.state.keys != keys and member.state.keys.new:
             errors = await self._distribute()
         return pb.RenewKeyResponse(
-            missing=errors, certificates=keyring.active.certificate.decode(), ended=not member.state.keys.new
+            missing=errors,
+            certificates=keyring.active.certificate.decode(),
+            finished=not member.state.keys.new,
         )
 
     async def _advance(self, old_keys: Keys, context: Context) -> None:

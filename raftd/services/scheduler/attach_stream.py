@@ -33,7 +33,7 @@ async def serve_executor(
                 raise PeerUnreachable(partition_message)
             if is_worker and request.HasField("hello") and request.hello.role != "worker":
                 raise InvalidRequest(f"{peer.node} has a worker certificate but claims another role")
-            if len(request.ended) > MAX_PER_MESSAGE:  # decoding 100,000 results would stall the leader
+            if len(request.finished) > MAX_PER_MESSAGE:  # decoding 100,000 results would stall the leader
                 raise InvalidRequest(
                     f"{peer.node} reported more than {MAX_PER_MESSAGE} outcomes in one message"
                 )

@@ -17,7 +17,7 @@ from raftd.scheduler.state.wall_clock import Dates
 ATTEMPTS_PER_MESSAGE = 5_000
 
 _COLUMNS = (
-    "task_ids", "numbers", "nodes", "slots", "started_at_ms", "ended_at_ms", "outcomes", "job_ids",
+    "task_ids", "numbers", "nodes", "slots", "started_at_ms", "finished_at_ms", "outcomes", "job_ids",
     "array_indexes", "names",
 )  # fmt: skip
 """The columns of ``ListAttemptsResponse``, in row order."""
@@ -59,11 +59,11 @@ class _BatchBuilder:
 
     def add(self, task: Task, attempt: Attempt) -> None:
         """Add an attempt, unless it never started because it is still prefetched or was retracted."""
-        started_ms, ended_ms = attempt.started_at_ms or attempt.occupied_at_ms, attempt.ended_at_ms
+        started_ms, finished_ms = attempt.started_at_ms or attempt.occupied_at_ms, attempt.finished_at_ms
         if not started_ms:
             return
         to_wall_ms, strings = self._dates.date_ms, self._strings
-        ended_at_ms = to_wall_ms(ended_ms)
+        finished_at_ms = to_wall_ms(finished_ms)
         self._rows.append(
             (
                 task.id,
@@ -71,8 +71,8 @@ class _BatchBuilder:
                 strings.setdefault(attempt.node, len(strings)),
                 attempt.slot,
                 # Derive the start from the end, so that clock skew between leaders cannot distort the duration.
-                ended_at_ms - (ended_ms - started_ms) if ended_ms else to_wall_ms(started_ms),
-                ended_at_ms,
+                finished_at_ms - (finished_ms - started_ms) if finished_ms else to_wall_ms(started_ms),
+                finished_at_ms,
                 attempt.outcome or 0,
                 task.job_id or 0,
                 -1 if task.array_index is None else task.array_index,

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from raftd.base.background import BackgroundTasks
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import PACKED_BLOB_BYTES
-from raftd.codec.api import encode_rejection, encode_task_end
+from raftd.codec.api import encode_rejection, encode_task_finished
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.change_feed import TaskNotifier
 from raftd.pb import scheduler_pb2 as pb
@@ -50,7 +50,7 @@ MAX_COALESCED = 32
 RESPONSE_BYTES = 1024 * 1024
 """Soft limit on the response size; remaining results go into the next response."""
 
-_TASK_END_BYTES = 100  # approximate size of a TaskEnd, excluding its result and reason
+_TASK_FINISHED_BYTES = 100  # approximate size of a TaskFinished, excluding its result and reason
 
 
 class RunStream:
@@ -230,7 +230,9 @@ class RunStream:
         digests: list[str] = []
         while count < len(self._completed) and size < RESPONSE_BYTES:
             result, reason = self._completed[count].result, self._completed[count].reason
-            size += _TASK_END_BYTES + (2 * encoded_bytes(reason) if reason else 0)  # fields are sent twice
+            size += _TASK_FINISHED_BYTES + (
+                2 * encoded_bytes(reason) if reason else 0
+            )  # fields are sent twice
             if isinstance(result, bytes):
                 size += len(result)
             elif result is not None and result.size_bytes <= PACKED_BLOB_BYTES:
@@ -243,7 +245,7 @@ class RunStream:
         results = await self._blobs.read(digests) if digests else {}
         response = pb.RunResponse(
             replies=self._replies,
-            ended=[encode_task_end(ownership.redact(task), results) for task in tasks],
+            finished=[encode_task_finished(ownership.redact(task), results) for task in tasks],
             running=self._running,
             missing=self._missing,
             responses=self._responses,

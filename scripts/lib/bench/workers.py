@@ -24,7 +24,7 @@ from raftd.base.config import NodeConfig
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_core import SlotCore
-from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.security import join_file
 from raftd.security.tls import TlsConfig
@@ -85,7 +85,7 @@ class FakeSlotCore:
     def _report(self, assignment: Assignment, outcome: AttemptOutcome, start_ms: int, end_ms: int) -> None:
         queue = self._queues[assignment.slot]
         queue.remove(assignment)
-        report = AttemptEnded(
+        report = AttemptFinished(
             assignment.task_id,
             assignment.attempt,
             assignment.token,
@@ -96,7 +96,7 @@ class FakeSlotCore:
             start_ms,
             end_ms,
         )
-        self.loop.on_ended(report, len(queue) > self._refill_at[assignment.slot])
+        self.loop.on_finished(report, len(queue) > self._refill_at[assignment.slot])
 
     def stop(self, token: FencingToken, reason: StopReason) -> None:
         """Retract a prefetched attempt. A running attempt is left to finish, which it soon does."""

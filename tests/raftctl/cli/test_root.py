@@ -235,10 +235,10 @@ def test_the_cluster_is_chosen_in_the_documented_order(
 
 def test_a_command_works_with_closed_streams(tmp_path: Path) -> None:
     command = f'exec "{sys.executable}" -m raftctl cluster stop nowhere 0<&- 1>&- 2>&-'
-    ended = subprocess.run(
+    finished = subprocess.run(
         ["sh", "-c", command], check=False, env={**os.environ, "XDG_STATE_HOME": str(tmp_path)}
     )
-    assert ended.returncode == ExitCode.NOT_FOUND
+    assert finished.returncode == ExitCode.NOT_FOUND
 
 
 def test_an_output_file_is_accepted_before_the_command(capsys: pytest.CaptureFixture[str]) -> None:

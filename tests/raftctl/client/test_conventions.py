@@ -139,7 +139,7 @@ def test_blocking_in_a_callback_raises(cluster: ThreadedCluster, client: Client)
     callbacks: list[Any] = [client.result, lambda _: future.result(), lambda _: client.close()]
     for callback in callbacks:
         with pytest.raises(RuntimeError, match="event loop"):
-            client.wait("t1", on_ended=callback)
+            client.wait("t1", on_finished=callback)
 
 
 def raiser(error: BaseException) -> Callable[[object], None]:
@@ -155,12 +155,12 @@ async def test_callback_exceptions_are_unchanged(cluster: ThreadedCluster, clien
     ordinary = (TimeoutError(), errors.Unavailable("mine"))
     for error in (*ordinary, SystemExit(), StopIteration()):
         with pytest.raises(type(error)) as caught:
-            client.wait("t1", on_ended=raiser(error))
+            client.wait("t1", on_finished=raiser(error))
         assert caught.value is error
     async with make_client(cluster) as async_client:
         for error in ordinary:
             with pytest.raises(type(error)) as caught:
-                await async_client.wait("t1", on_ended=raiser(error))
+                await async_client.wait("t1", on_finished=raiser(error))
             assert caught.value is error
 
 

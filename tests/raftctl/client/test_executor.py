@@ -372,7 +372,7 @@ def test_the_interpreter_waits_for_submitted_calls(
     cluster: ThreadedCluster, slots: FunctionRunner, then: str
 ) -> None:
     packed = pickle.dumps(cluster.endpoints).hex()
-    ended = subprocess.run(
+    finished = subprocess.run(
         [sys.executable, "-W", "error", "-c", PROGRAM.format(then=then), packed],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
@@ -380,9 +380,9 @@ def test_the_interpreter_waits_for_submitted_calls(
         timeout=60,
         check=True,
     )
-    assert ended.stderr == ""
-    assert sorted(ended.stdout.split("\n")[:2]) == ["1", "2"]
-    assert ended.stdout.split("\n")[2] == "cannot schedule new futures after interpreter shutdown"
+    assert finished.stderr == ""
+    assert sorted(finished.stdout.split("\n")[:2]) == ["1", "2"]
+    assert finished.stdout.split("\n")[2] == "cannot schedule new futures after interpreter shutdown"
 
 
 FORKING_PROGRAM = """
@@ -419,7 +419,7 @@ def test_a_client_cannot_be_used_after_fork(cluster: ThreadedCluster, slots: Fun
     """
     cluster.hold()
     packed = pickle.dumps(cluster.endpoints).hex()
-    ended = subprocess.run(
+    finished = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", FORKING_PROGRAM, packed],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
@@ -427,4 +427,4 @@ def test_a_client_cannot_be_used_after_fork(cluster: ThreadedCluster, slots: Fun
         timeout=60,
         check=True,
     )
-    assert ended.stdout.split("\n") == ["refused"] * 3 + ["ended with 3", ""], ended.stderr
+    assert finished.stdout.split("\n") == ["refused"] * 3 + ["ended with 3", ""], finished.stderr

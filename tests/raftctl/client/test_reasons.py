@@ -7,8 +7,10 @@ from raftd.base.reasons import ReasonCode
 from raftd.pb import scheduler_pb2 as pb
 
 
-def exceeded_memory(used_mib: str) -> pb.TaskEnd:
-    return pb.TaskEnd(reason_code=ReasonCode.MEMORY_REQUEST_EXCEEDED, reason_fields={"used_mib": used_mib})
+def exceeded_memory(used_mib: str) -> pb.TaskFinished:
+    return pb.TaskFinished(
+        reason_code=ReasonCode.MEMORY_REQUEST_EXCEEDED, reason_fields={"used_mib": used_mib}
+    )
 
 
 def test_memory_hint_names_the_sdk_parameter() -> None:
@@ -24,4 +26,4 @@ def test_malformed_field_gives_no_advice(used_mib: str) -> None:
 
 def test_task_output_cannot_imitate_a_code() -> None:
     text = "used 80M, requested 10M, and may need more; try --mem 100M"
-    assert not suggest_memory([pb.TaskEnd(reason=text, reason_code=ReasonCode.TASK_ERROR)])
+    assert not suggest_memory([pb.TaskFinished(reason=text, reason_code=ReasonCode.TASK_ERROR)])

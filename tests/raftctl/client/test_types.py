@@ -39,11 +39,11 @@ def test_each_option_of_a_call_has_a_type() -> None:
 @pytest.mark.timeout(600)
 def test_mypy_accepts_right_lines_and_refuses_wrong_ones(tmp_path: Path) -> None:
     (program := tmp_path / "program.py").write_text(PROGRAM)
-    ended = subprocess.run(
+    finished = subprocess.run(
         [sys.executable, "-m", "mypy", program],
         cwd=Path(__file__).parents[3],  # for the settings and the cache of scripts/check
         capture_output=True,
         text=True,
         check=False,
     )
-    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert finished.returncode == 0, finished.stdout + finished.stderr

@@ -170,7 +170,7 @@ def test_task_info_has_the_documented_keys(shell: Shell, cluster: ThreadedCluste
     assert (attempt["number"], attempt["node"], attempt["outcome"]) == (1, "n1", "succeeded")
     assert re.fullmatch(r"1\.\d+", attempt["fencing_token"])
     assert TIME.fullmatch(attempt["started_at"])
-    assert TIME.fullmatch(attempt["ended_at"])
+    assert TIME.fullmatch(attempt["finished_at"])
     assert value["result"] == {"text": "slept", "size_bytes": 5}
     assert "succeeded" in shell("task", "info", "t1").out
     missing = shell("task", "info", "t99")
@@ -469,11 +469,11 @@ def test_waiting_shows_one_live_line_on_a_terminal(
 
     monkeypatch.setenv("NO_COLOR", "1")
     line = f"{'─' * 20} 0/2, 0 running, 0 failed"
-    ended = "j1 finished: 2 succeeded"
+    finished = "j1 finished: 2 succeeded"
     shown = screen_of(
         *("submit", "noop", "--array", "0-1", "--wait"), expected=f"j1 {line}", task_ids=("t1", "t2")
     )
-    assert shown == ["submitted j1: 2 tasks, t1 to t2", ended, ""], "the progress line is removed"
+    assert shown == ["submitted j1: 2 tasks, t1 to t2", finished, ""], "the progress line is removed"
     shell("submit", "noop", "--array", "0-1")
     shown = screen_of("task", "wait", "t3", "t4", expected=f"2 tasks {line}", task_ids=("t3", "t4"))
     assert shown == ["t3 succeeded on n1 in 0ms", "t4 succeeded on n1 in 0ms", ""]

@@ -20,14 +20,14 @@ class FakePage:
     """Applies feed messages as the real dashboard does.
 
     Attributes:
-        ended: how often each task was reported as finished.
+        finished: how often each task was reported as finished.
         names: each task's name or kind. Rows carry only an index into the string table.
     """
 
     def __init__(self, messages: AsyncGenerator[bytes, None]) -> None:
         self._messages = messages
         self.starts = 0
-        self.ended: dict[int, int] = {}
+        self.finished: dict[int, int] = {}
         self.names: dict[int, str] = {}
         self._texts: list[str] = []
         self.raft: list[str] = []
@@ -53,7 +53,7 @@ class FakePage:
 
     async def wait_for_finished(self, count: int) -> None:
         """Consume messages until this many tasks have finished."""
-        await self.read_until(lambda: len(self.ended) >= count, f"the end of {count} tasks")
+        await self.read_until(lambda: len(self.finished) >= count, f"the end of {count} tasks")
 
     async def wait_for_snapshots(self, count: int) -> None:
         """Consume messages until this many full snapshots have arrived.
@@ -67,9 +67,9 @@ class FakePage:
             case "everything":
                 self.starts += 1
                 columns = message["attempts"]
-                self.ended, self.names, self.raft, self.failed = {}, {}, [], {}
+                self.finished, self.names, self.raft, self.failed = {}, {}, [], {}
                 self._texts = message["texts"]
-                self._apply_rows(zip(columns["task"], columns["ended"], columns["name"], strict=True))
+                self._apply_rows(zip(columns["task"], columns["finished"], columns["name"], strict=True))
                 self.state, self.problem = message["state"], message["problem"]
             case "attempts":
                 self._texts += message["texts"]
@@ -85,10 +85,10 @@ class FakePage:
         self.titles |= {int(task): title for task, title in message.get("titles", {}).items()}
 
     def _apply_rows(self, rows: Any) -> None:
-        for task, ended, name in rows:
+        for task, finished, name in rows:
             self.names[task] = self._texts[name]
-            if ended:
-                self.ended[task] = self.ended.get(task, 0) + 1
+            if finished:
+                self.finished[task] = self.finished.get(task, 0) + 1
 
 
 def submit(cluster: ThreadedCluster, count: int) -> list[str]:

@@ -60,7 +60,7 @@ async def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice
                 await pages[-1].wait_for_snapshots(1)
         for page in pages:
             await page.wait_for_finished(len(ids))
-            assert page.ended == {int(one[1:]): 1 for one in ids}
+            assert page.finished == {int(one[1:]): 1 for one in ids}
         assert [page.starts for page in pages] == [2, 1, 1, 1, 1]
 
 
@@ -98,7 +98,7 @@ async def test_pages_continue_when_the_follower_is_lost(cluster: ThreadedCluster
         cluster.stop(watched)
         cluster.end(ids[1])
         await page.wait_for_finished(2)
-        assert page.ended == {1: 1, 2: 1}
+        assert page.finished == {1: 1, 2: 1}
 
 
 @pytest.mark.cluster(2)
@@ -138,7 +138,9 @@ async def test_attempts_of_deleted_tasks_are_forgotten(
         cluster.propose(Purge(task_ids=(1, 2, 3)))
         cluster.submit()
         cluster.end("t4")
-        await page.read_until(lambda: page.starts == 3 and list(page.ended) == [4], "a history with one task")
+        await page.read_until(
+            lambda: page.starts == 3 and list(page.finished) == [4], "a history with one task"
+        )
 
 
 async def test_a_page_that_does_not_read_gets_everything_later(
@@ -155,7 +157,7 @@ async def test_a_page_that_does_not_read_gets_everything_later(
             await reads.wait_for_finished(count)
         await waits.wait_for_finished(10)
         assert waits.starts > 1
-        assert set(waits.ended.values()) == {1}
+        assert set(waits.finished.values()) == {1}
 
 
 async def test_a_page_that_does_not_read_takes_no_names_from_the_others(

@@ -58,7 +58,7 @@ async def test_a_recording_has_the_same_tasks_elections_and_state(
             cluster.lead("n2")
             await live.read_until(
                 lambda: bool(
-                    len(live.ended) == 3 and live.raft and live.state and live.state["leader"] == "n2"
+                    len(live.finished) == 3 and live.raft and live.state and live.state["leader"] == "n2"
                 ),
                 "the last change",
             )

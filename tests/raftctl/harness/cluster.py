@@ -33,7 +33,7 @@ from raftd.scheduler.state.model import Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.security import join_file
-from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
+from raftd.slot.frames import AttemptReport, RunRequest, add_failure_result, add_result
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.storage.identity import Identity
@@ -470,7 +470,7 @@ class ThreadedCluster:
         node, request = self.run(self._start(parse_id(task_id, "t")))
         stats = AttemptStats(exit_status, None if usage is None else Usage(*usage))
         reason = task_error(reason) if isinstance(reason, str) else reason
-        report = EndReport(request.token, "succeeded", reason, stats=stats)
+        report = AttemptReport(request.token, "succeeded", reason, stats=stats)
         if state == pb.TASK_STATE_SUCCEEDED:
             result, mode = (inline, "auto") if blob is None else (blob, "blob")
             add_result(report, result, mode, request, self.path)
@@ -483,7 +483,7 @@ class ThreadedCluster:
             report.output_files[name] = digest, len(data), 0o755 if data.startswith(b"#!") else 0o644, 10**18
         self.run(self._end(node, request.task_id, report))
 
-    async def _end(self, node: Node, task_id: int, report: EndReport) -> None:
+    async def _end(self, node: Node, task_id: int, report: AttemptReport) -> None:
         def is_recorded() -> bool:
             task = self._state.tasks.get(task_id)
             return task is None or task.current is None or str(task.current.token) != report.token

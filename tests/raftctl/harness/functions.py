@@ -16,7 +16,7 @@ from typing import Self, cast
 
 import cloudpickle
 
-from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
+from raftd.slot.frames import AttemptReport, RunRequest, add_failure_result, add_result
 from raftd.spec.file_names import STDIN
 from raftd.tasks.context import TaskContext, current_context, set_current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -76,7 +76,7 @@ class FunctionRunner:
             self._runs.append(self._threads.submit(self._run, node, request))
 
     def _run(self, node: Node, request: RunRequest) -> None:
-        report = EndReport(request.token, "succeeded")
+        report = AttemptReport(request.token, "succeeded")
         if request.kind == "python":
             current_context().array_index = request.array_index
             try:

@@ -11,7 +11,7 @@ from raftd.executor.executor import Executor
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import AttemptState
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.frames import EndReport, RunRequest
+from raftd.slot.frames import AttemptReport, RunRequest
 
 
 class FakeSlotPool(SlotPool):
@@ -38,13 +38,13 @@ class FakeSlotPool(SlotPool):
         """Write to a running task's ``stdout`` or ``stderr``."""
         self._outputs[self.running[task_id]].write(stream, data)
 
-    def end(self, task_id: int, report: EndReport) -> None:
+    def end(self, task_id: int, report: AttemptReport) -> None:
         """Finish a task, unless the reported attempt has already finished."""
         attempt = self.running.get(task_id)
         if attempt is not None and attempt.token_str == report.token:
             del self.running[task_id]
             # A zero duration keeps command output deterministic.
-            report.started_at_ms = report.ended_at_ms = self.now_ms()
+            report.started_at_ms = report.finished_at_ms = self.now_ms()
             self.core.on_report(attempt.assignment.slot, report)
 
     # --- called by the core -----------------------------------------------------------------------------------------
@@ -60,7 +60,7 @@ class FakeSlotPool(SlotPool):
         return ()
 
     def stop(self, attempt: AttemptState) -> None:
-        self._soon(self.end, attempt.assignment.task_id, EndReport(attempt.token_str, "stopped"))
+        self._soon(self.end, attempt.assignment.task_id, AttemptReport(attempt.token_str, "stopped"))
 
     def signal(self, attempt: AttemptState, number: int) -> None:
         self.signals.append((attempt.assignment.task_id, number))

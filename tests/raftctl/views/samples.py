@@ -37,7 +37,7 @@ def attempt(
         reason=reason,
         occupied_at_ms=NOW - 60_000,
         started_at_ms=NOW - 59_500,
-        ended_at_ms=None if outcome is m.AttemptOutcome.RUNNING else NOW - 58_000,
+        finished_at_ms=None if outcome is m.AttemptOutcome.RUNNING else NOW - 58_000,
         stopping=False,
     )
 

@@ -44,11 +44,11 @@ def raftd(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
 
     def run(*arguments: str) -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["raftd", *arguments])
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as finished:
             cli.main()
         said = capsys.readouterr()
-        assert isinstance(ended.value.code, int)
-        return ended.value.code, said.out, said.err
+        assert isinstance(finished.value.code, int)
+        return finished.value.code, said.out, said.err
 
     yield run
     logging.captureWarnings(False)

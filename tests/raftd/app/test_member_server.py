@@ -252,12 +252,12 @@ async def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> No
         await eventually(lambda: server.member.slots_ready, 30, "an even later incarnation is recorded")
     counter.write_bytes(old)
     roll_back_directory(shutil.copytree(config.data_dir, tmp_path / "saved"), config.data_dir)
-    ended: list[BaseException] = []
-    server = MemberServer(config, open_directory(config), ended.append)
+    finished: list[BaseException] = []
+    server = MemberServer(config, open_directory(config), finished.append)
     await server.start()
-    await eventually(lambda: bool(ended), 30, "it notices")
+    await eventually(lambda: bool(finished), 30, "it notices")
     await asyncio.wait_for(server.stop(), 30)
-    assert "is a stale copy" in str(ended[0])
+    assert "is a stale copy" in str(finished[0])
     with pytest.raises(Condemned, match=r"must not be reused: .* is a stale copy"):
         open_directory(config)
 
@@ -312,12 +312,12 @@ async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path
         async with running(second) as (newcomer, _):
             await eventually(lambda: newcomer.member.slots_ready, 30, "the next start")
         roll_back_directory(tmp_path / "saved", second.data_dir)
-        ended: list[BaseException] = []
-        server = MemberServer(second, open_directory(second), ended.append)
+        finished: list[BaseException] = []
+        server = MemberServer(second, open_directory(second), finished.append)
         await server.start()
-        await eventually(lambda: ended, 30, "it is refused")
+        await eventually(lambda: finished, 30, "it is refused")
         await asyncio.wait_for(server.stop(), 30)
-        assert isinstance(ended[0], OldCopy)
+        assert isinstance(finished[0], OldCopy)
         with pytest.raises(Condemned, match="is a stale copy"):
             open_directory(second)
 

@@ -58,6 +58,6 @@ async def test_unknown_names_are_waited_for(
 def test_a_worker_gives_up_with_a_code_that_systemd_restarts(tmp_path: Path, option: str) -> None:
     write_join_file(tmp_path / "w.join", 0xC1, "workers", ["n1=1@127.0.0.1:1"], role=WORKER)
     command = [sys.executable, "-m", "raftd", f"--join-file={tmp_path}/w.join", option]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert ended.returncode == 1
-    assert "error: cannot reach any of 127.0.0.1:1" in ended.stderr
+    finished = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert finished.returncode == 1
+    assert "error: cannot reach any of 127.0.0.1:1" in finished.stderr

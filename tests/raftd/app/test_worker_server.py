@@ -98,12 +98,12 @@ async def run_task(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
     task_id = answer.replies[0].accepted.task_id
     found = pb.Task()
 
-    async def ended() -> bool:
+    async def finished() -> bool:
         nonlocal found
         found = (await stub.Get(pb.GetRequest(task_id=task_id), timeout=20)).task
         return found.finished_at_ms > 0
 
-    await until(ended, f"the end of {kind}")
+    await until(finished, f"the end of {kind}")
     assert found.state == pb.TASK_STATE_SUCCEEDED, found
     return found
 
@@ -242,11 +242,11 @@ async def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
     member = bootstrap_config(tmp_path, 1)
     first = worker_config(tmp_path, member.listen)
     second = replace(worker_config(tmp_path / "again", member.listen), name="w1")
-    ended: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+    finished: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     def end(error: BaseException) -> None:
-        if not ended.done():
-            ended.set_result(error)
+        if not finished.done():
+            finished.set_result(error)
 
     async with running(member) as (_, stub), running_worker(first) as worker:
         await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "it is attached")
@@ -257,7 +257,7 @@ async def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
 
         await until(registered, "it is registered")
         async with running_worker(second, end):
-            assert isinstance(await asyncio.wait_for(ended, 30), NameTaken)
+            assert isinstance(await asyncio.wait_for(finished, 30), NameTaken)
         await eventually(
             lambda: worker.executor.attach.attached_to == "n1", 30, "the first is still attached"
         )

@@ -141,12 +141,12 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
         files = ((RUNTIME_ENV, await source.store(secret.encode(), ("n1",))),)
         return TaskSpec("noop", env=((RUNTIME_ENV_VARIABLE, f"key-of-{secret}"),), files=files)
 
-    ended = world.accept(submission("ended", await spec_with("old-task"))).first_task_id
+    finished = world.accept(submission("finished", await spec_with("old-task"))).first_task_id
     sharing = world.accept(submission("sharing", await spec_with("needed"))).first_task_id
     world.accept(submission("waiting", await spec_with("needed")))
-    world.cancel(ended)
+    world.cancel(finished)
     world.cancel(sharing)
-    retries = [resubmission("again", ended)]
+    retries = [resubmission("again", finished)]
     for size in (2, world.state.settings.max_array + 1):
         job = world.accept(submission(f"of {size}", await spec_with("old-array"), ArraySpec(0, size)))
         assert job.job_id is not None

@@ -24,10 +24,10 @@ DATES = Dates()
 
 def test_the_duration_of_an_attempt_is_right_after_a_change_of_the_leaders_date() -> None:
     dates = Dates().with_reading(1_000, 2_000_000).with_reading(5_000, 99_000_000)
-    attempt = Attempt(1, "n1", 0, 1, FencingToken(1, 1), 2_000, started_at_ms=2_000, ended_at_ms=6_000)
+    attempt = Attempt(1, "n1", 0, 1, FencingToken(1, 1), 2_000, started_at_ms=2_000, finished_at_ms=6_000)
     message = encode_attempt(attempt, dates)
-    assert (message.occupied_at_ms, message.ended_at_ms) == (2_001_000, 99_001_000)
-    assert message.ended_at_ms - message.started_at_ms == 4_000
+    assert (message.occupied_at_ms, message.finished_at_ms) == (2_001_000, 99_001_000)
+    assert message.finished_at_ms - message.started_at_ms == 4_000
 
 
 PAGE_BYTES = 100_000
@@ -84,8 +84,8 @@ def test_a_reserved_task_is_pending_with_a_reserved_attempt() -> None:
 
 
 def test_dependencies_are_decoded_and_part_of_the_digest() -> None:
-    ended = pb.Dependency(id="j3", condition=pb.DEPENDENCY_CONDITION_ANY)
-    wanted = pb.Submission(kind="noop", after=[pb.Dependency(id="t17"), ended])
+    finished = pb.Dependency(id="j3", condition=pb.DEPENDENCY_CONDITION_ANY)
+    wanted = pb.Submission(kind="noop", after=[pb.Dependency(id="t17"), finished])
     submit = decode_submission(wanted, 0)
     assert submit.after == (Dependency(17), Dependency(3, job=True, condition=Condition.ANY))
     assert submit.digest == submission("r", TaskSpec("noop"), None, submit.after).digest

@@ -11,7 +11,7 @@ from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
-    AttemptEnded,
+    AttemptFinished,
     AttemptLease,
     AttemptProgress,
     Heartbeat,
@@ -26,7 +26,7 @@ from raftd.spec.records import BlobRef, FencingToken
 from tests.support.reasons import task_error
 
 TOKEN = FencingToken(3, 17)
-ENDED = AttemptEnded(17, 2, TOKEN, AttemptOutcome.FAILED, task_error("boom"), None, ("n1",), 5, 2**63)
+ENDED = AttemptFinished(17, 2, TOKEN, AttemptOutcome.FAILED, task_error("boom"), None, ("n1",), 5, 2**63)
 HELLO = Hello(9, "w9", 1, "worker", 2, {"gpu": "yes"}, ("noop",), "w9:1", (TOKEN,), 7, 2**64 - 1, "1.0", 9)
 PLAIN = Assignment(17, 1, TOKEN, 0, "noop", ())
 
@@ -38,9 +38,11 @@ PLAIN = Assignment(17, 1, TOKEN, 0, "noop", ())
         AttachUp(hello=HELLO),
         AttachUp(heartbeat=Heartbeat(1, (AttemptProgress(TOKEN, -1.0, "soon"),), out_of_memory=True)),
         AttachUp(waiting=Waiting(()), leaving=True),
-        AttachUp(ended=tuple(replace(ENDED, result=one) for one in (b"seven", b"", BlobRef("ab", 7), None))),
         AttachUp(
-            ended=(
+            finished=tuple(replace(ENDED, result=one) for one in (b"seven", b"", BlobRef("ab", 7), None))
+        ),
+        AttachUp(
+            finished=(
                 replace(ENDED, stats=AttemptStats(exit_status=0), output_files=(("a", BlobRef("ab", 0)),)),
             ),
             clock_ms=9,

@@ -112,7 +112,7 @@ COMMANDS: list[Command] = [
     Submit("id", b"", 0, TaskSpec("noop")),
     Submit("id", b"", 0, TaskSpec("noop"), ArraySpec(0, 0)),
     Occupy(17, "n1", 3, 0),
-    Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=b"", started_at_ms=1, ended_at_ms=2),
+    Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=b"", started_at_ms=1, finished_at_ms=2),
     Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=REF, blob_locations=("n1", "n2")),
     Vacate(17, 1, TOKEN, AttemptOutcome.CRASHED, Reason("test", text="signal 9")),
     Cancel(task_id=0),

@@ -1,7 +1,7 @@
 """A killable stand-in for raftd: `driver.py DIRECTORY LEASE_MS ARGV...`.
 
 It starts an executor that runs ARGV as a `shell` attempt, and prints events as JSON lines: `ready` with the
-supervisor's pid, and `ended` with the attempt's outcome. A line on stdin shuts it down.
+supervisor's pid, and `finished` with the attempt's outcome. A line on stdin shuts it down.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ async def main() -> None:
     rig = Rig(Path(directory), lease_ms=int(lease_ms))
 
     async def report_end() -> None:
-        emit("ended", outcome=(await rig.leader.wait_for_end(token(1))).outcome.name)
+        emit("finished", outcome=(await rig.leader.wait_for_end(token(1))).outcome.name)
 
     rig.leader.heartbeat_ms = max(20, int(lease_ms) // 3)
     async with rig:

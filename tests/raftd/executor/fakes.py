@@ -22,7 +22,7 @@ from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
-    AttemptEnded,
+    AttemptFinished,
     AttemptLease,
     Heartbeat,
     Hello,
@@ -121,7 +121,7 @@ class FakeLeader:
         self.rejection: Callable[[Hello], RaftdError | None] = lambda hello: None
         self.hellos: list[Hello] = []
         self.heartbeats: list[Heartbeat] = []
-        self.ended: list[AttemptEnded] = []
+        self.finished: list[AttemptFinished] = []
         self.received: list[AttachUp] = []
         self.streams: list[FakeStream] = []
         self.stream: FakeStream | None = None
@@ -135,12 +135,12 @@ class FakeLeader:
             self.heartbeats.append(message.heartbeat)
             if self.renewing:
                 stream.push(AttachDown(renewal=Renewal(message.heartbeat.sequence, self.attempt_leases)))
-        if message.ended:
-            self.ended.extend(message.ended)
+        if message.finished:
+            self.finished.extend(message.finished)
             if self.recording:
-                for end in message.ended:
+                for end in message.finished:
                     self.desired.pop(end.token, None)
-                stream.push(AttachDown(recorded=tuple(end.token for end in message.ended)))
+                stream.push(AttachDown(recorded=tuple(end.token for end in message.finished)))
 
     def _welcome(self, stream: FakeStream, hello: Hello) -> None:
         self.hellos.append(hello)
@@ -164,11 +164,11 @@ class FakeLeader:
     def stop(self, token: FencingToken, reason: StopReason = StopReason.CANCELLED) -> None:
         self.push(AttachDown(stop=(Stop(token, reason),)))
 
-    async def wait_for_end(self, token: FencingToken) -> AttemptEnded:
+    async def wait_for_end(self, token: FencingToken) -> AttemptFinished:
         """Wait for an attempt's end report and return it."""
 
-        def find_report() -> AttemptEnded | None:
-            return next((end for end in self.ended if end.token == token), None)
+        def find_report() -> AttemptFinished | None:
+            return next((end for end in self.finished if end.token == token), None)
 
         end = await eventually(find_report, self.timeout_s, f"the end of {token}")
         assert end is not None
@@ -377,7 +377,7 @@ class Rig(AbstractAsyncContextManager["Rig"]):
     ) -> None:
         await self.executor.stop(20_000)
 
-    async def run(self, assignment: Assignment) -> AttemptEnded:
+    async def run(self, assignment: Assignment) -> AttemptFinished:
         """Run an attempt to completion and return the executor's report."""
         self.leader.start(assignment)
         return await self.leader.wait_for_end(assignment.token)

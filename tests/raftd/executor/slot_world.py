@@ -14,9 +14,9 @@ from functools import partial
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
-from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.frames import EndReport, Frame, ProcessExited, RunRequest, StopAcknowledged
+from raftd.slot.frames import AttemptReport, Frame, ProcessExited, RunRequest, StopAcknowledged
 from raftd.spec.records import BlobRef
 from tests.raftd.executor.fakes import assignment, token
 from tests.support.reasons import task_error
@@ -55,11 +55,11 @@ class FakeProcess:
                 self.running = request
                 return request
             self.frames.append(
-                EndReport(request.token, "not_started", reason=task_error("the lease has expired"))
+                AttemptReport(request.token, "not_started", reason=task_error("the lease has expired"))
             )
         return None
 
-    def end(self, report: EndReport) -> None:
+    def end(self, report: AttemptReport) -> None:
         """Finish the running attempt with this report."""
         self.running = None
         self.is_blocked = report.has_output
@@ -102,9 +102,13 @@ class FakeProcess:
 
     def tokens(self) -> list[str]:
         """Return the attempts whose end raftd has not handled yet, in start order."""
-        ended = [frame.token for frame in self.frames if isinstance(frame, EndReport)]
+        finished = [frame.token for frame in self.frames if isinstance(frame, AttemptReport)]
         begun = self._crashed or self.running
-        return [*ended, *([] if begun is None else [begun.token]), *(request.token for request in self.queue)]
+        return [
+            *finished,
+            *([] if begun is None else [begun.token]),
+            *(request.token for request in self.queue),
+        ]
 
 
 def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms: int) -> None:
@@ -152,7 +156,7 @@ class SlotWorld:
 
     Attributes:
         processes: the slot processes by index.
-        ended: the end reports.
+        finished: the end reports.
         deferrable: attempts whose report may be delayed briefly.
         storing: attempts whose result is being stored.
         calls: raftd's requests to the supervisor and the slots, in order.
@@ -164,7 +168,7 @@ class SlotWorld:
         self._port = RecordingPort(self, queue_size)
         self.core = SlotCore(self._port, "n1", slots, ("noop",), GRACE_MS)
         self.processes: dict[int, FakeProcess] = {}
-        self.ended: dict[int, AttemptEnded] = {}
+        self.finished: dict[int, AttemptFinished] = {}
         self.deferrable: list[int] = []
         self.storing: list[int] = []
         self.calls: list[str] = []
@@ -176,7 +180,7 @@ class SlotWorld:
 
     def outcomes(self) -> dict[int, AttemptOutcome]:
         """Return each finished attempt's outcome, in report order."""
-        return {counter: end.outcome for counter, end in self.ended.items()}
+        return {counter: end.outcome for counter, end in self.finished.items()}
 
     # --- the leader -------------------------------------------------------------------------------------------------
 
@@ -220,16 +224,16 @@ class SlotWorld:
         values: dict[str, object] = {
             "outcome": "succeeded",
             "started_at_ms": self.now_ms,
-            "ended_at_ms": self.now_ms,
+            "finished_at_ms": self.now_ms,
         }
-        self.processes[slot].end(EndReport(running.token, **(values | report)))  # type: ignore[arg-type]  # the test chooses them
+        self.processes[slot].end(AttemptReport(running.token, **(values | report)))  # type: ignore[arg-type]  # the test chooses them
 
     def read(self, slot: int = 0) -> None:
         """Deliver a slot's pending frames to raftd."""
         process = self.processes[slot]
         while process.frames:
             frame = process.frames.pop(0)
-            if isinstance(frame, EndReport):
+            if isinstance(frame, AttemptReport):
                 assert self.core.on_report(slot, frame)
             elif isinstance(frame, StopAcknowledged):
                 self.core.on_stop_acknowledged(slot)
@@ -390,13 +394,15 @@ class RecordingPort(SlotPort):
     def remove_result(self, path: bytes) -> None:
         self._world.calls.append(f"remove {path.decode()}")
 
-    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
+    def finish_attempt(
+        self, attempt: AttemptState, finished: AttemptFinished | None, can_defer: bool
+    ) -> None:
         world, counter = self._world, attempt.assignment.task_id
         if counter in world.storing:
             world.storing.remove(counter)
-        if ended is not None:
-            assert counter not in world.ended, "an attempt ends once"
-            world.ended[counter] = ended
+        if finished is not None:
+            assert counter not in world.finished, "an attempt ends once"
+            world.finished[counter] = finished
             if can_defer:
                 world.deferrable.append(counter)
 

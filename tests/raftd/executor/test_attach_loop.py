@@ -22,7 +22,7 @@ from raftd.errors import (
 )
 from raftd.executor.attach_loop import MAX_INFLIGHT_REPORTS, AttachLoop
 from raftd.executor.config import ExecutorConfig
-from raftd.scheduler.state.attach import AttachDown, AttemptEnded, AttemptLease, Hello, Renewal
+from raftd.scheduler.state.attach import AttachDown, AttemptFinished, AttemptLease, Hello, Renewal
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.records import FencingToken
 from tests.raftd.executor.fakes import (
@@ -76,8 +76,8 @@ class AttachHarness:
     async def leased(self) -> None:
         await eventually(lambda: self.loop.lease_valid, WAIT_S, "a lease")
 
-    def end(self, counter: int) -> AttemptEnded:
-        return AttemptEnded(counter, 1, token(counter), AttemptOutcome.SUCCEEDED, None, None, (), 1, 2)
+    def end(self, counter: int) -> AttemptFinished:
+        return AttemptFinished(counter, 1, token(counter), AttemptOutcome.SUCCEEDED, None, None, (), 1, 2)
 
 
 @asynccontextmanager
@@ -92,7 +92,7 @@ async def harness() -> AsyncIterator[AttachHarness]:
 
 
 def reported_tokens(leader: FakeLeader) -> list[FencingToken]:
-    return [end.token for end in leader.ended]
+    return [end.token for end in leader.finished]
 
 
 async def test_hello_contains_identity_and_running_attempts() -> None:
@@ -156,7 +156,7 @@ async def test_ends_are_sent_until_they_are_recorded() -> None:
     async with harness() as s:
         await s.attached()
         s.one.recording = False
-        s.loop.on_ended(s.end(1))
+        s.loop.on_finished(s.end(1))
         await eventually(lambda: reported_tokens(s.one) == [token(1)], WAIT_S, "the end to be reported")
         # The next leader still lists the attempt as running. The executor must report its end again, not start it.
         s.two.desired = {token(1): assignment(1)}
@@ -177,12 +177,12 @@ async def test_leaving_is_sent_before_the_ends_and_to_every_leader() -> None:
         s.one.heartbeat_ms = 60_000
         assert not any(message.leaving for message in s.one.received)
         await s.loop.leave(0)
-        s.loop.on_ended(s.end(1))
-        await eventually(lambda: s.one.ended, WAIT_S, "the end to be reported")
-        [telling] = [message for message in s.one.received if message.ended]
+        s.loop.on_finished(s.end(1))
+        await eventually(lambda: s.one.finished, WAIT_S, "the end to be reported")
+        [telling] = [message for message in s.one.received if message.finished]
         assert telling.leaving
         s.leaders.set(("n2", "nowhere:2"))
-        await eventually(lambda: s.two.ended, WAIT_S, "the end to be reported again")
+        await eventually(lambda: s.two.finished, WAIT_S, "the end to be reported again")
         assert all(message.leaving for message in s.two.received if message.hello is None)
 
 
@@ -198,11 +198,11 @@ async def test_leaving_is_sent_without_running_attempts() -> None:
 async def test_all_of_many_ends_are_sent() -> None:
     async with harness() as s:
         await s.attached()
-        sent = len(s.one.ended)
+        sent = len(s.one.finished)
         for counter in range(1, 601):
-            s.loop.on_ended(s.end(counter))
+            s.loop.on_finished(s.end(counter))
         await asyncio.wait_for(s.loop.leave(0), WAIT_S)
-        assert len(s.one.ended) - sent == 600
+        assert len(s.one.finished) - sent == 600
 
 
 async def test_large_results_are_sent_in_several_messages() -> None:
@@ -210,9 +210,9 @@ async def test_large_results_are_sent_in_several_messages() -> None:
     async with harness() as s:
         await s.attached()
         for counter in range(1, 21):
-            s.loop.on_ended(replace(s.end(counter), result=bytes(256 * 1024)))
+            s.loop.on_finished(replace(s.end(counter), result=bytes(256 * 1024)))
         await asyncio.wait_for(s.loop.leave(0), WAIT_S)
-        counts = [len(message.ended) for message in s.one.received]
+        counts = [len(message.finished) for message in s.one.received]
         assert sum(counts) == 20
         assert max(counts) == 4
 
@@ -226,19 +226,19 @@ async def test_ends_for_a_busy_leader_share_few_messages() -> None:
         s.one.recording = False
         for counter in range(1, 21):
             s.clock.now_ms += 1
-            s.loop.on_ended(s.end(counter))
-            await eventually(lambda: s.one.ended, WAIT_S, "the first end")
+            s.loop.on_finished(s.end(counter))
+            await eventually(lambda: s.one.finished, WAIT_S, "the first end")
             await asyncio.sleep(0)
         s.one.push(AttachDown(recorded=tuple(reported_tokens(s.one))))
         await eventually(lambda: len(reported_tokens(s.one)) == 20, WAIT_S, "the other ends")
-        assert sum(bool(message.ended) for message in s.one.received) <= MAX_INFLIGHT_REPORTS + 1
+        assert sum(bool(message.finished) for message in s.one.received) <= MAX_INFLIGHT_REPORTS + 1
 
 
 async def test_end_is_sent_again_without_an_answer() -> None:
     async with harness() as s:
         await s.leased()
         s.one.recording = False
-        s.loop.on_ended(s.end(1))
+        s.loop.on_finished(s.end(1))
         await eventually(lambda: len(reported_tokens(s.one)) == 1, WAIT_S, "the end to be reported")
         s.clock.now_ms += 5_500
         await eventually(lambda: len(reported_tokens(s.one)) >= 2, WAIT_S, "the end to be reported again")
@@ -282,7 +282,7 @@ async def test_a_lost_incarnation_ends_all_attempts_before_the_next_one() -> Non
         assert s.incarnations.value == 1
         hellos = len(s.one.hellos)
         s.attempts.are_dying = False
-        s.loop.on_ended(None)
+        s.loop.on_finished(None)
         await eventually(lambda: len(s.one.hellos) > hellos, WAIT_S, "another Hello")
         assert s.one.hellos[-1].incarnation == 2
         assert 0 in s.attempts.deadlines

@@ -16,7 +16,7 @@ from raftd.executor.supervisor import MESSAGE_BYTES, ExitCause, Op, SupervisorMe
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import StopReason
 from raftd.slot import syscalls
-from raftd.slot.frames import BlobResponse, Decoder, EndReport, RunRequest, encode
+from raftd.slot.frames import AttemptReport, BlobResponse, Decoder, RunRequest, encode
 from raftd.slot.resource_limits import status_reason
 from raftd.slot.syscalls import descendants_in_order
 from tests.raftd.executor.fakes import FakeClock, assignment, token
@@ -120,7 +120,7 @@ def test_frames_are_decoded_from_any_pieces(frames: list[BlobResponse], cuts: li
 
 def test_requests_and_reports_keep_their_fields() -> None:
     request = RunRequest(3, 2, "1.9", "noop", ("a",), b"p", {"K": "v"}, None, 5, 6, 7, 8)
-    report = EndReport("1.9", "failed", task_error("why"), "file", b"", b"/some/where\xff", 1, 2, True)
+    report = AttemptReport("1.9", "failed", task_error("why"), "file", b"", b"/some/where\xff", 1, 2, True)
     assert Decoder().feed(encode(request) + encode(report)) == [request, report]
 
 

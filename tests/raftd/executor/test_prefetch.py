@@ -59,9 +59,9 @@ async def test_slot_runs_its_queue_without_raftd_and_reports_all_ends_together(t
         go_on.write_bytes(b"x")
         # This blocks the event loop, so that reports accumulate.
         wait_until(last.exists, WAIT_S, "the last attempt")
-        ended = [(await one.leader.wait_for_end(token(counter))).outcome for counter in range(1, 51)]
-        assert ended == [AttemptOutcome.SUCCEEDED] * 50
-        assert [end.token.counter for end in one.leader.ended] == list(range(1, 51))
+        finished = [(await one.leader.wait_for_end(token(counter))).outcome for counter in range(1, 51)]
+        assert finished == [AttemptOutcome.SUCCEEDED] * 50
+        assert [end.token.counter for end in one.leader.finished] == list(range(1, 51))
         assert len(batches) <= 2
 
 

@@ -57,7 +57,7 @@ def test_a_queue_that_is_full_is_refilled_when_half_of_it_is_left() -> None:
     world.run_one()
     assert world.queue() == [4, 5, 6, 7]
     world.run()
-    assert len(world.ended) == 10
+    assert len(world.finished) == 10
 
 
 def test_the_report_of_an_end_can_wait_while_more_than_half_of_the_attempts_are_left() -> None:
@@ -73,7 +73,7 @@ def test_repeated_and_lower_tokens_are_ignored() -> None:
     world.run()
     world.assign(5)
     assert world.core.is_stale(assignment(5))
-    assert list(world.ended) == [5]
+    assert list(world.finished) == [5]
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_repeated_and_lower_tokens_are_ignored() -> None:
 def test_an_attempt_that_the_node_cannot_run_is_not_started(wrong: Assignment, reason: str) -> None:
     world = SlotWorld()
     world.start(wrong)
-    assert (world.ended[1].outcome, describe_reason(world.ended[1].reason)) == (NOT_STARTED, reason)
+    assert (world.finished[1].outcome, describe_reason(world.finished[1].reason)) == (NOT_STARTED, reason)
 
 
 # --- the lease -------------------------------------------------------------------------------------------------------
@@ -137,7 +137,7 @@ def test_discarded_attempts_are_killed_and_not_reported() -> None:
     world.exit()
     may_run.append(world.core.has_discarded)
     assert may_run == [True, False]
-    assert list(world.ended) == [1]
+    assert list(world.finished) == [1]
 
 
 # --- stopping --------------------------------------------------------------------------------------------------------
@@ -149,14 +149,14 @@ def test_a_stopped_attempt_that_has_not_begun_never_begins() -> None:
     world.run_one()
     world.begin()
     world.stop(3)
-    assert (world.ended[3].outcome, world.ended[3].started_at_ms) == (CANCELLED, 0)
+    assert (world.finished[3].outcome, world.finished[3].started_at_ms) == (CANCELLED, 0)
     assert world.calls == [], "attempt 2 is not disturbed"
 
 
 def test_an_assignment_that_is_already_stopping_never_begins() -> None:
     world = SlotWorld()
     world.start(assignment(1, stop=StopReason.DRAINED))
-    assert (world.ended[1].outcome, world.ended[1].started_at_ms) == (CANCELLED, 0)
+    assert (world.finished[1].outcome, world.finished[1].started_at_ms) == (CANCELLED, 0)
 
 
 def test_only_an_attempt_that_has_not_begun_can_be_withdrawn() -> None:
@@ -193,8 +193,8 @@ def test_an_attempt_can_have_its_own_grace_period(reason: StopReason | None) -> 
     world.wait(TERM_MARGIN_MS)
     assert world.calls == ["stop 1", "kill slot 0"]
     world.exit()
-    assert describe_reason(world.ended[1].reason).endswith("within the grace period of 120 s")
-    assert ("timeout" in describe_reason(world.ended[1].reason)) == (reason is None)
+    assert describe_reason(world.finished[1].reason).endswith("within the grace period of 120 s")
+    assert ("timeout" in describe_reason(world.finished[1].reason)) == (reason is None)
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
@@ -228,10 +228,10 @@ def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> Non
     assert world.calls == ["stop 1", "kill slot 0"]
     world.exit()
     assert (
-        describe_reason(world.ended[1].reason)
+        describe_reason(world.finished[1].reason)
         == "killed because it had not exited within the grace period of 1 s"
     )
-    assert world.ended[1].stats.killed_after_grace
+    assert world.finished[1].stats.killed_after_grace
     world.start_process()
     world.run()
     assert world.outcomes() == {1: CANCELLED, 2: SUCCEEDED}
@@ -269,7 +269,7 @@ def test_an_attempt_that_ends_by_itself_keeps_its_outcome() -> None:
     world.end(result="inline", data=b"7")
     world.stop(1)
     world.read()
-    assert (world.ended[1].outcome, world.ended[1].result) == (SUCCEEDED, b"7")
+    assert (world.finished[1].outcome, world.finished[1].result) == (SUCCEEDED, b"7")
 
 
 def test_the_next_attempt_is_not_killed_instead_of_one_that_has_ended() -> None:
@@ -295,9 +295,11 @@ def test_an_attempt_is_stopped_at_its_run_timeout() -> None:
     assert world.calls == ["stop 1"]
     world.end(outcome="stopped")
     world.read()
-    end = world.ended[1]
+    end = world.finished[1]
     assert (end.outcome, describe_reason(end.reason)) == (TIMED_OUT, "exceeded its run timeout of 0.1 s")
-    assert end.ended_at_ms - end.started_at_ms == 100, "not 60: it would seem to have been stopped too early"
+    assert end.finished_at_ms - end.started_at_ms == 100, (
+        "not 60: it would seem to have been stopped too early"
+    )
 
 
 def test_an_attempt_that_has_not_begun_does_not_time_out() -> None:
@@ -367,13 +369,13 @@ def test_a_node_that_shuts_down_returns_all_attempts_and_accepts_no_more() -> No
     world.shut_down()
     assert world.outcomes() == {2: CANCELLED}
     world.assign(3)
-    assert (world.ended[3].outcome, describe_reason(world.ended[3].reason)) == (
+    assert (world.finished[3].outcome, describe_reason(world.finished[3].reason)) == (
         NOT_STARTED,
         "node n1 is shutting down",
     )
     world.end(outcome="stopped")
     world.read()
-    assert (world.ended[1].outcome, describe_reason(world.ended[1].reason)) == (
+    assert (world.finished[1].outcome, describe_reason(world.finished[1].reason)) == (
         CANCELLED,
         "node n1 is shutting down",
     )
@@ -490,7 +492,7 @@ def test_attempts_that_begin_while_others_are_taken_back_are_told_apart() -> Non
     world.end()
     world.read()
     world.run()
-    assert list(world.ended) == [1, 4, 3, 5, 7, 2, 6]
+    assert list(world.finished) == [1, 4, 3, 5, 7, 2, 6]
 
 
 # --- results ---------------------------------------------------------------------------------------------------------
@@ -505,7 +507,7 @@ def test_the_slot_runs_the_next_attempt_while_a_result_is_stored() -> None:
     world.run()
     assert world.outcomes() == {2: SUCCEEDED}
     world.stored(1, BLOB)
-    assert world.ended[1].result == BLOB
+    assert world.finished[1].result == BLOB
 
 
 def test_an_attempt_fails_if_its_result_cannot_be_stored() -> None:
@@ -515,7 +517,10 @@ def test_an_attempt_fails_if_its_result_cannot_be_stored() -> None:
     world.end(result="file")
     world.read()
     world.stored(1, "the disk is damaged")
-    assert (world.ended[1].outcome, describe_reason(world.ended[1].reason)) == (FAILED, "the disk is damaged")
+    assert (world.finished[1].outcome, describe_reason(world.finished[1].reason)) == (
+        FAILED,
+        "the disk is damaged",
+    )
 
 
 def test_a_stop_ends_the_storing_of_a_result() -> None:
@@ -583,7 +588,7 @@ def test_nothing_stays_behind_an_attempt_that_waits() -> None:
     assert world.outcomes() == {2: RETRACTED, 3: RETRACTED}
     world.end_waiting(1)
     world.assign(4)
-    assert 4 not in world.ended
+    assert 4 not in world.finished
     world.wait(RESUME_DEBOUNCE_MS - 1)
     assert world.calls == ["report waiting"]
     world.wait(1)

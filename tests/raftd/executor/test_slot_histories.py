@@ -229,9 +229,9 @@ def test_every_attempt_ends_once_as_it_really_has(seed: int, length: int, shuts_
         slots.settle()
         rounds += 1
         assert rounds < 1_000, f"these attempts do not end: {slots.core.running()}"
-    assert slots.ended.keys() == set(slots.accepted) - slots.discarded
+    assert slots.finished.keys() == set(slots.accepted) - slots.discarded
     assert len(slots.begun) == len(set(slots.begun)), "an attempt begins once"
-    for counter, end in slots.ended.items():
+    for counter, end in slots.finished.items():
         has_begun = counter in slots.begun
         assert has_begun == (end.started_at_ms > 0)
         possible = slots.possible[counter]

@@ -65,7 +65,7 @@ async def test_noop_succeeds_without_result_or_files(tmp_path: Path) -> None:
         end = await rig.run(assignment(1))
         assert end.outcome is AttemptOutcome.SUCCEEDED
         assert end.result is None
-        assert 0 < end.started_at_ms <= end.ended_at_ms
+        assert 0 < end.started_at_ms <= end.finished_at_ms
         assert [path.name for path in (tmp_path / "attempts").iterdir()] == ["boot_id"]
 
 
@@ -79,7 +79,7 @@ async def test_slots_run_in_parallel_and_each_runs_one_attempt_at_a_time(tmp_pat
         )
         for counter in (1, 2, 3):
             assert (await rig.leader.wait_for_end(token(counter))).outcome is AttemptOutcome.SUCCEEDED
-        ends = [end.token.counter for end in rig.leader.ended]
+        ends = [end.token.counter for end in rig.leader.finished]
         assert ends.index(1) < ends.index(3)
 
 
@@ -258,7 +258,7 @@ async def test_output_is_limited_without_an_error_in_the_task(tmp_path: Path) ->
     async with Rig(tmp_path, output_limit_bytes=50_000) as rig:
         end = await rig.run(shell(1, FLOOD))
         assert end.outcome is AttemptOutcome.SUCCEEDED
-        assert rig.executor.logs.open(1, 1).ended
+        assert rig.executor.logs.open(1, 1).finished
         kept = rig.output(1)
         assert 30_000 < len(kept) <= 50_000
         assert kept.endswith(b"xend\n")
@@ -301,7 +301,7 @@ async def test_output_can_be_followed(tmp_path: Path) -> None:
                 seen += logs.read("stdout", len(seen))[1]
                 if seen == b"first\n":
                     go_on.touch()
-                if logs.ended:
+                if logs.finished:
                     break
                 await logs.changed()
         assert seen + logs.read("stdout", len(seen))[1] == b"first\nsecond\n"

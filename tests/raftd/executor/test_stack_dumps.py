@@ -94,7 +94,7 @@ async def test_a_hung_call_is_located_while_running_and_after_a_cancel(tmp_path:
     future.set_running_or_notify_cancel()
     set_outcome(
         future,
-        pb.TaskEnd(
+        pb.TaskFinished(
             state=pb.TASK_STATE_CANCELLED,
             reason=describe_reason(end.reason),
             reason_fields=dict(end.reason.fields),

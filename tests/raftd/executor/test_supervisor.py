@@ -140,7 +140,7 @@ def test_lease_ends_the_attempts_of_a_suspended_raftd(
     wait_until(lambda: not family.alive(), WAIT_S, "the supervisor to kill what runs, without raftd")
     assert driver.supervisor in process_table()
     driver.signal(signal.SIGCONT)
-    assert driver.wait_for_event("ended")["outcome"] == "LOST"
+    assert driver.wait_for_event("finished")["outcome"] == "LOST"
     driver.end()
 
 
@@ -291,12 +291,12 @@ async def test_shutdown_returns_running_attempts(tmp_path: Path, family: Family)
         )
         await eventually(family.file.exists, WAIT_S, "the family")
         family.read()
-    assert {end.token: end.outcome for end in rig.leader.ended} == {
+    assert {end.token: end.outcome for end in rig.leader.finished} == {
         token(1): AttemptOutcome.CANCELLED,
         token(2): AttemptOutcome.CANCELLED,
     }
-    assert "shutting down" in describe_reason(rig.leader.ended[0].reason)
-    assert all(message.leaving for message in rig.leader.received if message.ended), (
+    assert "shutting down" in describe_reason(rig.leader.finished[0].reason)
+    assert all(message.leaving for message in rig.leader.received if message.finished), (
         "the executor says that it leaves before it reports the ends"
     )
     assert not family.alive()

@@ -247,7 +247,7 @@ async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once(
         await eventually(lambda: new.started, 10, "the task on the new worker")
         lost, _ = leader.state.tasks[task_id].attempts
         rounding_ms = 5
-        assert lost.ended_at_ms <= gone_ms + rounding_ms, "it ended when its worker was last heard"
+        assert lost.finished_at_ms <= gone_ms + rounding_ms, "it ended when its worker was last heard"
 
         # The old worker had the same incarnation. It cannot report the end of the task, or get it again.
         late = old.attach(leader)

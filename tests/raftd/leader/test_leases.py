@@ -28,9 +28,9 @@ def test_the_executors_lease_ends_before_the_leaders(
     """This holds even if the executor's clock is slower than the leader's by the whole allowed drift."""
     policy = LeasePolicy(lease_ms, drift_permille, margin_ms=0)
     # Both times are on the leader's clock. With a drift of 1 %, a lease of 1000 ms lasts up to 1010 ms on that clock.
-    ended_at = sent_ms + lease_ms * (1000 + drift_permille) / 1000
+    finished_at = sent_ms + lease_ms * (1000 + drift_permille) / 1000
     given_away_at = sent_ms + travel_ms + policy.leader_lease_ms
-    assert ended_at <= given_away_at
+    assert finished_at <= given_away_at
 
 
 def test_a_new_leader_gives_every_node_its_full_lease() -> None:

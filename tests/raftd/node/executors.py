@@ -10,7 +10,7 @@ from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
-    AttemptEnded,
+    AttemptFinished,
     AttemptLease,
     Heartbeat,
     Hello,
@@ -80,10 +80,10 @@ class FakeExecutor:
 
     def end(self, assignment: Assignment, outcome: AttemptOutcome, result: bytes | None = None) -> None:
         """Report a finished attempt."""
-        ended = AttemptEnded(
+        finished = AttemptFinished(
             assignment.task_id, assignment.attempt, assignment.token, outcome, None, result, (), 1, 2
         )
-        self._outbox.put_nowait(AttachUp(ended=(ended,)))
+        self._outbox.put_nowait(AttachUp(finished=(finished,)))
 
     async def _incoming(self) -> AsyncIterator[AttachUp]:
         while (message := await self._outbox.get()) is not None:

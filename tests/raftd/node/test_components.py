@@ -348,14 +348,14 @@ class RecordingPlanner:
 
     def __init__(self) -> None:
         self.terms: list[int] = []
-        self.ended = 0
+        self.finished = 0
         self.next_plan_ms = self.wake_ms = 0
 
     def begin(self, term: int) -> None:
         self.terms.append(term)
 
     def end(self) -> None:
-        self.ended += 1
+        self.finished += 1
 
     def plan(self, now_ms: int) -> tuple[()]:
         return ()
@@ -384,7 +384,7 @@ def test_a_leader_serves_after_the_first_entry_of_its_term_is_applied() -> None:
     leadership.maybe_serve(5, applied_term=5)
     serves.append(leadership.is_serving)
     assert serves == [False, True, True, False]
-    assert (reigns.terms, reigns.ended) == ([4], 1)
+    assert (reigns.terms, reigns.finished) == ([4], 1)
 
 
 def test_a_member_has_the_address_with_which_it_last_registered() -> None:
@@ -481,8 +481,8 @@ def test_the_changes_do_not_keep_large_tasks_in_memory(monkeypatch: pytest.Monke
     history = ChangeFeed()
     for index in range(1, 7):
         task = task_change(index, index).task
-        ended = structs.replace(task, finished_at_ms=1, result=bytes(40_000))
-        history.on_effects(index, [TaskChanged(index, 1, TaskChange.SUCCEEDED, ended)])
+        finished = structs.replace(task, finished_at_ms=1, result=bytes(40_000))
+        history.on_effects(index, [TaskChanged(index, 1, TaskChange.SUCCEEDED, finished)])
     assert indices(history, 1) == [5, 6]
 
 

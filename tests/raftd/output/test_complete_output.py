@@ -197,7 +197,7 @@ async def test_the_rest_is_kept_after_the_end_and_across_a_restart(disk: Disk) -
     other.end()
     for one in (store, disk.store(max_bytes=LIMIT)):
         assert read(one.open(1, 1)) == (100 * LINE, 0)
-        assert one.open(1, 1).ended
+        assert one.open(1, 1).finished
     confirm(one, 10_000)
     assert disk.used_bytes <= LIMIT
     await one.sync()
@@ -251,7 +251,7 @@ async def consume(rig: Rig, task_id: int) -> bytearray:
     data = bytearray()
     with logs.reading():
         while True:
-            has_ended = logs.ended
+            has_ended = logs.finished
             while piece := logs.read("stdout", len(data))[1]:
                 data += piece
             rig.executor.logs.confirm(task_id, 1, len(data), 0)

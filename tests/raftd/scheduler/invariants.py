@@ -120,7 +120,7 @@ def slots_run_in_turn(tasks: Tasks) -> None:
         for attempt in task.attempts:
             if attempt.started_at_ms:
                 for slot in attempt.slots:
-                    run = attempt.started_at_ms, attempt.ended_at_ms
+                    run = attempt.started_at_ms, attempt.finished_at_ms
                     runs.setdefault((attempt.node, slot), []).append(run)
     for place, times in runs.items():
         for one, following in pairwise(sorted(times)):
@@ -511,8 +511,8 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         "evictable",
     ):
         _require_same_index(name, getattr(kept, name), getattr(fresh, name))
-    for ended_state, ended in fresh.finished.items():
-        _require_same_index(f"ended, {ended_state.name}", kept.finished[ended_state], ended)
+    for ended_state, finished in fresh.finished.items():
+        _require_same_index(f"ended, {ended_state.name}", kept.finished[ended_state], finished)
     for mine, theirs, name in ((kept.queue, fresh.queue, "queue"),):
         _require(mine.keys() == theirs.keys(), "IndexesDerived", "{}: {}", name, list(mine))
         for wanted, keys in mine.items():

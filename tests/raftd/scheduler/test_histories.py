@@ -219,9 +219,9 @@ def test_histories_reach_every_case_of_a_reservation() -> None:
             for task in state.tasks.values():
                 old = before.get(task.id)
                 if old is not None and old.state is TaskState.PREFETCHED and task.state is not old.state:
-                    ended = task.attempts[-1].outcome
+                    finished = task.attempts[-1].outcome
                     missing.discard(
-                        f"{task.state.name.lower()}, {'-' if ended is None else ended.name.lower()}"
+                        f"{task.state.name.lower()}, {'-' if finished is None else finished.name.lower()}"
                     )
             for command, reply in zip(getattr(entry, "commands", ()), outcome.replies, strict=True):
                 if isinstance(command, OccupyNew) and not isinstance(reply, Rejection):

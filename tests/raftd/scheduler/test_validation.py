@@ -37,7 +37,7 @@ def test_every_command_type_declares_its_validation() -> None:
         submission("a", NOOP, after=(Dependency(1, False, Condition.EACH),)),
         graph("a", GraphTask(NOOP, (GraphEdge(0),))),
         graph("a", GraphTask(NOOP, (GraphEdge(1),)), GraphTask(NOOP, (GraphEdge(0),))),
-        Purge(ended_before_ms=1 << 60, states=(TaskState.PENDING,)),
+        Purge(finished_before_ms=1 << 60, states=(TaskState.PENDING,)),
         SetLabels("n1", (("mem", "plenty"), ("gpus", "?"), ("python", "new"))),
         SetSettings((("max_queue", 5), ("max_queue", 6))),
         Invite("", "viewer", bytes(32), (1 << 64) - 1),

@@ -291,7 +291,7 @@ class SchedulerWorld:
                 result,
                 locations,
                 started_at_ms=started_at_ms,
-                ended_at_ms=self.now_ms,
+                finished_at_ms=self.now_ms,
                 output_files=output_files,
                 stats=stats,
             )

@@ -93,13 +93,13 @@ class ScriptedBackups:
     def __init__(self) -> None:
         self.blobs_fetched = asyncio.Event()
         self.blobs_fetched.set()
-        self.ended = asyncio.Event()
+        self.finished = asyncio.Event()
 
     async def create(self, *, allow_missing: bool, without_results: bool) -> AsyncGenerator[bytes, None]:
         try:
             await self.blobs_fetched.wait()
         finally:
-            self.ended.set()
+            self.finished.set()
         yield b"a backup"
         if not allow_missing:
             raise BlobNotFound("no node can send 2 inputs or results now")

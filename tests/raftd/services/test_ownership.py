@@ -90,10 +90,10 @@ async def open_run(stub: Any, **fields: Any) -> Any:
     return stream
 
 
-async def read_task_end(stream: Any) -> pb.TaskEnd:
-    while not (ended := (await stream.read()).ended):
+async def read_task_end(stream: Any) -> pb.TaskFinished:
+    while not (finished := (await stream.read()).finished):
         pass
-    end: pb.TaskEnd = ended[0]
+    end: pb.TaskFinished = finished[0]
     return end
 
 

@@ -7,7 +7,7 @@ from typing import cast
 import pytest
 
 from raftd.slot.attempt_link import AttemptLink
-from raftd.slot.frames import Channel, EndReport
+from raftd.slot.frames import AttemptReport, Channel
 
 
 @pytest.mark.parametrize(
@@ -15,5 +15,5 @@ from raftd.slot.frames import Channel, EndReport
 )
 def test_errno_decides_whether_the_disk_is_blamed(tmp_path: Path, number: int, is_disk_error: bool) -> None:
     link = AttemptLink(cast("Channel", None), tmp_path)  # the diagnosis sends nothing
-    report = link.diagnose(EndReport("1.1", "failed"), OSError(number, "failed"))
+    report = link.diagnose(AttemptReport("1.1", "failed"), OSError(number, "failed"))
     assert report.disk_error is is_disk_error

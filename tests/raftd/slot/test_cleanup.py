@@ -390,7 +390,7 @@ async def test_program_ended_by_the_sigterm_of_a_node_stop_is_returned(tmp_path:
         programs = descendants(slots, process_table())
         send_signal((one.executor.supervisor.pid, *slots, *programs), signal.SIGTERM)
         await eventually(lambda: not programs & process_table().keys(), WAIT_S, "the programs to end")
-    assert [end.outcome for end in one.leader.ended] == [AttemptOutcome.CANCELLED] * 2
+    assert [end.outcome for end in one.leader.finished] == [AttemptOutcome.CANCELLED] * 2
 
 
 async def test_program_ended_by_another_sigterm_fails(tmp_path: Path) -> None:

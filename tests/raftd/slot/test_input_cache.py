@@ -76,7 +76,9 @@ async def is_cache_hit(node: Rig, program: str = "program", **options: Any) -> b
 
     pickled = pickle_call(increment, (bytearray(TABLE_BYTES),), {})
     files = {digest: node.store.add(part.data) for digest, part in pickled.parts.items()}
-    task = replace(call(len(node.leader.ended) + 1, int), payload=pickled.payload(), files=files, **options)
+    task = replace(
+        call(len(node.leader.finished) + 1, int), payload=pickled.payload(), files=files, **options
+    )
     fetches = node.store.fetches
     assert await result(node, task, program) == 1
     return node.store.fetches == fetches

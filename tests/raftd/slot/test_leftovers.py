@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.interpreter import MAX_CHILDREN
 from raftd.slot.syscalls import process_table
@@ -61,14 +61,14 @@ async def test_nothing_is_left_when_a_call_is_reported_that_may_run_again(
 ) -> None:
     async with rig(tmp_path) as one:
         pids = await result(one, call(1, leak_thread_and_daemon))
-        tell = one.executor.attach.on_ended
+        tell = one.executor.attach.on_finished
         left: list[set[int]] = []
 
-        def told(end: AttemptEnded, can_defer: bool) -> None:
+        def told(end: AttemptFinished, can_defer: bool) -> None:
             left.append(alive(pids))
             tell(end, can_defer)
 
-        monkeypatch.setattr(one.executor.attach, "on_ended", told)
+        monkeypatch.setattr(one.executor.attach, "on_finished", told)
         if how == "stopped":
             one.leader.start(call(2, time.sleep, 1000))
             await wait_until_started(one, 2)

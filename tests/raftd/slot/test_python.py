@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftd.base.reason_messages import describe_reason
 from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
-from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import STDIN
 from raftd.spec.records import BlobRef
@@ -27,7 +27,7 @@ from tests.raftd.slot.assignments import call, rig
 from tests.support.waiting import eventually
 
 
-def decode_error(end: AttemptEnded) -> tuple[BaseException, str]:
+def decode_error(end: AttemptFinished) -> tuple[BaseException, str]:
     assert end.outcome is AttemptOutcome.FAILED
     assert isinstance(end.result, bytes)
     error, text = cloudpickle.loads(end.result)

@@ -133,7 +133,7 @@ async def test_stop_decides_the_outcome(tmp_path: Path, reason: StopReason, outc
 async def test_node_shutdown_discards_partial_work(tmp_path: Path) -> None:
     async with make_rig(tmp_path) as rig:
         await start(rig, make_task(1, "return"))
-    assert [(end.outcome, end.result) for end in rig.leader.ended] == [(AttemptOutcome.CANCELLED, None)]
+    assert [(end.outcome, end.result) for end in rig.leader.finished] == [(AttemptOutcome.CANCELLED, None)]
 
 
 @pytest.mark.parametrize("reaction", ["return", "exit 143"])
@@ -147,7 +147,7 @@ async def test_sigterm_from_a_service_manager_just_before_shutdown(
         for pid in (slot, *descendants((slot,), process_table())):
             os.kill(pid, signal.SIGTERM)
         await eventually(lambda: not rig.executor.slots.current(0), WAIT_S, "the report")
-    assert [(end.outcome, end.result) for end in rig.leader.ended] == [(AttemptOutcome.CANCELLED, None)]
+    assert [(end.outcome, end.result) for end in rig.leader.finished] == [(AttemptOutcome.CANCELLED, None)]
 
 
 async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> None:

@@ -27,9 +27,9 @@ def python(target: Path, *arguments: str) -> "subprocess.CompletedProcess[str]":
 def test_the_examples_own_tests_pass(tmp_path: Path) -> None:
     target = install(tmp_path / "site")
     words = ("-W", "error", "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", str(target))
-    ended = python(target, *words, str(PACKAGE / "tests"))
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    assert re.search(r"\b1[0-9] passed", ended.stdout)
+    finished = python(target, *words, str(PACKAGE / "tests"))
+    assert finished.returncode == 0, finished.stdout + finished.stderr
+    assert re.search(r"\b1[0-9] passed", finished.stdout)
 
 
 def test_the_examples_kinds_are_found_after_installation(tmp_path: Path) -> None:

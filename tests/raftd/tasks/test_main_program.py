@@ -48,10 +48,10 @@ def run_function(directory: Path, program: str, *words: str) -> Any:
     sent = subprocess.run(
         [sys.executable, directory / "program.py", *words], cwd=directory, stdout=subprocess.PIPE, check=True
     )
-    ended = subprocess.run(
+    finished = subprocess.run(
         [sys.executable, "-c", SLOT], cwd=directory, input=sent.stdout, stdout=subprocess.PIPE, check=True
     )
-    return literal_eval(ended.stdout.decode())
+    return literal_eval(finished.stdout.decode())
 
 
 @pytest.fixture(autouse=True)

@@ -188,7 +188,7 @@ class Receiver:
         self.batches: list[Sequence[Message]] = []
         self.busy = asyncio.Lock()  # hold this to stop the node from reading batches
         self._server: grpc.aio.Server | None = None
-        self.ended: list[int] = []
+        self.finished: list[int] = []
         self.port = free_port()
         self.advertised_port = 0  # overrides `port` in this node's address
         self.loop = self
@@ -243,7 +243,7 @@ class Receiver:
             node=self,
             snapshots=self,
             consistency=SimpleNamespace(receive=self.compare),
-            network=SimpleNamespace(learn=self.learned.append, connection_lost=self.ended.append),
+            network=SimpleNamespace(learn=self.learned.append, connection_lost=self.finished.append),
         )
         service = ConsensusService(cast("Any", member))
         vars(service)["Stream"] = partial(self._read_unless_busy, service.Stream)

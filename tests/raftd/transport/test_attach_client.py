@@ -30,7 +30,7 @@ class Leader(FakeScheduler):
     """A fake leader that renews the lease on every heartbeat, or raises ``error`` if set."""
 
     error: RaftdError | None = None
-    ended_count = 0
+    finished_count = 0
     leaving = False
 
     @rpc_handler
@@ -45,7 +45,7 @@ class Leader(FakeScheduler):
                         pb.AttachDown(renewal=pb.Renewal(sequence=message.heartbeat.sequence))
                     )
         finally:
-            self.ended_count += 1
+            self.finished_count += 1
 
 
 def hosts(path: Path) -> tuple[Host, Host, Leader]:
@@ -77,7 +77,7 @@ async def test_messages_pass_in_both_directions_until_the_stream_is_closed(tmp_p
         await stream.close()
         with pytest.raises(PeerUnreachable):
             await stream.send(beat(4))
-        await eventually(lambda: service.ended_count, 10, "the leader sees the end")
+        await eventually(lambda: service.finished_count, 10, "the leader sees the end")
 
 
 async def test_cancelling_a_reader_raises_cancelled_error(tmp_path: Path) -> None:

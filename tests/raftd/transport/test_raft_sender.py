@@ -542,9 +542,9 @@ async def test_the_receiver_reports_the_end_of_a_stream(tmp_path: Path) -> None:
     sender, receiver = Sender(tmp_path), Receiver(tmp_path)
     async with connected(sender, receiver):
         await eventually(lambda: receiver.batches, 10, "the stream")
-        assert receiver.ended == []
+        assert receiver.finished == []
         await sender.network.close()
-        await eventually(lambda: receiver.ended == [1], 10, "its end")
+        await eventually(lambda: receiver.finished == [1], 10, "its end")
 
 
 @pytest.mark.parametrize(("why", "has_ended"), [("killed", True), ("still listens", False), ("cut", False)])
@@ -552,8 +552,8 @@ async def test_a_peer_counts_as_ended_only_if_its_port_is_closed(
     tmp_path: Path, why: str, has_ended: bool
 ) -> None:
     """Then its followers elect another leader at once. A broken stream alone must not depose a healthy leader."""
-    node, port, ended = Sender(tmp_path), free_port(), list[int]()
-    node.network.on_exited = ended.append
+    node, port, finished = Sender(tmp_path), free_port(), list[int]()
+    node.network.on_exited = finished.append
     node.network.learn(RemoteNode("n2", 2, f"127.0.0.1:{port}"))
     node.faults.change([("n2", "n1")] if why == "cut" else [], [], heal=False)
     with socket.create_server(("127.0.0.1", port)) as listening:
@@ -561,4 +561,4 @@ async def test_a_peer_counts_as_ended_only_if_its_port_is_closed(
             listening.close()
         node.network.connection_lost(2)
         await node.network.close()  # this waits for the check of the port
-    assert ended == ([2] if has_ended else [])
+    assert finished == ([2] if has_ended else [])

@@ -17,7 +17,7 @@ import msgspec
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.slot.frames import EndReport, RunRequest, SlotReady, add_result, encode
+from raftd.slot.frames import AttemptReport, RunRequest, SlotReady, add_result, encode
 from raftd.slot.syscalls import boottime_ms
 from raftd.tasks import builtin
 from raftd.tasks.call_logging import begin_call  # noqa: F401  # a later import makes the client rescan its modules
@@ -83,9 +83,9 @@ class FakeSupervisor:
             await asyncio.get_running_loop().sock_sendall(slot_socket, b"".join(reports))
 
 
-def _run(request: RunRequest, directory: Path) -> EndReport:
-    report = EndReport(request.token, "succeeded")
-    report.started_at_ms = report.ended_at_ms = boottime_ms()
+def _run(request: RunRequest, directory: Path) -> AttemptReport:
+    report = AttemptReport(request.token, "succeeded")
+    report.started_at_ms = report.finished_at_ms = boottime_ms()
     if request.kind == "python":
         context = TaskContext(
             FakeLink(directory), task_id="t1", attempt=1, fencing_token=request.token, payload=request.payload

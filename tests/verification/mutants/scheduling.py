@@ -100,8 +100,8 @@ MUTANTS = (
         (
             Edit(
                 REGISTRATION,
-                "    ended_count = _end_attempts(ctx, node, reason, command.heard_ms, kept)\n",
-                "    ended_count = 0\n",
+                "    finished_count = _finish_attempts(ctx, node, reason, command.heard_ms, kept)\n",
+                "    finished_count = 0\n",
             ),
         ),
         checks=DEFAULT_CHECKS,

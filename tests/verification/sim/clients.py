@@ -275,7 +275,7 @@ class Client:
         random = self._random
         if random.random() < 0.3:
             before_ms = START_MS + int(self._world.loop.time() * 1000) - random.choice((0, 1_000, 3_000))
-            return Purge(ended_before_ms=before_ms, states=random.choice(((), (TaskState.FAILED,))))
+            return Purge(finished_before_ms=before_ms, states=random.choice(((), (TaskState.FAILED,))))
         targets = [accepted for _, accepted in random.sample(self._accepted, min(3, len(self._accepted)))]
         jobs = tuple(sorted({accepted.job_id for accepted in targets[1:] if accepted.job_id is not None}))
         return Purge(tuple(targets[0].task_ids), jobs if targets[0].job_id not in jobs else ())

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, TypeVarTuple
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.supervisor import ExitCause
 from raftd.slot.frames import (
+    AttemptReport,
     BlobResponse,
-    EndReport,
     FetchBlob,
     Frame,
     Outcome,
@@ -214,8 +214,8 @@ class SlotProcess(FakeProcess):
             outcome = "failed"
         if outcome == "succeeded" and self._supervisor.fails(request):
             outcome = "failed"
-        report = EndReport(request.token, outcome, has_output=random.random() < 0.1)
-        report.started_at_ms, report.ended_at_ms = self._started_ms, self._supervisor.clock.boottime_ms()
+        report = AttemptReport(request.token, outcome, has_output=random.random() < 0.1)
+        report.started_at_ms, report.finished_at_ms = self._started_ms, self._supervisor.clock.boottime_ms()
         if request.kind == "python" and outcome == "succeeded" and self._supervisor.missing_module:
             report.outcome = "failed"
             report.reason = Reason.of(ReasonCode.TASK_ERROR, module=self._supervisor.missing_module)

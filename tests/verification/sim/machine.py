@@ -572,13 +572,13 @@ class Machine:
 
     def start(self) -> None:
         """Start the node, unless it is already running or cannot start."""
-        if self.host is None and not (self.lost or self.retired or self.world.ended):
+        if self.host is None and not (self.lost or self.retired or self.world.finished):
             self.start_count += 1
             process = Process(self.world.loop, f"{self.name}.{self.start_count}")
             process.call_soon(self._boot, process)
 
     def _boot(self, process: Process) -> None:
-        if self.host is not None or self.lost or self.retired or self.world.ended:
+        if self.host is not None or self.lost or self.retired or self.world.finished:
             return
         world = self.world
         if self._has_unfinished_snapshot():

@@ -492,7 +492,7 @@ class ReferenceScheduler:
         for job_id in command.job_ids:
             if f"j{job_id}" not in rejected:
                 purged_ids += [task for task in self._jobs[job_id].task_ids if not self._tasks[task].purged]
-        if command.ended_before_ms:
+        if command.finished_before_ms:
             purged_ids += self._purged_by_age(command, state)
         for task_id in purged_ids:
             task = self._tasks[task_id]
@@ -514,7 +514,7 @@ class ReferenceScheduler:
         candidates = [
             task
             for task in self._tasks.values()
-            if task.state.terminal and not task.purged and task.finished_ms < command.ended_before_ms
+            if task.state.terminal and not task.purged and task.finished_ms < command.finished_before_ms
             if not command.states or task.state in command.states
         ]
         survivors = [task for task in candidates if state.tasks.get(task.id) is not None]

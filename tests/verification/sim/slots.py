@@ -20,7 +20,7 @@ from raftd.executor.slot_link import BlobTransfers, SlotLink
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import AttemptState
 from raftd.output.store import OutputStore
-from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import Frame, RunRequest
 from raftd.spec.records import BlobRef, FencingToken
@@ -246,20 +246,24 @@ class SimulatedPool(SlotPool):
         if not was_busy:
             self._check_tracking()
 
-    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
-        if ended is not None:
-            self._check_outcome(ended)
-        super().end_attempt(attempt, ended, can_defer)
+    def finish_attempt(
+        self, attempt: AttemptState, finished: AttemptFinished | None, can_defer: bool
+    ) -> None:
+        if finished is not None:
+            self._check_outcome(finished)
+        super().finish_attempt(attempt, finished, can_defer)
 
-    def _check_outcome(self, ended: AttemptEnded) -> None:
-        self.require("EndsOnce", ended.token in self._accepted, f"{ended.token} ends again, or was discarded")
-        self._accepted.discard(ended.token)
-        has_started = ended.token in self._started
-        is_valid = has_started == (ended.started_at_ms > 0) and (
-            has_started or ended.outcome not in STARTED_OUTCOMES
+    def _check_outcome(self, finished: AttemptFinished) -> None:
+        self.require(
+            "EndsOnce", finished.token in self._accepted, f"{finished.token} ends again, or was discarded"
+        )
+        self._accepted.discard(finished.token)
+        has_started = finished.token in self._started
+        is_valid = has_started == (finished.started_at_ms > 0) and (
+            has_started or finished.outcome not in STARTED_OUTCOMES
         )
         self.require(
-            "EndsAsItWas", is_valid, f"{ended.token} had {'' if has_started else 'not '}begun: {ended}"
+            "EndsAsItWas", is_valid, f"{finished.token} had {'' if has_started else 'not '}begun: {finished}"
         )
 
     def _check_tracking(self) -> None:

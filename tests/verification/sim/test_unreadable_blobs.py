@@ -32,7 +32,7 @@ class ReadOutage(Scenario):
         await self._wait_until(
             lambda: all(self.task(id_).state.terminal for id_ in ids), 30, "NoneStarves", "the job"
         )
-        self.finished = [self.task(id_) for id_ in ids]
+        self.finished_tasks = [self.task(id_) for id_ in ids]
 
     def _set_unreadable(self, is_unreadable: bool) -> None:
         for machine in self.machines:
@@ -45,6 +45,6 @@ def test_tasks_outlast_a_read_outage_with_backoff(seed: int, monkeypatch: pytest
     monkeypatch.setattr(SlotProcess, "race", lambda _: None)  # it would finish attempts without their input
     outage = ReadOutage(seed, slots=1)
     outage.run().check()
-    for task in outage.finished:
+    for task in outage.finished_tasks:
         assert (task.state, task.failures, task.crashes) == (TaskState.SUCCEEDED, 0, 0)
         assert OUTAGE_S / 15 < task.input_waits < OUTAGE_S / 4

@@ -84,7 +84,7 @@ class SimulatedWorld:
         self.fault_count = 0
         self.faults_ended = False
         self.clients_stopped = False
-        self.ended = False
+        self.finished = False
         """Whether the run is over, after which no process may start."""
         for machine in self.machines:
             self.checker.add_machine(machine)
@@ -278,7 +278,7 @@ class SimulatedWorld:
 
     def _tear_down(self) -> None:
         """Terminate all processes and tasks, so that they cannot affect the next run."""
-        self.clients_stopped = self.ended = True
+        self.clients_stopped = self.finished = True
         self.loop.after_event = lambda _: None
         self.loop.callback_failed = lambda _: None
         for host in self.hosts:

@@ -206,7 +206,7 @@ class _Auditor:
                 return ""  # the workload told this task to kill its own process
             case AttemptOutcome.TIMED_OUT:
                 timeout_ms = params["run_timeout_ms"]
-                duration_ms = attempt.ended_at_ms - attempt.started_at_ms
+                duration_ms = attempt.finished_at_ms - attempt.started_at_ms
                 started = attempt.started_at_ms > 0
                 return "" if started and 0 < timeout_ms <= duration_ms else f"it lasted {duration_ms} ms"
             case AttemptOutcome.CANCELLED if params["max_failures"] and self._retries[task.task_id]:
@@ -232,7 +232,7 @@ class _Auditor:
         timeout_ms = params.get("run_timeout_ms") or math.inf
         failures = sum(
             # An attempt that exceeded its run timeout is a failure, even if its node is lost while stopping it.
-            attempt.outcome in charged or attempt.ended_at_ms - attempt.occupied_at_ms >= timeout_ms
+            attempt.outcome in charged or attempt.finished_at_ms - attempt.occupied_at_ms >= timeout_ms
             for attempt in task.attempts
         )
         crashes = sum(
@@ -250,7 +250,7 @@ class _Auditor:
 
     def _overlaps_fault(self, attempt: AttemptView) -> bool:
         # A lost attempt's end time is its node's last contact, shortly before the fault.
-        last_ms = attempt.ended_at_ms + (1000 * LEASE_S if attempt.outcome is AttemptOutcome.LOST else 0)
+        last_ms = attempt.finished_at_ms + (1000 * LEASE_S if attempt.outcome is AttemptOutcome.LOST else 0)
         return any(
             attempt.node in fault.affected
             and fault.start_ms <= last_ms

@@ -37,7 +37,7 @@ class AttemptView:
     reason: str
     occupied_at_ms: int
     started_at_ms: int
-    ended_at_ms: int
+    finished_at_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ class TaskView:
                 attempt.reason,
                 attempt.occupied_at_ms or 0,
                 attempt.started_at_ms or 0,
-                attempt.ended_at_ms or 0,
+                attempt.finished_at_ms or 0,
             )
             for attempt in task.attempts
         )

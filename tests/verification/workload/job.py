@@ -170,7 +170,7 @@ class _Run:
         async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
             job = await client.wait_job(job_id)
             self._counts.append(ProgressSample.from_response("wait", job))
-            if job.ended != job.total:
+            if job.finished != job.total:
                 self._failures.append(f"the wait for {job_id} returned before its end: {job}")
 
     async def _wait_by_command(self, job_id: str) -> None:
@@ -231,7 +231,7 @@ class _Run:
 
     async def _has_reached(self, client: AsyncClient, job_id: str, fraction: float) -> bool:
         job = await self._try_call(lambda: client.job(job_id))
-        return job is not None and job.ended >= fraction * job.total
+        return job is not None and job.finished >= fraction * job.total
 
     async def _kill_leaders(self, job_id: str) -> None:
         """Kill and restart the leader at each planned fraction of job progress."""

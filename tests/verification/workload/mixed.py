@@ -153,7 +153,7 @@ class MixedRun:
         producer = submit(body.format(sleep_s, "a", "b"), files={"a": digest}, outputs=("b",))
         consumer = submit(body.format(0, "b", "c"), inputs=(f"{producer.task_id}:b",), outputs=("c",))
         for task_id, name in ((producer.task_id, "b"), (consumer.task_id, "c")):
-            [task] = client.wait(task_id, timeout=TIMEOUT_S, on_ended=self._observe_task)
+            [task] = client.wait(task_id, timeout=TIMEOUT_S, on_finished=self._observe_task)
             assert task.owner == OWNERS[lane % len(OWNERS)], f"wrong owner: {task}"
             data += f"{task_id}\n".encode()
             self._outputs[task_id] = name, digest_of(data)
@@ -207,7 +207,7 @@ class MixedRun:
         finally:
             client.resume(job.job_id)
             self._record("resume", job.job_id)
-        client.wait(job.task_ids, timeout=TIMEOUT_S, on_ended=self._observe_task)
+        client.wait(job.task_ids, timeout=TIMEOUT_S, on_finished=self._observe_task)
 
     def _backup(self, operator: Client, iteration: int) -> None:
         """Take a backup, and compare it with what was acknowledged before it started."""

@@ -35,7 +35,7 @@ def task(number: int, index: int, job_id: str = "j1", state: TaskState = SUCCEED
         reason="",
         occupied_at_ms=1,
         started_at_ms=1,
-        ended_at_ms=2,
+        finished_at_ms=2,
         stopping=False,
     )
     return m.Task(

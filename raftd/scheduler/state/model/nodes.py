@@ -54,7 +54,7 @@ class Node(Record):
         out_of_memory_at_ms: when the machine last ran out of memory during this incarnation; 0 if never.
         waiting: ids of its tasks that are blocked on other tasks. Their slots may be backfilled.
         added_slots: the number of slots appended to ``executing`` for backfilling.
-        ended_at_ms: per slot, when the last attempt finished, ignoring attempts that never started.
+        finished_at_ms: per slot, when the last attempt finished, ignoring attempts that never started.
         invitation: the invitation id in a worker's certificate; empty for a member.
         temporary: an ephemeral worker, which deletes its data directory on exit and cannot restart.
         ends_at_ms: when the worker reaches its time limit; 0 for never.
@@ -80,7 +80,7 @@ class Node(Record):
     out_of_memory_at_ms: int = 0
     waiting: tuple[int, ...] = ()
     added_slots: int = 0
-    ended_at_ms: tuple[int, ...] = ()
+    finished_at_ms: tuple[int, ...] = ()
     invitation: str = ""
     revocation: Revocation = Revocation.NONE
     temporary: bool = False

@@ -57,7 +57,7 @@ class _LocalCursor:
         }
         # Read only up to the current ends: a task may write faster than the client reads.
         self._ends = self._current_ends()
-        self.is_final = output.ended
+        self.is_final = output.finished
 
     @property
     def unread_bytes(self) -> int:
@@ -72,7 +72,7 @@ class _LocalCursor:
         if self._ends == self._current_ends():
             await self.output.changed()
         self._ends = self._current_ends()
-        self.is_final = self.output.ended
+        self.is_final = self.output.finished
 
     def read(self, stream: pb.LogStream.ValueType) -> pb.LogChunk | None:
         """Return a stream's next chunk, skipping holes, or None at its end. Raises ``OSError``."""

@@ -47,8 +47,8 @@ def accepted_reply(request_id: str) -> pb.SubmitReply:
     return pb.SubmitReply(request_id=request_id, accepted=pb.Accepted(task_id=f"t-{request_id}"))
 
 
-def task_end(request_id: str, *, is_blob: bool = False) -> pb.TaskEnd:
-    end = pb.TaskEnd(request_id=request_id, task_id=f"t-{request_id}", state=pb.TASK_STATE_SUCCEEDED)
+def task_end(request_id: str, *, is_blob: bool = False) -> pb.TaskFinished:
+    end = pb.TaskFinished(request_id=request_id, task_id=f"t-{request_id}", state=pb.TASK_STATE_SUCCEEDED)
     if is_blob:
         end.blob.digest = "ab" * 32
     return end
@@ -118,7 +118,7 @@ def test_calls_are_sent_in_order_while_there_is_room() -> None:
     first, second = (call.request_id for call in calls[:2])
     assert world.take_sent() == [[first, second]]
     assert calls[2].request_id == "", "its age counts from when it is sent"
-    world.receive(pb.RunResponse(ended=[task_end(first), task_end(first)]))
+    world.receive(pb.RunResponse(finished=[task_end(first), task_end(first)]))
     assert [type(action) for action in world.take_done()] == [FinishCall], "each end is reported once"
     assert world.take_sent() == [[calls[2].request_id]]
 
@@ -128,7 +128,7 @@ def test_a_lost_connection_sends_again_only_what_was_not_answered() -> None:
     calls = [world.call() for _ in range(4)]
     world.connect()
     one, two, three, four = (call.request_id for call in calls)
-    world.receive(pb.RunResponse(replies=[accepted_reply(one)], ended=[task_end(two)]))
+    world.receive(pb.RunResponse(replies=[accepted_reply(one)], finished=[task_end(two)]))
     world.take_sent()
     world.core.on_disconnected()
     world.connect()
@@ -166,7 +166,7 @@ def test_a_full_queue_gets_only_as_many_calls_as_it_had_room_for() -> None:
     world.receive(pb.RunResponse(replies=replies))
     assert world.take_sent() == []
     world.now_s += INITIAL_BACKOFF_S
-    world.receive(pb.RunResponse(ended=[task_end(calls[0].request_id)]))
+    world.receive(pb.RunResponse(finished=[task_end(calls[0].request_id)]))
     assert world.take_sent() == [[calls[10].request_id, calls[11].request_id]]
 
 
@@ -263,7 +263,7 @@ def test_a_call_does_not_wait_after_a_pause_or_when_the_others_have_ended() -> N
     ends = [task_end(one.request_id) for one in world.core.calls]
     call = world.call()
     world.send()
-    world.receive(pb.RunResponse(ended=ends))
+    world.receive(pb.RunResponse(finished=ends))
     assert world.take_sent() == [[call.request_id]]
 
 
@@ -447,7 +447,7 @@ class RandomWorld(CallWorld):
 
     def _await(self, request_id: str, response: pb.RunResponse) -> None:
         if self.tasks[request_id]:
-            response.ended.append(task_end(request_id, is_blob=self.random.random() < 0.3))
+            response.finished.append(task_end(request_id, is_blob=self.random.random() < 0.3))
         else:
             self.awaited.add(request_id)
 
@@ -458,13 +458,13 @@ class RandomWorld(CallWorld):
             self.tasks[request_id] = True
             if request_id in self.awaited:
                 end = task_end(request_id, is_blob=self.random.random() < 0.3)
-                self.responses.append(pb.RunResponse(ended=[end] * self.random.choice([1, 2])))
+                self.responses.append(pb.RunResponse(finished=[end] * self.random.choice([1, 2])))
 
     def _deliver(self) -> None:
         if self.responses:
             response = self.responses.popleft()
             self.answered.update(one.request_id for one in response.replies if one.HasField("accepted"))
-            self.answered.update(end.request_id for end in response.ended)
+            self.answered.update(end.request_id for end in response.finished)
             self.take(self.core.on_response(response, self.now_s))
 
 

@@ -393,8 +393,8 @@ async def test_a_future_can_be_awaited(cluster: ThreadedCluster, slots: Function
         assert await client.call(add, 1, 2) == 3
         futures = client.map(add, range(5), range(5))
         assert await client.gather(futures) == [0, 2, 4, 6, 8]
-        async with aclosing(client.as_completed(client.map(add, range(5), range(5)))) as ended:
-            assert sorted([future.result() async for future in ended]) == [0, 2, 4, 6, 8]
+        async with aclosing(client.as_completed(client.map(add, range(5), range(5)))) as finished:
+            assert sorted([future.result() async for future in finished]) == [0, 2, 4, 6, 8]
         with pytest.raises(ValueError, match="no"):
             await client.call(fail, "no")
 

@@ -35,7 +35,7 @@ async def test_the_history_is_read_from_a_follower(used_cluster: ThreadedCluster
         found = await client.attempts()
         lost, again, single = (found.row(number) for number in range(len(found)))
         first, running = (await client.task("t1")).attempts[0], AttemptOutcome.RUNNING
-        times = lost.started_at_ms, first.ended_at_ms
+        times = lost.started_at_ms, first.finished_at_ms
         assert lost == AttemptRow("t1", 1, "w1", 0, *times, AttemptOutcome.LOST, "j1", 7, "train")
         assert again == AttemptRow("t1", 2, "n2", 0, again.started_at_ms, None, running, "j1", 7, "train")
         assert single == AttemptRow(

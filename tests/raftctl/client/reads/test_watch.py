@@ -94,13 +94,13 @@ async def test_a_wait_continues_after_the_leader_dies(cluster: ThreadedCluster) 
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 3)
         cluster.end("t2")
-        ended: list[str] = []
+        finished: list[str] = []
         waiting = asyncio.create_task(
-            client.wait(["t1", "t2", "t3"], on_ended=lambda task: ended.append(task.task_id))
+            client.wait(["t1", "t2", "t3"], on_finished=lambda task: finished.append(task.task_id))
         )
         await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
         cluster.end("t1")
-        await eventually(lambda: ended == ["t2", "t1"], 30, "two have ended")
+        await eventually(lambda: finished == ["t2", "t1"], 30, "two have ended")
         cluster.lead("n3")
         cluster.stop("n1")
         cluster.end("t3", pb.TASK_STATE_FAILED, reason="boom")

@@ -411,9 +411,9 @@ async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedClu
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 2)
         cluster.end("t2")
-        changed, ended = await client.set_priority("t1", "t2", priority=-4)
+        changed, finished = await client.set_priority("t1", "t2", priority=-4)
         assert (changed.id, changed.state, changed.count, changed.error) == ("t1", "pending", 1, None)
-        assert isinstance(ended.error, errors.Rejected)
+        assert isinstance(finished.error, errors.Rejected)
         assert cluster.tasks["t1"].priority == -4
         with pytest.raises(errors.InvalidRequest, match=str(1 << 40)):
             await client.set_priority("t1", priority=1 << 40)

@@ -179,16 +179,18 @@ def test_connections_to_the_removed_machine_are_not_used_any_more(
     n1, evil = cluster.nodes["n1"].serving, cluster.start_node("n2")
 
     async def renew_while_connected() -> None:
-        to_evil, ended = remote(cluster, "n2"), asyncio.Event()
+        to_evil, finished = remote(cluster, "n2"), asyncio.Event()
         await n1.peer_client.unary(to_evil, NODE_INFO, b"", 20)
         attach = await GrpcAttachTransport(n1.peer_client).connect("n2", evil.address)
-        sender = RaftSender(n1.local, lambda: 1, to_evil, n1.faults, lambda _: ended.set(), lambda *_: None)
+        sender = RaftSender(
+            n1.local, lambda: 1, to_evil, n1.faults, lambda _: finished.set(), lambda *_: None
+        )
         sender.probe()
         await eventually(lambda: sender.connected, 30, "the stream of Raft is open")
         await asyncio.to_thread(renew, raftctl)
 
         sender.probe()
-        await ended.wait()
+        await finished.wait()
         with pytest.raises(PeerUnreachable, match="predates a key rotation"):
             await attach.send(cast("AttachUp", None))
         with pytest.raises(PeerUnreachable, match="signing key was rotated"):

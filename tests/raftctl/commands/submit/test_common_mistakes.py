@@ -68,7 +68,7 @@ def test_a_file_that_gets_only_the_id_is_explained(
         "ls",
     )
     with (tmp_path / "out.txt").open("w") as file:
-        ended = subprocess.run(
+        finished = subprocess.run(
             command,
             stdout=file,
             stderr=subprocess.PIPE,
@@ -76,8 +76,8 @@ def test_a_file_that_gets_only_the_id_is_explained(
             check=True,
             env={"RAFTCTL_JOIN_FILE": joined, "XDG_STATE_HOME": str(tmp_path)},
         )
-    assert ended.stderr.startswith("note: only the id is printed; for the task's output: raftctl ")
-    assert ended.stderr.endswith(" logs -f t1\n")
+    assert finished.stderr.startswith("note: only the id is printed; for the task's output: raftctl ")
+    assert finished.stderr.endswith(" logs -f t1\n")
 
 
 def test_a_directory_is_an_option_and_not_a_program() -> None:

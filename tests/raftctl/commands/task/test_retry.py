@@ -184,15 +184,17 @@ async def test_job_wait_continues_if_the_job_is_reopened(cluster: ThreadedCluste
 async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: ThreadedCluster) -> None:
     cluster.submit(array=ArraySpec(1, 2))
     async with make_client(cluster) as client:
-        ended = asyncio.Event()
+        finished = asyncio.Event()
         cluster.fail_rpcs("Watch", Failure("unavailable"))
-        waiting = asyncio.create_task(client.wait(["t1", "t2"], job_id="j1", on_ended=lambda _: ended.set()))
+        waiting = asyncio.create_task(
+            client.wait(["t1", "t2"], job_id="j1", on_finished=lambda _: finished.set())
+        )
         await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
         cluster.end("t1", pb.TASK_STATE_FAILED)
         cluster.reset_change_feeds()
         cluster.end("t2")  # the watch replays the end of the job, but not the failure
         cluster.propose(retry_command(1))
         cluster.fail_rpcs("Watch", None)
-        await ended.wait()
+        await finished.wait()
         cluster.end("t1")
         assert [task.task_id for task in await waiting] == ["t1", "t2"]

@@ -36,7 +36,7 @@ from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
-    AttemptEnded,
+    AttemptFinished,
     AttemptProgress,
     Heartbeat,
     Hello,
@@ -263,7 +263,7 @@ async def test_ends_of_any_size_are_answered() -> None:
         failed = make_end(
             third.token, outcome=AttemptOutcome.FAILED, result=b"x" * 9_000, task_id=third.task_id
         )
-        executor.send(AttachUp(ended=(*strangers, huge, odd, failed)))
+        executor.send(AttachUp(finished=(*strangers, huge, odd, failed)))
         await eventually(lambda: len(executor.recorded) == 603, 20, "all are answered")
         tasks = [leader.state.tasks[a.task_id] for a in (first, second, third)]
         assert [task.state for task in tasks] == [TaskState.FAILED] * 3
@@ -281,7 +281,7 @@ async def test_only_the_node_of_an_attempt_can_report_its_end() -> None:
         before = leader.node.status().last_index
         # The next attempt could be applied between the check of this report and its command.
         later = make_end(replace(ran.token, counter=ran.token.counter + 1), task_id=ran.task_id + 1)
-        forger.send(AttachUp(ended=(later,)))
+        forger.send(AttachUp(finished=(later,)))
         forger.end(ran, AttemptOutcome.SUCCEEDED, b"forged")
         await eventually(lambda: len(forger.recorded) == 2, 10, "both answers")
         assert leader.node.status().last_index == before
@@ -300,8 +300,8 @@ def make_end(
     result: bytes | BlobRef | None = None,
     task_id: int = 10**18 - 1,
     locations: Sequence[str] = (),
-) -> AttemptEnded:
-    return AttemptEnded(
+) -> AttemptFinished:
+    return AttemptFinished(
         task_id, 1, token, outcome, reason, result, tuple(locations), (1 << 64) - 1, (1 << 64) - 1
     )
 

@@ -8,7 +8,7 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning import exclusions
 from raftd.scheduler.planning.exclusions import MAX_FAILURES
 from raftd.scheduler.reads.explain import explain
-from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.commands import Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility
 from tests.raftd.scheduler.planning.leader import Leader
@@ -33,7 +33,7 @@ class Job(SchedulerWorld):
     ) -> None:
         task_id = task_id or self.queue()[0]
         placed = self.occupy(task_id, node)
-        report = AttemptEnded(task_id, placed.attempt, placed.token, outcome, reason, None, (), 0, 0)
+        report = AttemptFinished(task_id, placed.attempt, placed.token, outcome, reason, None, (), 0, 0)
         self.last_plan.exclusions.observe(self.state, report, self.now_ms)
         self.end(task_id, outcome, reason=reason)
 
@@ -151,7 +151,7 @@ def test_long_wait_for_an_input_does_not_use_up_the_missing_module_limit() -> No
         assert explain(job.state, job.task(1), job.now_ms).unreadable_on == ("n1",)
         job.later(10_000)
     placed = job.occupy(1, "n1")
-    report = AttemptEnded(1, placed.attempt, placed.token, AttemptOutcome.FAILED, None, None, (), 0, 0)
+    report = AttemptFinished(1, placed.attempt, placed.token, AttemptOutcome.FAILED, None, None, (), 0, 0)
     report = replace(report, reason=Reason.of(ReasonCode.TASK_ERROR, module="numpy"))
     report = exclusions._Workload().record_missing_module(job.state, job.task(1), report, job.now_ms)
     assert report.outcome is AttemptOutcome.NOT_STARTED

@@ -46,9 +46,9 @@ def test_two_owners_get_six_of_twelve_slots_each(wanted: Resources | None) -> No
     submit(world, "anna", 30, resources=wanted)
     leader.place()
     submit(world, "ben", 20, resources=wanted)
-    for ended in range(1, 20):
+    for finished in range(1, 20):
         finish_oldest(leader)
-        assert slots_by_owner(world) == {"anna": 12 - min(ended, 6), "ben": min(ended, 6)}
+        assert slots_by_owner(world) == {"anna": 12 - min(finished, 6), "ben": min(finished, 6)}
     assert "2 owners" in explain_task(world, 30).waits[1]
 
 

@@ -9,7 +9,7 @@ from raftd.scheduler.planning.planner import InFlight, Observations, PlanningVie
 from raftd.scheduler.reads.demand import WorkerOffer, estimate_demand
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_MAX_MS
-from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec, TaskState
 from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import SchedulerWorld, submission
@@ -32,7 +32,7 @@ def call(world: SchedulerWorld, spec: TaskSpec = CALL) -> int:
 def fail_on_missing_module(world: SchedulerWorld, task_id: int, node: str, module: str = "numpy") -> Task:
     """Start a call on a node that is missing a module, and wait until it is runnable again."""
     placed = world.occupy(task_id, node)
-    end = AttemptEnded(
+    end = AttemptFinished(
         task_id,
         placed.attempt,
         placed.token,

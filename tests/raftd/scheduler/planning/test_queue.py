@@ -78,8 +78,8 @@ def test_a_new_priority_of_a_job_applies_to_its_tasks_that_have_not_ended() -> N
     world = SchedulerWorld(["n1"])
     single = world.submit()
     job = world.submit_array(3)
-    ended, running, pending = job.task_ids
-    world.run(ended)
+    finished, running, pending = job.task_ids
+    world.run(finished)
     world.occupy(running)
     assert world.do(SetPriority(1, job_id=job.job_id)) == Affected(2, None)
     assert [world.task(task_id).spec.priority for task_id in job.task_ids] == [0, 1, 1]
@@ -89,17 +89,17 @@ def test_a_new_priority_of_a_job_applies_to_its_tasks_that_have_not_ended() -> N
 
 def test_the_priority_of_ended_and_unknown_tasks_and_jobs_cannot_change() -> None:
     world = SchedulerWorld(["n1"])
-    ended, job = world.submit(), world.submit_array(1)
-    world.run(ended)
+    finished, job = world.submit(), world.submit_array(1)
+    world.run(finished)
     world.cancel_job(1)
     for command, code in (
-        (SetPriority(1, task_id=ended), "rejected"),
+        (SetPriority(1, task_id=finished), "rejected"),
         (SetPriority(1, job_id=job.job_id), "rejected"),
         (SetPriority(1, task_id=99), "task_not_found"),
         (SetPriority(1, job_id=99), "job_not_found"),
         (SetPriority(1), "invalid_request"),
-        (SetPriority(1, ended, job.job_id), "invalid_request"),
-        (SetPriority(2**31, task_id=ended), "invalid_request"),
+        (SetPriority(1, finished, job.job_id), "invalid_request"),
+        (SetPriority(2**31, task_id=finished), "invalid_request"),
     ):
         assert world.expect_rejection(command) == code
 

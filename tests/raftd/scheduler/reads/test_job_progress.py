@@ -43,11 +43,13 @@ def test_an_ended_job_keeps_its_title_and_never_gets_that_of_another() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=1))
     first, second = world.submit_array(1), world.submit_array(1)
     world.run(first.first_task_id)
-    ended = world.state.jobs[first.job_id or 0]
-    assert job_progress.job_title(ended, job_progress.sample_spec(world.state, ended)) == "render-tile {}"
+    finished = world.state.jobs[first.job_id or 0]
+    assert (
+        job_progress.job_title(finished, job_progress.sample_spec(world.state, finished)) == "render-tile {}"
+    )
     world.run(second.first_task_id)
     assert first.first_task_id not in world.state.tasks
-    assert job_progress.job_title(ended, job_progress.sample_spec(world.state, ended)) == "render-tile"
+    assert job_progress.job_title(finished, job_progress.sample_spec(world.state, finished)) == "render-tile"
 
 
 def test_only_unfinished_jobs_are_listed() -> None:

@@ -66,13 +66,13 @@ def test_at_most_the_given_number_of_tasks_runs_at_once() -> None:
     assert world.plan() == ()
     world.end(first)
     assert world.queue() == [third]
-    ended = 1
+    finished = 1
     while world.state.jobs[1].succeeded < 6:
         world.place()
         assert world.state.jobs[1].running <= 2
         running = [task_id for task_id in world.executing().values() if task_id != other]
-        world.end(running[ended % len(running)])
-        ended += 1
+        world.end(running[finished % len(running)])
+        finished += 1
 
 
 def test_cancelling_a_waiting_task_lets_no_other_start() -> None:

@@ -19,7 +19,7 @@ def ok(target: int) -> Dependency:
     return Dependency(target)
 
 
-def ended(target: int) -> Dependency:
+def finished(target: int) -> Dependency:
     return Dependency(target, condition=Condition.ANY)
 
 
@@ -56,7 +56,7 @@ def test_a_task_is_released_when_its_dependency_succeeds() -> None:
 def test_a_task_is_released_by_the_last_of_its_dependencies() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
-    third = world.submit_after(ok(first), ended(second)).first_task_id
+    third = world.submit_after(ok(first), finished(second)).first_task_id
     world.run(second, AttemptOutcome.FAILED)
     assert changes(world) == [(second, TaskChange.FAILED)]
     assert world.task(third).after == (ok(first),)
@@ -68,16 +68,16 @@ def test_a_task_is_released_by_the_last_of_its_dependencies() -> None:
 def test_a_retry_of_a_dependency_releases_no_task() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit(retries=1)
-    second = world.submit_after(ended(first)).first_task_id
+    second = world.submit_after(finished(first)).first_task_id
     assert world.run(first, AttemptOutcome.FAILED) is P
-    assert world.task(second).after == (ended(first),)
+    assert world.task(second).after == (finished(first),)
 
 
 @pytest.mark.parametrize(("how", "word"), [("fail", "failed"), ("cancel", "was cancelled")])
 def test_a_task_is_cancelled_if_its_dependency_does_not_succeed(how: str, word: str) -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    resources, waits = world.submit_after(ok(first)), world.submit_after(ended(first))
+    resources, waits = world.submit_after(ok(first)), world.submit_after(finished(first))
     if how == "fail":
         world.run(first, AttemptOutcome.FAILED)
     else:
@@ -106,7 +106,7 @@ def test_a_cancelled_waiting_task_is_not_released_later() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
-    third = world.submit_after(ended(second)).first_task_id
+    third = world.submit_after(finished(second)).first_task_id
     world.cancel(second)
     assert world.task(second).state is C
     assert world.queue() == [first, third]
@@ -119,7 +119,7 @@ def test_dependencies_that_have_ended_are_resolved_at_submission() -> None:
     good, bad = world.submit(), world.submit()
     world.run(good)
     world.run(bad, AttemptOutcome.FAILED)
-    free = world.submit_after(ok(good), ended(bad)).first_task_id
+    free = world.submit_after(ok(good), finished(bad)).first_task_id
     assert world.queue() == [free]
     doomed = world.submit_after(ok(good), ok(bad)).first_task_id
     assert changes(world) == [(doomed, TaskChange.SUBMITTED), (doomed, TaskChange.CANCELLED)]
@@ -185,11 +185,11 @@ def test_a_job_that_ends_through_its_dependencies_updates_its_own_dependents() -
 def test_waiting_tasks_of_a_job_are_cancelled_with_it() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    job = world.submit_after(ended(first), count=3)
+    job = world.submit_after(finished(first), count=3)
     world.cancel_job(job.job_id or 0)
     assert {world.task(task_id).state for task_id in job.task_ids} == {C}
     assert not world.state.indexes.dependents
-    limited = world.submit_after(ended(first), count=3, max_failures=1)
+    limited = world.submit_after(finished(first), count=3, max_failures=1)
     world.run(first)
     world.run(limited.task_ids[0], AttemptOutcome.FAILED)
     assert [world.task(task_id).state for task_id in limited.task_ids] == [F, C, C]
@@ -212,7 +212,7 @@ def test_the_loss_of_a_node_updates_the_dependents_of_its_tasks() -> None:
         # The ids of the new task and its job do not exist yet, so a task cannot depend on itself.
         ((ok(2),), "task_not_found"),
         ((job_ok(1),), "job_not_found"),
-        ((ok(1), ended(1), ok(1), ok(1)), "invalid_request"),
+        ((ok(1), finished(1), ok(1), ok(1)), "invalid_request"),
     ],
 )
 def test_missing_and_too_many_dependencies_are_refused(after: tuple[Dependency, ...], code: str) -> None:
@@ -232,7 +232,7 @@ def test_a_dependency_without_a_record_is_refused() -> None:
 def test_duplicate_dependencies_are_merged_to_the_stricter_one() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    second = world.submit_after(ended(first), ok(first), ended(first)).first_task_id
+    second = world.submit_after(finished(first), ok(first), finished(first)).first_task_id
     assert world.task(second).after == (ok(first),)
 
 
@@ -269,7 +269,7 @@ def test_the_digest_of_a_request_includes_its_dependencies() -> None:
     first = world.submit()
     world.accept(submission("a", TaskSpec("noop"), None, (ok(first),)))
     assert world.accept(submission("a", TaskSpec("noop"), None, (ok(first),))).duplicate
-    for after in ((), (ended(first),), (job_ok(first),)):
+    for after in ((), (finished(first),), (job_ok(first),)):
         assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == "request_id_conflict"
 
 
@@ -314,7 +314,7 @@ def test_no_task_waits_after_everything_was_cancelled() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
-    third = world.submit_after(ended(first), ok(second)).first_task_id
+    third = world.submit_after(finished(first), ok(second)).first_task_id
     world.apply(*(Cancel(task_id=task_id) for task_id in (third, first, second)))
     assert {world.task(task_id).state for task_id in (first, second, third)} == {C}
     assert not world.state.indexes.dependents

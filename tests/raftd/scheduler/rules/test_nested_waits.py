@@ -179,4 +179,4 @@ def test_attempts_on_an_added_slot_never_overlap_although_it_was_removed_between
         world.end(inner, started_at_ms=began_ms)  # a late message makes the leader compute a wrong start
         world.wait()
         runs.append(world.task(inner).attempts[-1])
-    assert runs[0].ended_at_ms <= runs[1].started_at_ms
+    assert runs[0].finished_at_ms <= runs[1].started_at_ms

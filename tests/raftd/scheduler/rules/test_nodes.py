@@ -108,7 +108,7 @@ def test_a_lost_attempt_does_not_end_before_it_began() -> None:
     world.occupy(task_id)
     world.do(NodeLost("n1", 1, heard_ms=world.now_ms - 900))
     attempt = world.task(task_id).attempts[0]
-    assert attempt.ended_at_ms == attempt.occupied_at_ms
+    assert attempt.finished_at_ms == attempt.occupied_at_ms
 
 
 def test_the_second_loss_of_an_incarnation_is_refused() -> None:
@@ -124,51 +124,51 @@ def test_the_second_loss_of_an_incarnation_is_refused() -> None:
 def partitioned_world() -> tuple[SchedulerWorld, int, int]:
     """Return a world in which n1 is unreachable, the task that n1 keeps, and the one that it lost."""
     world = SchedulerWorld(["n1"], slots=3)
-    kept, ended = world.submit(slots=2), world.submit()
+    kept, finished = world.submit(slots=2), world.submit()
     world.occupy(kept, "n1", 0, 1)
-    world.occupy(ended, "n1", 2)
+    world.occupy(finished, "n1", 2)
     assert world.do(NodeLost("n1", 1, (world.attempt(kept).token,))) == Lost("n1", 1)
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UNREACHABLE]
     assert world.state.nodes["n1"].health is Health.UNREACHABLE
-    return world, kept, ended
+    return world, kept, finished
 
 
 def test_an_unreachable_node_keeps_attempts_with_a_lease_and_gets_no_others() -> None:
-    world, kept, ended = partitioned_world()
+    world, kept, finished = partitioned_world()
     assert world.executing() == {("n1", 0): kept, ("n1", 1): kept}
-    assert (world.queue(), world.attempt(ended).outcome) == ([ended], AttemptOutcome.LOST)
-    assert world.expect_rejection(Occupy(ended, "n1", 1, 2)) == "rejected"
+    assert (world.queue(), world.attempt(finished).outcome) == ([finished], AttemptOutcome.LOST)
+    assert world.expect_rejection(Occupy(finished, "n1", 1, 2)) == "rejected"
 
 
 def test_an_unreachable_node_can_come_back_with_its_attempts() -> None:
-    world, kept, ended = partitioned_world()
+    world, kept, finished = partitioned_world()
     world.register("n1", slots=3)
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UP]
-    world.occupy(ended, "n1", 2)
+    world.occupy(finished, "n1", 2)
     world.end(kept)
     assert world.task(kept).state is TaskState.SUCCEEDED
     assert len(world.task(kept).attempts) == 1
 
 
 def test_the_attempts_of_an_unreachable_node_end_if_it_has_restarted() -> None:
-    world, kept, ended = partitioned_world()
+    world, kept, finished = partitioned_world()
     world.register("n1", 2, slots=3)
-    assert world.queue() == [kept, ended]
+    assert world.queue() == [kept, finished]
 
 
 def test_an_unreachable_node_without_attempts_is_lost() -> None:
-    world, kept, ended = partitioned_world()
+    world, kept, finished = partitioned_world()
     world.lose("n1")
     assert world.state.nodes["n1"].health is Health.LOST
-    assert world.queue() == [kept, ended]
+    assert world.queue() == [kept, finished]
     assert world.expect_rejection(registration("n1", slots=3)) == "incarnation_lost"
 
 
 def test_an_operator_can_declare_only_an_unreachable_node_dead() -> None:
-    world, kept, ended = partitioned_world()
+    world, kept, finished = partitioned_world()
     assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
     assert world.state.nodes["n1"].health is Health.LOST
-    assert world.queue() == [kept, ended]
+    assert world.queue() == [kept, finished]
     assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
     world.register("n2")
     assert world.expect_rejection(DeclareDead("n2")) == "rejected"

@@ -127,11 +127,11 @@ def test_a_repeated_outcome_is_recorded_once() -> None:
 )
 def test_occupy_is_checked_against_the_state(command: Occupy, code: str) -> None:
     world = SchedulerWorld(["n1", "n2", "n3"])
-    pending, running, ended = world.submit(), world.submit(), world.submit()
+    pending, running, finished = world.submit(), world.submit(), world.submit()
     world.occupy(running, "n3")
-    world.run(ended)
+    world.run(finished)
     world.lose("n2")
-    assert (pending, running, ended) == (1, 2, 3)
+    assert (pending, running, finished) == (1, 2, 3)
     assert world.expect_rejection(command) == code
 
 
@@ -345,12 +345,12 @@ def test_reports_with_extreme_values_are_limited() -> None:
             AttemptOutcome.FAILED,
             Reason("test", text="r" * 100_000),
             started_at_ms=2**64 - 1,
-            ended_at_ms=2**64 - 1,
+            finished_at_ms=2**64 - 1,
         )
     )
     attempt = world.attempt(task_id)
     assert len(describe_reason(attempt.reason)) == 1_000
-    assert (attempt.started_at_ms, attempt.ended_at_ms) == (world.now_ms, world.now_ms)
+    assert (attempt.started_at_ms, attempt.finished_at_ms) == (world.now_ms, world.now_ms)
 
 
 def test_the_times_of_attempts_on_one_slot_never_overlap() -> None:
@@ -365,7 +365,7 @@ def test_the_times_of_attempts_on_one_slot_never_overlap() -> None:
     world.later(2_000)
     world.end(second, started_at_ms=freed_ms - 300)
     attempt = world.attempt(second)
-    assert (attempt.started_at_ms, attempt.ended_at_ms) == (freed_ms, freed_ms + 2_000)
+    assert (attempt.started_at_ms, attempt.finished_at_ms) == (freed_ms, freed_ms + 2_000)
 
 
 @pytest.mark.parametrize(

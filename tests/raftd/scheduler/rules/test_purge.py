@@ -73,10 +73,10 @@ def test_a_purge_by_time_deletes_only_the_requested_states() -> None:
             world.cancel(task_id)
         else:
             world.run(task_id, AttemptOutcome.SUCCEEDED if how is S else AttemptOutcome.FAILED)
-    assert apply_purge(world, Purge(ended_before_ms=world.now_ms, states=(F, C))) == (2, {})
+    assert apply_purge(world, Purge(finished_before_ms=world.now_ms, states=(F, C))) == (2, {})
     assert retained_ids(world) == [tasks[0], tasks[3], tasks[4]]
-    assert apply_purge(world, Purge(ended_before_ms=world.now_ms - 10)) == (1, {})
-    assert apply_purge(world, Purge(ended_before_ms=world.now_ms + 1)) == (2, {})
+    assert apply_purge(world, Purge(finished_before_ms=world.now_ms - 10)) == (1, {})
+    assert apply_purge(world, Purge(finished_before_ms=world.now_ms + 1)) == (2, {})
     assert retained_ids(world) == []
 
 
@@ -87,7 +87,7 @@ def test_a_purge_deletes_a_limited_number_of_tasks_the_oldest_first(monkeypatch:
     for task_id in reversed(tasks):
         world.later(1)
         world.run(task_id, AttemptOutcome.FAILED if task_id % 2 else AttemptOutcome.SUCCEEDED)
-    command = Purge(ended_before_ms=world.now_ms + 1)
+    command = Purge(finished_before_ms=world.now_ms + 1)
     assert apply_purge(world, command) == (3, {})
     assert retained_ids(world) == tasks[:2]
     assert apply_purge(world, command) == (2, {})
@@ -102,8 +102,8 @@ def test_a_purge_deletes_a_limited_number_of_tasks_the_oldest_first(monkeypatch:
     "command",
     [
         Purge(),
-        Purge((1,), ended_before_ms=5),
-        Purge(ended_before_ms=5, states=(S, TaskState.RUNNING)),
+        Purge((1,), finished_before_ms=5),
+        Purge(finished_before_ms=5, states=(S, TaskState.RUNNING)),
         Purge(tuple(range(2_001))),
     ],
 )

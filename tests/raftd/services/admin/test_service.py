@@ -201,11 +201,11 @@ async def test_a_node_sends_empty_pieces_while_it_prepares_a_backup(
         assert b"".join([part.data async for part in parts]) == b"a backup without two blobs"
 
         backups.blobs_fetched.clear()
-        backups.ended.clear()
+        backups.finished.clear()
         call = leader.admin.Backup(pb.BackupRequest())
         assert await call.read() == pb.BackupResponse()
         call.cancel()
-        await asyncio.wait_for(backups.ended.wait(), 10)
+        await asyncio.wait_for(backups.finished.wait(), 10)
 
 
 async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Path) -> None:

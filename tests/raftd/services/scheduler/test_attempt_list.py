@@ -34,7 +34,7 @@ async def test_the_list_contains_each_attempt_that_has_begun() -> None:
     assert [texts[position] for position in message.nodes] == ["n1", "n2"]
     assert [texts[position] for position in message.names] == [world.task(first).spec.kind] * 2
     assert list(message.started_at_ms) == [world.state.dates.date_ms(began_ms)] * 2
-    assert list(message.ended_at_ms) == [0, world.state.dates.date_ms(heard_ms)]
+    assert list(message.finished_at_ms) == [0, world.state.dates.date_ms(heard_ms)]
     assert list(message.outcomes) == [0, AttemptOutcome.LOST]
     assert list(message.array_indexes) == [world.task(task_id).array_index for task_id in (first, second)]
     assert list(message.job_ids) == [world.task(first).job_id] * 2

@@ -316,11 +316,11 @@ async def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_pa
 
 async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) -> None:
     net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    ended, running = net.run("n2", b"not copied\n"), net.world.submit()
+    finished, running = net.run("n2", b"not copied\n"), net.world.submit()
     net.world.occupy(running, "n2")
     net.down.add("n2")
     net.world.state.removed_stores |= {2}
-    assert await net.nodes["n1"].gaps(ended) == [(0, 11)]
+    assert await net.nodes["n1"].gaps(finished) == [(0, 11)]
     with pytest.raises(LogsGone, match="n2 was removed"):
         await net.nodes["n1"].read(running)
 

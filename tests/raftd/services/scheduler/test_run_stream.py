@@ -57,8 +57,8 @@ class Client:
     async def submit(self, *submissions: pb.Submission) -> None:
         await self.send(pb.RunRequest(submit=pb.SubmitRequest(submissions=submissions)))
 
-    def ended(self) -> list[str]:
-        return [end.task_id for response in self.responses for end in response.ended]
+    def finished(self) -> list[str]:
+        return [end.task_id for response in self.responses for end in response.finished]
 
     def replies(self) -> list[pb.SubmitReply]:
         return [reply for response in self.responses for reply in response.replies]
@@ -87,13 +87,13 @@ async def test_results_come_on_the_stream_that_submitted_the_tasks(tmp_path: Pat
         await other.submit(make_task("c"))
         await eventually(lambda: len(executor.started) == 3, 10, "three assignments")
         finish_all(executor)
-        await eventually(lambda: len(client.ended()) == 2 and other.ended(), 10, "the results")
-        ends = [end for response in client.responses for end in response.ended]
+        await eventually(lambda: len(client.finished()) == 2 and other.finished(), 10, "the results")
+        ends = [end for response in client.responses for end in response.finished]
         assert {(end.request_id, end.task_id, end.state, end.inline) for end in ends} == {
             ("a", "t1", pb.TASK_STATE_SUCCEEDED, b"done"),
             ("b", "t2", pb.TASK_STATE_SUCCEEDED, b"done"),
         }
-        assert other.ended() == ["t3"]
+        assert other.finished() == ["t3"]
         client.call.cancel()
         other.call.cancel()
         await executor.detach()
@@ -110,8 +110,8 @@ async def test_the_stream_contains_results_that_are_not_in_the_log(tmp_path: Pat
         for (token, assignment), result in zip(executor.started.items(), results.values(), strict=True):
             assert token == assignment.token
             executor.end(assignment, AttemptOutcome.SUCCEEDED, result)
-        await eventually(lambda: len(client.ended()) == 3, 10, "the results")
-        ends = [end for response in client.responses for end in response.ended]
+        await eventually(lambda: len(client.finished()) == 3, 10, "the results")
+        ends = [end for response in client.responses for end in response.finished]
         assert {end.request_id: end.inline for end in ends} == results
         assert all(isinstance(task.result, BlobRef) for task in leader.member.state.tasks.values())
 
@@ -119,8 +119,8 @@ async def test_the_stream_contains_results_that_are_not_in_the_log(tmp_path: Pat
         del served.cluster.wire.small_blobs.blobs[lost.digest]
         again = Client(leader)
         await again.send(pb.RunRequest(wait_for=["t1"]))
-        await eventually(again.ended, 10, "the result")
-        (end,) = again.responses[-1].ended
+        await eventually(again.finished, 10, "the result")
+        (end,) = again.responses[-1].finished
         assert end.blob.digest == lost.digest, "if no node can read it now, the client gets the reference"
         for one in (client, again):
             one.call.cancel()
@@ -137,7 +137,7 @@ async def test_a_task_that_ends_at_once_makes_one_response(
         await client.submit(make_task("a"))
         await eventually(lambda: executor.started, 10, "the assignment")
         finish_all(executor)
-        await eventually(client.ended, 10, "the result")
+        await eventually(client.finished, 10, "the result")
         assert len(client.responses) == 1
         client.call.cancel()
         await executor.detach()
@@ -203,14 +203,14 @@ async def test_another_stream_continues_on_any_node(tmp_path: Path) -> None:
         again = Client(follower)
         await again.send(pb.RunRequest(wait_for=["t1", "t3", "t99"]))
         await again.submit(make_task("b"), make_task("d"))
-        await eventually(lambda: sorted(again.ended()) == ["t1", "t2"], 10, "the results that were missed")
+        await eventually(lambda: sorted(again.finished()) == ["t1", "t2"], 10, "the results that were missed")
         await eventually(
             lambda: {name for response in again.responses for name in response.running} >= {"c", "d"},
             10,
             "the starts that were missed",
         )
         finish_all(executor)
-        await eventually(lambda: len(again.ended()) == 4, 10, "all results")
+        await eventually(lambda: len(again.finished()) == 4, 10, "all results")
         assert [one for response in again.responses for one in response.missing] == ["t99"]
         again.call.cancel()
         await executor.detach()
@@ -226,7 +226,7 @@ async def test_every_stream_that_waits_for_a_task_gets_its_result(tmp_path: Path
         closed.call.cancel()
         await eventually(lambda: executor.started, 10, "the assignment")
         finish_all(executor)
-        await eventually(lambda: first.ended() == second.ended() == ["t1"], 10, "both results")
+        await eventually(lambda: first.finished() == second.finished() == ["t1"], 10, "both results")
         first.call.cancel()
         second.call.cancel()
         await executor.detach()
@@ -260,8 +260,8 @@ async def test_long_reasons_count_towards_the_size_of_a_response(
         await leader.member.node.propose(
             [Cancel(one, reason=Reason("test", text="x" * 1_000)) for one in (1, 2, 3)], timeout=10
         )
-        await eventually(lambda: len(client.ended()) == 3, 10, "their ends")
-        assert max(len(response.ended) for response in client.responses) == 1
+        await eventually(lambda: len(client.finished()) == 3, 10, "their ends")
+        assert max(len(response.finished) for response in client.responses) == 1
         client.call.cancel()
         await executor.detach()
 
@@ -288,7 +288,7 @@ async def test_all_requests_are_handled_although_they_must_wait(
             await client.submit(make_task(f"r{number}"))
         await eventually(lambda: len(client.replies()) == 24, 20, "all replies")
         finish_all(executor)
-        await eventually(client.ended, 10, "a result")
+        await eventually(client.finished, 10, "a result")
         client.call.cancel()
         await executor.detach()
 
@@ -350,7 +350,7 @@ async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
         finish_all(executor)
         await client.submit(make_task("d"))
         await eventually(client.replies, 10, "a later reply")
-        assert not client.ended()
+        assert not client.finished()
         client.call.cancel()
         await executor.detach()
 
